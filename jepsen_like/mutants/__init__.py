@@ -6,6 +6,6 @@ mistakes: those that a good engineer makes and a reviewer misses, and old bugs o
 
 - ``patches/NAME.patch``: one mistake each.
 - ``mutant``: reads a patch and plants it.
-- ``trial``: runs the simulator, or real processes, with a mutant.
+- ``trial``: runs the simulator with a mutant, and with its default settings.
 - ``command``: ``python -m jepsen_like mutants``.
 """

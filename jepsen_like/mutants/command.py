@@ -18,15 +18,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--limit", type=int, default=120, help="CPU seconds for each mutant (default 120)"
     )
-    parser.add_argument(
-        "--seconds", type=float, default=10.0, help="seconds with faults in each run (default 10)"
-    )
+    parser.add_argument("--start", type=int, default=0, help="the first seed (default 0)")
     parser.set_defaults(run=command)
 
 
 def command(arguments: argparse.Namespace) -> int:
-    """Run the command. Exit status: 0 all were convicted, 1 one survived, 2 a patch does not fit
-    the code, or wrong usage."""
+    """Run the command. Exit status: 0 all were convicted, 1 one survived whose patch does not
+    say why, 2 a patch does not fit the code, or wrong usage."""
     try:
         known = mutants()
         if unknown := [name for name in arguments.names if name not in known]:
@@ -39,21 +37,22 @@ def command(arguments: argparse.Namespace) -> int:
 
 def _run(chosen: list[Mutant], arguments: argparse.Namespace) -> int:
     convicted: dict[str, list[str]] = {}
-    survivors = 0
-    judge = partial(trial, limit_s=arguments.limit, seconds=arguments.seconds)
+    survivors: list[Mutant] = []
+    judge = partial(trial, limit_s=arguments.limit, start=arguments.start)
     pool = ThreadPoolExecutor(arguments.jobs)
     try:
         for mutant, result in zip(chosen, pool.map(judge, chosen), strict=True):
             seed = f" (seed {result.seed})" if result.seed else ""
-            by = result.kind + seed if result.kind else "SURVIVED"
+            by = result.kind + seed if result.kind else f"SURVIVED {mutant.survives}".strip()
             print(f"{mutant.name:<32} {result.cpu_s:5.0f} s  {by}", flush=True)
             if result.kind:
                 convicted.setdefault(result.kind, []).append(f"`{mutant.name}`")
-            survivors += not result.kind
+            else:
+                survivors.append(mutant)
     finally:
         pool.shutdown(cancel_futures=True)
     print("\n| convicted by | mutants |\n|---|---|")
     for kind, names in sorted(convicted.items(), key=lambda item: -len(item[1])):
         print(f"| {kind} | {', '.join(names)} |")
-    print(f"\n{len(chosen) - survivors} of {len(chosen)} mutants were convicted.")
-    return 1 if survivors else 0
+    print(f"\n{len(chosen) - len(survivors)} of {len(chosen)} mutants were convicted.")
+    return 0 if all(mutant.survives for mutant in survivors) else 1

@@ -1,10 +1,9 @@
 """``Mutant``: a mistake in raftcache, as a patch.
 
-A patch begins with three lines. Then follows a unified diff::
+A patch begins with two lines. Then follows a unified diff::
 
     Harm: an acknowledged write is lost when the power fails
     Breaks: linearizability
-    Run: sim --durable
 
     --- raftcache/raft/log.py
     @@
@@ -12,8 +11,9 @@ A patch begins with three lines. Then follows a unified diff::
     -        self.bytes += len(command)
     +        self.bytes = len(command)
 
-``Run`` is the command that shows the harm, without the number of seeds. Hunks have no line numbers,
-since code moves: what a hunk replaces has to occur exactly once in the file."""
+A patch does not say where to look for it: tomorrow's mistake will not either. One that the
+simulator is known not to find in time has a third line, ``Survives:`` and the reason. Hunks have no
+line numbers, since code moves: what a hunk replaces has to occur exactly once in the file."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 PATCHES: Final = Path(__file__).parent / "patches"
-_HEAD: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\nRun: (.+)\n\n")
+_HEAD: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\n(?:Survives: (.+)\n)?\n")
 
 
 class PatchError(Exception):
@@ -48,9 +48,9 @@ class Mutant:
     """The effect that users would see, in one sentence."""
     breaks: str
     """The promise that does not hold any more."""
-    run: tuple[str, ...]
-    """The arguments of ``python -m jepsen_like`` with which it matters."""
     hunks: tuple[Hunk, ...]
+    survives: str = ""
+    """Why the simulator may miss it; empty: it must not."""
 
     @property
     def paths(self) -> list[str]:
@@ -76,10 +76,10 @@ def _read(file: Path) -> Mutant:
     text = file.read_text(encoding="utf-8")
     head = _HEAD.match(text)
     if head is None:
-        raise PatchError(f"{file.name} has to begin with Harm, Breaks, Run and an empty line")
-    harm, breaks, run = head.groups()
+        raise PatchError(f"{file.name} has to begin with Harm, Breaks and an empty line")
+    harm, breaks, survives = head.groups("")
     hunks = tuple(_hunks(text[head.end() :]))
-    return Mutant(file.stem, harm, breaks, tuple(run.split()), hunks)
+    return Mutant(file.stem, harm, breaks, hunks, survives)
 
 
 def _hunks(diff: str) -> list[Hunk]:

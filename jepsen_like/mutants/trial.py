@@ -22,8 +22,8 @@ from jepsen_like.mutants.mutant import Mutant, PatchError
 MANY_SEEDS: Final = 1000
 NATIVE: Final = "raftcache/native"
 SOURCE: Final = str(Path(raftcache.__path__[0]).parent)
-_VIOLATION: Final = re.compile(r"(?:seed (\d+): )?(.+?) at \d+\.\d+ s: ")
-"""The line that ``sim`` or ``run`` prints for a violation."""
+_VIOLATION: Final = re.compile(r"seed (\d+): (.+?) at \d+\.\d+ s: ")
+"""The line that ``sim`` prints for a violation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Trial:
     kind: str
     """The kind of violation that convicted it; empty: it survived."""
     seed: str
-    """The first convicted seed of ``sim``."""
+    """The first convicted seed."""
     cpu_s: float
 
 
@@ -53,29 +53,27 @@ def plant(mutant: Mutant, root: Path) -> None:
             raise PatchError(f"{mutant.name}: {NATIVE} cannot be built")
 
 
-def trial(mutant: Mutant, limit_s: int, seconds: float) -> Trial:
-    """Run ``mutant`` until it is convicted, or has used ``limit_s`` seconds of CPU time. Each seed
-    has faults for ``seconds``. A seed that convicts the code without the mistake, too, does not
-    count. Raises ``PatchError``."""
+def trial(mutant: Mutant, limit_s: int, start: int) -> Trial:
+    """Run ``mutant`` until it is convicted, or has used ``limit_s`` seconds of CPU time, from
+    the seed ``start`` on. A seed that convicts the code without the mistake, too, does not count.
+    Raises ``PatchError``."""
     with TemporaryDirectory(prefix="mutant-") as directory:
         plant(mutant, Path(directory))
-        command, simulated = [*mutant.run, "--seconds", f"{seconds:g}"], mutant.run[0] == "sim"
-        start, cpu_s = 0, 0.0
+        cpu_s = 0.0
         while (left_s := math.ceil(limit_s - cpu_s)) > 0:
-            seeds = ["--start", str(start), "--seeds", str(MANY_SEEDS)] if simulated else []
-            found = _run([*command, *seeds], directory, left_s)
+            found = _run(["--start", str(start), "--seeds", str(MANY_SEEDS)], directory, left_s)
             cpu_s += found.cpu_s
-            if not found.seed or not _run([*command, "--seed", found.seed], SOURCE, limit_s).kind:
+            if not found.seed or not _run(["--seed", found.seed], SOURCE, limit_s).kind:
                 return replace(found, cpu_s=cpu_s)
             start = int(found.seed) + 1
         return Trial("", "", cpu_s)
 
 
-def _run(command: list[str], root: str, limit_s: int) -> Trial:
-    """Run ``python -m jepsen_like`` with the sources at ``root``, until it finds a violation."""
+def _run(flags: list[str], root: str, limit_s: int) -> Trial:
+    """Run ``python -m jepsen_like sim`` with the sources at ``root``, until it finds a violation."""
     with TemporaryDirectory(prefix="mutant-run-") as directory:
         process = subprocess.Popen(
-            [sys.executable, "-m", "jepsen_like", *command],
+            [sys.executable, "-m", "jepsen_like", "sim", *flags],
             cwd=directory,
             env={**os.environ, "PYTHONPATH": root, "PYTHONUNBUFFERED": "1"},
             stdout=subprocess.PIPE,
@@ -95,6 +93,6 @@ def _run(command: list[str], root: str, limit_s: int) -> Trial:
         process.returncode = os.waitstatus_to_exitcode(status)
     cpu_s = usage.ru_utime + usage.ru_stime
     if found:
-        return Trial(found[2].lower(), found[1] or "", cpu_s)
+        return Trial(found[2].lower(), found[1], cpu_s)
     survived = process.returncode in (0, 2, -signal.SIGXCPU)
     return Trial("" if survived else f"the run ended: {line.strip()}", "", cpu_s)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import ast
 from pathlib import Path
 
 import pytest
 
-from jepsen_like.live import command as live
 from jepsen_like.mutants.mutant import Hunk, Mutant, PatchError, mutants
-from jepsen_like.simulation import command as simulation
 
 ROOT = Path(__file__).parents[2]
 
@@ -26,13 +23,6 @@ def test_a_patch_fits_the_code_and_gives_other_code(mutant: Mutant, tmp_path: Pa
         assert before != after
 
 
-@pytest.mark.parametrize("run", sorted({mutant.run for mutant in mutants().values()}))
-def test_the_command_of_a_mutant_has_the_options_of_now(run: tuple[str, ...]) -> None:
-    parser = argparse.ArgumentParser(exit_on_error=False)
-    (simulation if run[0] == "sim" else live).add_arguments(parser)
-    parser.parse_args(run[1:])
-
-
 def _code(file: Path) -> str:
     """The code without comments; ``SyntaxError`` when it is none. Only a trial compiles C."""
     text = file.read_text()
@@ -41,7 +31,7 @@ def _code(file: Path) -> str:
 
 def test_a_patch_that_fits_two_places_is_refused(tmp_path: Path) -> None:
     (tmp_path / "twice.py").write_text("a = 1\na = 1\n")
-    mutant = Mutant("m", "", "", (), (Hunk("twice.py", "a = 1\n", "a = 2\n"),))
+    mutant = Mutant("m", "", "", (Hunk("twice.py", "a = 1\n", "a = 2\n"),))
     with pytest.raises(PatchError, match="2 places"):
         mutant.plant(tmp_path)
     assert (tmp_path / "twice.py").read_text() == "a = 1\na = 1\n"
