@@ -241,6 +241,9 @@ static int take_redis(const Front *front, Input *input, Pipeline *pipeline)
             || (taken = many ? TAKEN : take_rest(front, input, KNOWN[kind].arguments, words - 2, &op)) != TAKEN
             || (taken = add_operation(front, pipeline, &op)) != TAKEN)
             return taken;
+        /* What is read of several groups has to be of one moment: ``Coordinator`` sees to that. */
+        if (op.code == GET && op.group != pipeline->operations[first].group)
+            return DECLINED;
     }
     return add_command(pipeline, (uint8_t)kind, begin, first);
 }
