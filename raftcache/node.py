@@ -138,10 +138,13 @@ class Node:
         settings = self.settings
         if settings.data_dir is None:
             return None
-        identity = Identity(
-            DATA_FORMAT, settings.cluster, self.name, self.topology.digest, self.topology.layout
-        )
-        return DataDirectory(self.runtime, str(settings.data_dir.absolute()), identity)
+        return DataDirectory(self.runtime, str(settings.data_dir.absolute()), self.identity)
+
+    @property
+    def identity(self) -> Identity:
+        """The owner that the node's data directory has to name."""
+        topology, cluster = self.topology, self.settings.cluster
+        return Identity(DATA_FORMAT, cluster, self.name, topology.digest, topology.layout)
 
     def _make_peers(self) -> Peers:
         settings, addresses = self.settings, self.topology.addresses("peer")

@@ -39,6 +39,7 @@ FAMILIES: Final = (
     "transfer-storm",
     "snapshot",
     "amnesia",
+    "ambush",
     "disk-slow",
     "disk-full",
     "disk-error",
@@ -73,6 +74,7 @@ NEEDS_PEERS: Final = (
 LEAST_S: Final = {
     "snapshot": 1.0,
     "amnesia": 2.0,
+    "ambush": 1.0,
     "disk-flip": 0.3,
     "disk-wipe": 0.3,
     "disk-restore": 1.0,
@@ -80,6 +82,11 @@ LEAST_S: Final = {
     "partition-leaders": 2.0,
 }
 """Shortest duration of families that need some time to have their effect."""
+WEIGHTS: Final = {
+    **dict.fromkeys(("partition-leaders", "ambush", "disk-error"), 4),
+    **dict.fromkeys(("delay", "slow", "crash-loop", "stop", "amnesia", "disk-restore"), 2),
+}
+"""Families that are drawn so many times as often as others, since more mistakes need them."""
 
 
 def expand(names: Iterable[str], known: Sequence[str] = FAMILIES) -> tuple[str, ...]:
@@ -115,21 +122,21 @@ class Fault:
 
 
 def schedule(draw: random.Random, seconds: float, families: Sequence[str]) -> list[Fault]:
-    """Draw a schedule: often two or three of the allowed families, sometimes all, and anything from
-    few to very many faults. Some begin while the nodes start for the first time. Half of all
+    """Draw a schedule: often two or three of the allowed families, sometimes most, and anything
+    from few to very many faults. Some begin while the nodes start for the first time. Half of all
     schedules have crashes, and half partitions, since most defects need one of them."""
     if not families:
         return []
-    most = len(families)
-    chosen = draw.sample(list(families), min(most, draw.choice((1, 2, 2, 3, 3, 5, 8, most))))
+    weights = [WEIGHTS.get(family, 1) for family in families]
+    chosen = draw.choices(families, weights, k=draw.choice((1, 2, 2, 3, 3, 5, 8, len(families))))
     for kind in ("crash-", "partition-"):
         among = [family for family in families if family.startswith(kind)]
         if among and draw.random() < 0.4:
             chosen.append(draw.choice(among))
-    mean_gap = draw.choice((0.1, 0.2, 0.5, 2.0))
+    mean_gap = draw.choice((0.1, 0.2, 0.5, 1.0))
     longest = draw.choice((0.5, 2.0, 6.0))
     faults = []
-    at = draw.choice((0.0, 1.0, 1.0, 1.0)) + draw.expovariate(1.0 / mean_gap)
+    at = draw.choice((0.0, 0.5, 0.5, 0.5)) + draw.expovariate(1.0 / mean_gap)
     while at < seconds:
         family, length = draw.choice(chosen), draw.uniform(0.02, longest)
         length = min(max(length, LEAST_S.get(family, 0.0)), seconds - at)

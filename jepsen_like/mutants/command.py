@@ -42,7 +42,8 @@ def _run(chosen: list[Mutant], arguments: argparse.Namespace) -> int:
     pool = ThreadPoolExecutor(arguments.jobs)
     try:
         for mutant, result in zip(chosen, pool.map(judge, chosen), strict=True):
-            seed = f" (seed {result.seed})" if result.seed else ""
+            branch = f", branch {result.branch}" if result.branch else ""
+            seed = f" (seed {result.seed}{branch})" if result.seed else ""
             by = result.kind + seed if result.kind else f"SURVIVED {mutant.survives}".strip()
             print(f"{mutant.name:<32} {result.cpu_s:5.0f} s  {by}", flush=True)
             if result.kind:

@@ -22,7 +22,7 @@ from jepsen_like.mutants.mutant import Mutant, PatchError
 MANY_SEEDS: Final = 1000
 NATIVE: Final = "raftcache/native"
 SOURCE: Final = str(Path(raftcache.__path__[0]).parent)
-_VIOLATION: Final = re.compile(r"seed (\d+): (.+?) at \d+\.\d+ s: ")
+_VIOLATION: Final = re.compile(r"seed (\d+): (.+?) at \d+\.\d+ s: .*?(?: --branch (\S+)\])?$")
 """The line that ``sim`` prints for a violation."""
 
 
@@ -35,6 +35,8 @@ class Trial:
     seed: str
     """The first convicted seed."""
     cpu_s: float
+    branch: str = ""
+    """Its branch, if it was one."""
 
 
 def plant(mutant: Mutant, root: Path) -> None:
@@ -63,14 +65,15 @@ def trial(mutant: Mutant, limit_s: int, start: int) -> Trial:
         while (left_s := math.ceil(limit_s - cpu_s)) > 0:
             found = _run(["--start", str(start), "--seeds", str(MANY_SEEDS)], directory, left_s)
             cpu_s += found.cpu_s
-            if not found.seed or not _run(["--seed", found.seed], SOURCE, limit_s).kind:
+            again = ["--seed", found.seed, *(["--branch", found.branch] if found.branch else [])]
+            if not found.seed or not _run(again, SOURCE, limit_s).kind:
                 return replace(found, cpu_s=cpu_s)
             start = int(found.seed) + 1
         return Trial("", "", cpu_s)
 
 
 def _run(flags: list[str], root: str, limit_s: int) -> Trial:
-    """Run ``python -m jepsen_like sim`` with the sources at ``root``, until it finds a violation."""
+    """Run the simulator with the sources at ``root``, until it finds a violation."""
     with TemporaryDirectory(prefix="mutant-run-") as directory:
         process = subprocess.Popen(
             [sys.executable, "-m", "jepsen_like", "sim", *flags],
@@ -93,6 +96,6 @@ def _run(flags: list[str], root: str, limit_s: int) -> Trial:
         process.returncode = os.waitstatus_to_exitcode(status)
     cpu_s = usage.ru_utime + usage.ru_stime
     if found:
-        return Trial(found[2].lower(), found[1], cpu_s)
+        return Trial(found[2].lower(), found[1], cpu_s, found[3] or "")
     survived = process.returncode in (0, 2, -signal.SIGXCPU)
     return Trial("" if survived else f"the run ended: {line.strip()}", "", cpu_s)

@@ -159,6 +159,9 @@ class Model:
         """Every entry that the last command has stored."""
         self.changed: dict[bytes, None] = {}
         """Keys that may have another entry, or none, since the last command."""
+        self.changes: list[dict[bytes, Entry | None] | None] = []
+        """For each operation of the last command the keys that it has written, with their entries.
+        For a ``Prepare`` those that it has voted for; ``None``: the vote is no."""
         self.used = 0
         """Bytes of all entries."""
         self._kept: dict[bytes, None] = {}
@@ -184,7 +187,7 @@ class Model:
     ) -> list[Result]:
         """Apply a log entry; returns the results. ``victims``: the keys that the real machine has
         evicted for it, in order. ``told``: the real machine's results, for ``RandomKey``."""
-        self.stored, self.changed = [], {}
+        self.stored, self.changed, self.changes = [], {}, []
         self._victims = iter(victims)
         self.time_ms = max(self.time_ms, min(command.now_ms, MAX_TIME_MS))
         epoch_ms = command.epoch_ms
@@ -199,11 +202,19 @@ class Model:
             self._use(key)
         results = []
         for op, its in zip(command.operations(), chain(told, repeat(None)), strict=False):
+            version = self.version
             results.append(self._run(op, its))
+            self.changes.append(self._change(op, version))
             self._evict()
         for victim in self._victims:
             raise NotAllowed(f"{victim!r} was evicted although {self._memory}")
         return results
+
+    def _change(self, op: Any, version: int) -> dict[bytes, Entry | None] | None:
+        """The item of ``changes`` for an operation that has begun at ``version``."""
+        if type(op) is Prepare:
+            return self.prepared[op.txn].writes if op.txn in self.prepared else None
+        return {key: self.entries.get(key) for key in self._writes if self.version != version}
 
     def copy(self) -> Model:
         """A model in the same state."""

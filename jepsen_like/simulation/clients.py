@@ -56,7 +56,9 @@ class Clients:
             target=target,
             keys=self._keys,
             measurements=self._measurements,
-            pace=Pace(load.rate / number, attempt_s=load.attempt_s, avoided_s=load.avoided_s),
+            pace=Pace(
+                load.rate / max(1, number), attempt_s=load.attempt_s, avoided_s=load.avoided_s
+            ),
             now=target.now,
             wrong=lambda text: scheduler.violation("a wrong answer", text),
             token="token",
@@ -73,11 +75,15 @@ class Clients:
             self._target.spawn(self._rushes(), asks=False)
         self._hire()
 
+    def rest(self) -> None:
+        """Let the workers end with the operations under way."""
+        for worker in self._workers:
+            worker.stopped = True
+
     def expect_success(self) -> None:
         """Let no request fail from now on. New workers take over, since connections of the old ones
         may have died in the time of faults, which they notice only with their next request."""
-        for worker in self._workers:
-            worker.stopped = True
+        self.rest()
         self.succeeds_from = self._target.now()
         patient = replace(self._shared.pace, attempt_s=ATTEMPT_S)
         insisting = _ExpectSuccess(self._scheduler)
@@ -87,8 +93,7 @@ class Clients:
     def stop(self) -> None:
         """End when the operations under way have ended."""
         self._stopped = True
-        for worker in self._workers:
-            worker.stopped = True
+        self.rest()
 
     def _hire(self) -> None:
         """Start workers. None has the number of an earlier one: values and tokens begin with it."""

@@ -12,7 +12,7 @@ import contextlib
 import traceback
 from collections import Counter
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import Batch
+from raftcache.cluster.messages import Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica import Replica, ReplicaOptions
 from raftcache.config import Member, Settings
@@ -39,6 +40,7 @@ from raftcache.raft import peers as raft_peers
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CorruptJournalError
+from raftcache.raft.membership import Remembered
 from raftcache.raft.proposals import Done, Outcome
 from raftcache.server.front_ends import FrontEnds
 from raftcache.storage import group_log as durable
@@ -123,6 +125,9 @@ class Observer:
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """``node`` has got a message of a group."""
 
+    def on_forwarding(self, node: SimNode, sender: str, message: Forward | ForwardReply) -> None:
+        """``node`` has got a batch of another node, or an answer to one of its own."""
+
     def on_group_change(self, node: SimNode, group: int) -> None:
         """``node`` has learned of another leader of a group, or has become its leader."""
 
@@ -200,7 +205,22 @@ class SimNode(Node):
             self._tell_proposals(group, replica.raft)
             assert isinstance(replica, SimReplica)
             replica.node, replica.observer = self, cluster.observer
+        for handler in ("on_forward", "on_reply"):
+            handle = partial(self._forwarding, getattr(self.router, handler))
+            setattr(self.router, handler, handle)
         cluster.observer.on_node(self)
+
+    def _forwarding(
+        self, handle: Callable[[str, Any], None], sender: str, message: Forward | ForwardReply
+    ) -> None:
+        self._sim.observer.on_forwarding(self, sender, message)
+        handle(sender, message)
+
+    @property
+    def members_on_disk(self) -> Remembered:
+        """The content of the file ``members`` that the node takes for durable."""
+        assert self._data is not None
+        return self._data.members.durable
 
     @property
     def native(self) -> bool:
@@ -367,6 +387,8 @@ class Cluster:
         """Probability that a group's message is delivered again."""
         self.on_snapshot_chunk: Callable[[SimNode, str], None] | None = None
         """Called for every chunk of a snapshot with its receiver and its sender."""
+        self.on_mark: Callable[[str, int], None] | None = None
+        """Called with each mark that the code reaches, and how often it has in this run."""
         self._damaged = dict.fromkeys(self.names, False)
         """Nodes whose disks have lost data that they have not got back yet, or never had any, and
         whether bits were flipped: only then may they refuse to start."""

@@ -6,12 +6,14 @@ import argparse
 import signal
 import sys
 import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing import Pool
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from jepsen_like import guards
 from jepsen_like.checkers.history import dump
@@ -20,9 +22,22 @@ from jepsen_like.faults.schedule import FAMILIES, Fault, expand
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.report.timeline import page
 from jepsen_like.simulation.coverage import marks_reached, summary
-from jepsen_like.simulation.options import FLAGS, SETTINGS, Options, options_of, setting
+from jepsen_like.simulation.guide import Guide, Work
+from jepsen_like.simulation.options import (
+    FLAGS,
+    SETTINGS,
+    TESTERS,
+    Options,
+    branch,
+    options_of,
+    setting,
+    testers,
+)
 from jepsen_like.simulation.run import Outcome, run
 from jepsen_like.simulation.shrink import Reduced, shrink
+
+AHEAD: Final = 12
+"""Runs that are begun in advance for each further process: some take ten times as long as most."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,6 +45,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", type=int, default=20, help="how many seeds to run")
     parser.add_argument("--start", type=int, default=0, help="the first of them")
     parser.add_argument("--seed", type=int, help="run this seed only")
+    parser.add_argument(
+        "--branch",
+        type=branch,
+        metavar="SECOND:NUMBER",
+        help="let the run go another way from this second on (with --seed)",
+    )
     parser.add_argument(
         "--faults",
         default="all",
@@ -46,7 +67,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--replication", type=int, choices=(0, 1, 3, 5), help="nodes of each group; 0: all"
     )
     drawn.add_argument("--groups", type=int)
-    drawn.add_argument("--clients", type=int)
+    drawn.add_argument("--clients", type=int, help="workers; 0: the tester redis is alone")
+    drawn.add_argument("--testers", help=f"other clients: none, or some of {', '.join(TESTERS)}")
     drawn.add_argument(
         "--buggify",
         type=float,
@@ -105,10 +127,12 @@ def given(arguments: argparse.Namespace) -> dict[str, Any]:
     chosen = {name: value for name, value in chosen.items() if value is not None}
     if arguments.faults != "all":
         chosen["families"] = expand(x for x in arguments.faults.split(",") if x != "none")
+    if arguments.testers is not None:
+        chosen["testers"] = testers(arguments.testers)
     chosen["settings"] = tuple(map(setting, arguments.setting))
     without = tuple(name for name in arguments.without.split(",") if name)
     guards.chosen(*without)
-    return chosen | {"without": without}
+    return chosen | {"without": without, "branch": arguments.branch}
 
 
 def options_for(seed: int, arguments: argparse.Namespace) -> Options:
@@ -135,18 +159,18 @@ def command(arguments: argparse.Namespace) -> int:
         if arguments.shrink:
             return _shrink(arguments, options, faults)
         return _run_one(arguments, options, faults)
-    if arguments.shrink or arguments.schedule is not None:
-        return _unusable("--shrink and --schedule are about one run: give its --seed")
+    if arguments.shrink or arguments.schedule is not None or arguments.branch is not None:
+        return _unusable("--shrink, --schedule and --branch are about one run: give its --seed")
     seeds = range(arguments.start, arguments.start + arguments.seeds)
-    work = [(seed, options_for(seed, arguments)) for seed in seeds]
-    started, total = time.monotonic(), _Total(len(work))
+    guide = Guide((seed, options_for(seed, arguments)) for seed in seeds)
+    started, total = time.monotonic(), _Total(len(seeds))
     progress = ProgressLine()
     try:
-        for outcome in outcomes(work, arguments.jobs):
-            total.add(outcome)
+        for options, outcome in outcomes(guide, arguments.jobs):
+            total.add(outcome, options)
             progress.clear()
-            report(outcome, work[outcome.seed - arguments.start][1])
-            progress.show(total.progress, len(total.counts) / total.wanted)
+            report(outcome, options)
+            progress.show(total.progress, total.seeds / total.wanted)
     except KeyboardInterrupt:
         pass  # the summary says how many seeds were run
     progress.clear()
@@ -161,6 +185,8 @@ class _Total:
     """The results of many seeds. ``wanted`` is their number; fewer were run after Ctrl-C."""
 
     wanted: int
+    seeds: int = 0
+    branches: int = 0
     bad: int = 0
     undecided: int = 0
     virtual_s: float = 0.0
@@ -168,8 +194,10 @@ class _Total:
     check_s: float = 0.0
     counts: list[Counter[str]] = field(default_factory=list)
 
-    def add(self, outcome: Outcome) -> None:
-        """Add the result of a seed."""
+    def add(self, outcome: Outcome, options: Options) -> None:
+        """Add the result of a run."""
+        self.seeds += options.branch is None
+        self.branches += options.branch is not None
         self.bad += bool(outcome.violations)
         self.undecided += outcome.undecided
         self.virtual_s += outcome.virtual_s
@@ -186,23 +214,23 @@ class _Total:
     def progress(self) -> str:
         """The results so far, in a few words."""
         return (
-            f"{len(self.counts)}/{self.wanted} seeds, {self.bad} with violations,"
+            f"{self.seeds}/{self.wanted} seeds, {self.bad} with violations,"
             f" {self.speed:.0f} virtual s per s"
         )
 
     @property
     def status(self) -> int:
         """The exit status; 130, as of any program that Ctrl-C ended, when seeds are missing."""
-        if len(self.counts) < self.wanted and not self.bad:
+        if self.seeds < self.wanted and not self.bad:
             return 128 + signal.SIGINT
         return 1 if self.bad else 2 if self.undecided else 0
 
     def text(self, seconds: float) -> str:
         """The summary. ``seconds`` is how long all of it took."""
-        played = len(self.counts)
+        played, branches = self.seeds, f" and {self.branches} branches" * bool(self.branches)
         seeds = str(played) if played == self.wanted else f"stopped after {played} of {self.wanted}"
         return "\n".join(summary(self.counts)) + (
-            f"\n{seeds} seeds, {self.bad} with violations, {self.undecided} undecided;"
+            f"\n{seeds} seeds{branches}, {self.bad} with violations, {self.undecided} undecided;"
             f" {self.virtual_s:.0f} virtual s in {seconds:.0f} s"
             f" ({self.speed:.1f} virtual s per s of one core, checker {self.check_s:.1f} s)"
         )
@@ -213,11 +241,27 @@ def _unusable(message: str) -> int:
     return 2
 
 
-def outcomes(work: Sequence[tuple[int, Options]], jobs: int) -> Iterator[Outcome]:
-    """Run seeds, in ``jobs`` processes. They may end in another order."""
+def outcomes(guide: Guide, jobs: int) -> Iterator[tuple[Options, Outcome]]:
+    """Play all that ``guide`` chooses, in ``jobs`` processes. It hears of the runs in the order in
+    which it has chosen them, so that its choice does not depend on how long they take."""
+    begun: deque[tuple[Options, Callable[[], Outcome]]] = deque()
+    with _workers(jobs) as begin:
+        while True:
+            while len(begun) <= AHEAD * (jobs - 1) and (work := guide.next()) is not None:
+                begun.append((work[1], begin(work)))
+            if not begun:
+                return
+            options, wait = begun.popleft()
+            outcome = wait()
+            guide.note(outcome.seed, options, outcome.marks)
+            yield options, outcome
+
+
+@contextmanager
+def _workers(jobs: int) -> Iterator[Callable[[Work], Callable[[], Outcome]]]:
+    """A function that begins a run, and returns one that waits for its outcome."""
     if jobs <= 1:
-        for seed, options in work:
-            yield run(seed, options)
+        yield lambda work: partial(run, *work)
         return
     # Ctrl-C reaches all processes of a terminal. The workers inherit a mask that blocks it, since
     # this process ends them.
@@ -225,12 +269,12 @@ def outcomes(work: Sequence[tuple[int, Options]], jobs: int) -> Iterator[Outcome
     try:
         with Pool(jobs, maxtasksperchild=20) as pool:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            yield from pool.imap_unordered(_brief, work)
+            yield lambda work: pool.apply_async(_brief, (work,)).get
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _brief(work: tuple[int, Options]) -> Outcome:
+def _brief(work: Work) -> Outcome:
     """Run a seed, and leave out the history, which would be costly to send to the parent."""
     outcome = run(*work)
     outcome.history = []

@@ -24,7 +24,7 @@ import os
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
 from jepsen_like.simulation.process import Process
@@ -56,6 +56,13 @@ class _File:
     """Number of the write that last changed the size; 0 when a sync has covered it."""
     lock: tuple[Process, int] | None = None
     """The process that has locked the file, and its descriptor."""
+    failed: bool = False
+    """Whether its last sync has failed."""
+
+    def copy(self) -> _File:
+        """Another file with the same content, as durable as here."""
+        dirty, lost = self.dirty.copy(), self.lost.copy()
+        return _File(self.data.copy(), self.disk.copy(), dirty, lost, self.resized)
 
     def copy_sectors(self, sectors: Collection[int], source: bytearray, target: bytearray) -> None:
         """Copy sectors of ``source`` to ``target``, which is extended when it is shorter."""
@@ -75,6 +82,10 @@ class _File:
 
 class _Directory:
     """A directory. Its entries are found by their paths."""
+
+    def copy(self) -> _Directory:
+        """Another directory."""
+        return _Directory()
 
 
 _Node = _File | _Directory
@@ -134,6 +145,12 @@ class SimDisk:
         """Names of system calls, and how many of the next ones fail with EIO."""
         self.tear_next = False
         """The next power failure hits in the middle of a blocking call."""
+        self.flaky = 0.0
+        """Probability that the sync of a file fails, unless its last one has."""
+        self.failures = 0
+        """Number of system calls that have failed with EIO."""
+        self.before_change: Callable[[], None] = lambda: None
+        """Called when a system call is about to change something."""
 
     # -- what every system call passes
 
@@ -141,10 +158,12 @@ class SimDisk:
         """A system call begins. Raises its error, if it is to have one."""
         if self.errors and self.errors[call] > 0:
             self.errors[call] -= 1
+            self.failures += 1
             raise _error(errno.EIO)
 
     def change(self) -> None:
         """A system call is about to change something. A crash may come before."""
+        self.before_change()
         if self._countdown >= 0:
             self._countdown -= 1
             if self._countdown < 0:
@@ -231,7 +250,7 @@ class SimDisk:
 
     def sync(self, file: _File) -> None:
         """Make durable what was written before the running call began, and by that call."""
-        covered = self._covered(file)
+        covered, file.failed = self._covered(file), False
         if file.resized and self._in_time(file.resized):
             file.disk.extend(file.data[len(file.disk) :])
             del file.disk[len(file.data) :]
@@ -242,7 +261,7 @@ class SimDisk:
 
     def forget(self, file: _File) -> None:
         """A sync has failed: what it should have covered counts as clean, but is not durable."""
-        covered = self._covered(file)
+        covered, file.failed = self._covered(file), True
         file.lost.update(covered)
         for sector in covered:
             del file.dirty[sector]
@@ -302,7 +321,7 @@ class SimDisk:
 
     def heal(self) -> None:
         """End all faults."""
-        self.sync_seconds, self.free_bytes = self.usual_seconds, None
+        self.sync_seconds, self.free_bytes, self.flaky = self.usual_seconds, None, 0.0
         self.errors.clear()
         self.crash_after(-1, lambda: None)
 
@@ -369,6 +388,27 @@ class SimDisk:
             after[cut:end] = old[cut:end].ljust(end - cut, b"\0")
 
     # -- what would survive a power failure
+
+    def after_power_failure(self, generator: random.Random) -> SimDisk:
+        """A copy of this disk that has lost power now, perhaps in the middle of a write."""
+        copies: dict[_Node, _Node] = {}
+
+        def copy(node: _Node) -> _Node:
+            return copies.get(node) or copies.setdefault(node, node.copy())
+
+        disk = SimDisk(generator)
+        disk._durable = {path: copy(node) for path, node in self._durable.items()}
+        disk._changes = [replace(change, node=copy(change.node)) for change in self._changes]
+        disk.tear_next = generator.random() < 0.5
+        disk.power_failure()
+        return disk
+
+    @property
+    def rewrites_lost(self) -> bool:
+        """Whether a file is being written whose last sync has failed."""
+        return self.failures > 0 and any(
+            isinstance(file, _File) and file.failed and file.dirty for file in self.entries.values()
+        )
 
     def durable_paths(self) -> list[str]:
         """The paths of all files that would certainly be there after a power failure."""
@@ -503,7 +543,9 @@ class SimSystemCalls:
         return len(self._file(descriptor).data)
 
     def fdatasync(self, descriptor: int, /) -> None:
-        file = self._file(descriptor)
+        file, disk = self._file(descriptor), self._disk
+        if disk.flaky and not file.failed and disk.random.random() < disk.flaky:
+            disk.errors["fdatasync"] = 1
         try:
             if self._changes("fdatasync"):
                 self._disk.sync(file)

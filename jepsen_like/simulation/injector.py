@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from jepsen_like.faults.schedule import Fault
-from jepsen_like.simulation import disk_faults, network_faults, process_faults, raft_faults
+from jepsen_like.simulation import ambush, disk_faults, network_faults, process_faults, raft_faults
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.fault_context import Action, FaultContext
 
@@ -16,6 +16,7 @@ ACTIONS: Final[dict[str, Action]] = {
     **process_faults.ACTIONS,
     **raft_faults.ACTIONS,
     **disk_faults.ACTIONS,
+    **ambush.ACTIONS,
 }
 """Family of faults -> the function that carries it out."""
 

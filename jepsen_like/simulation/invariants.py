@@ -8,13 +8,15 @@
 - Every request is answered by its deadline.
 - What a client is told was not applied can never be committed. Only writes that may be applied
   twice are sent again when it is not known whether they were applied.
-- What is acknowledged is on disk (``durability``), and never forgotten (``promises``).
+- What is acknowledged is on disk (``durability``), would be found there (``rehearsals``), and is
+  never forgotten (``acknowledgements``).
+- Answers reach who has asked, and a leader reads only with a majority (``questions``).
 - No replica ever removes an entry from its log that it knows to be committed, not even for a
   moment.
 - Every replica has the results and the state of the reference model (``state_checker``).
 - The clock of a group, which is the highest timestamp in its committed log, runs no faster than
   the fastest of its nodes. Otherwise a key would expire before its time to live has passed.
-- The Unix time that nodes tell does not go back (``told_time``).
+- The Unix time that nodes tell does not go back (``monotonic_time``).
 
 ``InvariantChecker.check`` is called at short intervals; leaders are noticed when they report.
 """
@@ -32,10 +34,12 @@ from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
 from jepsen_like.simulation.durability import Durability
 from jepsen_like.simulation.freshness import Freshness
 from jepsen_like.simulation.monotonic_time import MonotonicTime
+from jepsen_like.simulation.questions import Questions
+from jepsen_like.simulation.rehearsals import Rehearsals
 from jepsen_like.simulation.state_checker import StateChecker
 from raftcache.cache.ops import Once, Result, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import SAME_DEADLINE_S, Batch
-from raftcache.cluster.messages import Kind
+from raftcache.cluster.messages import Forward, ForwardReply, Kind
 from raftcache.cluster.replica import Replica
 from raftcache.raft import messages as wire
 from raftcache.raft.log import Log
@@ -79,15 +83,22 @@ class InvariantChecker(Observer):
         self._durability: Durability | None = None
         if cluster.durable_mode:
             self._durability = Durability(cluster)
+            Rehearsals(cluster)
         self._acknowledgements = Acknowledgements(cluster)
         self._monotonic_time = MonotonicTime(cluster)
+        self._questions = Questions(cluster)
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         self._acknowledgements.on_message(node, sender, message)
+        self._questions.on_message(node, sender, message)
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
 
+    def on_forwarding(self, node: SimNode, sender: str, message: Forward | ForwardReply) -> None:
+        self._questions.on_message(node, sender, message)
+
     def on_node(self, node: SimNode) -> None:
+        self._questions.on_node(node)
         self._last[node.settings.node] = node
         for group, journal in node.journals.items():
             self._found[group, node.settings.node] = journal.last_index
@@ -97,9 +108,11 @@ class InvariantChecker(Observer):
 
     def on_read(self, node: SimNode, group: int, batch: Batch) -> None:
         self.freshness.on_read(group, batch)
+        self._questions.on_read(node, group, batch)
 
     def on_answer(self, node: SimNode, group: int, batch: Batch) -> None:
         self.freshness.on_answer(node, group, batch)
+        self._questions.on_answer(node, group, batch)
 
     def _forward(self, send: Callable[[str, Batch], bool], leader: str, batch: Batch) -> bool:
         """A node sends a batch of its clients to the leader."""

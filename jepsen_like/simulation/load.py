@@ -20,7 +20,7 @@ ATTEMPTS_S: Final = (0.3, ATTEMPT_S)
 """Time limits of attempts while there are faults. With the shorter one more requests reach nodes
 that are cut off."""
 AVOIDED_S: Final = (0.0, 0.0, 1.0)
-RATES: Final = (20.0, 50.0, 50.0, 140.0)
+RATES: Final = (10.0, 20.0, 20.0, 50.0, 50.0, 140.0)
 SHARES: Final = (0.1, 0.25, 0.5)
 RUSHES_S: Final = (0.0, 0.0, 0.0, 0.03)
 

@@ -22,9 +22,17 @@ _CALL: Final = re.compile(r'\b(buggify|mark)\(\s*"([^"]+)"')
 class Marks:
     """Decides which rare things happen, and counts them. A ``share`` of all marks takes part. Each
     mark draws from a generator of its own, so that a new one changes nothing for the others.
-    ``now()`` is the time in seconds."""
+    ``now()`` is the time in seconds. ``on_mark`` is called with each branch that is reached, and
+    how often it was."""
 
-    def __init__(self, seed: int, share: float, now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        seed: int,
+        share: float,
+        now: Callable[[], float],
+        on_mark: Callable[[str, int], None] = lambda name, times: None,
+    ) -> None:
+        self._on_mark = on_mark
         self._seed = seed
         self._share = share
         self._now = now
@@ -34,6 +42,8 @@ class Marks:
         self._drawn: dict[str, tuple[random.Random, float]] = {}
         self.counts: Counter[str] = Counter()
         """Mark -> how often it has fired or was reached."""
+        self.reached_at: dict[str, float] = {}
+        """Branch -> the time at which it was reached first."""
         self.over = False
         """Whether nothing rare may happen now: the cluster has to start or recover."""
 
@@ -61,6 +71,8 @@ class Marks:
     def mark(self, name: str) -> None:
         """Count a branch."""
         self.counts[name] += 1
+        self.reached_at.setdefault(name, self._now())
+        self._on_mark(name, self.counts[name])
 
 
 def all_marks() -> dict[str, str]:

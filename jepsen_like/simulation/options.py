@@ -15,19 +15,25 @@ import random
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from jepsen_like.faults.schedule import FAMILIES
 from jepsen_like.simulation.load import Load, drawn_load
 
-SECONDS: Final = (5.0, 8.0, 12.0, 12.0, 20.0, 40.0)
-"""Lengths of runs. Many short runs see more different clusters, a few long ones grow old. A run
-costs as much as 9 of its seconds before its first fault and after its last."""
-MOST_OPERATIONS: Final = 2000.0
-"""A run ends after so many operations at the latest: a few long ones under heavy load took nearly
-half of all CPU time."""
-NODES: Final = (1, 3, 3, 3, 3, 3, 3, 3, 3, 3, 5, 5)
-REPLICATION: Final = {1: (0,), 3: (0, 0, 0, 0, 0, 1), 5: (0, 3, 3)}
+SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
+"""Lengths of runs. Many short runs see more different clusters, a few long ones grow old."""
+MOST_OPERATIONS: Final = 800.0
+"""Faults end after about so many operations at the latest. Clients take nearly all CPU time: a
+second of an idle cluster costs as much as 6 of their operations."""
+TESTERS: Final = {"redis": 0.25, "http": 0.2, "rivals": 0.2, "scan": 0.2, "ttl": 0.5}
+"""Clients beside the workers, and the share of runs in which each kind takes part."""
+TESTER_RATE: Final = 30.0
+"""A kind of testers costs about as much as so many operations in a second."""
+ALONE: Final = 0.06
+"""Share of runs with no other client than the one that asks every command. It also deletes all keys
+and counts them there."""
+NODES: Final = (1, 3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 5)
+REPLICATION: Final = {1: (0,), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
 """Nodes of each group (0: all), by the number of nodes."""
 GROUPS: Final = (1, 1, 2, 2, 2, 3, 4)
 CLIENTS: Final = (1, 3, 6, 6, 6, 12, 24)
@@ -35,7 +41,7 @@ SLOWNESS: Final = (1.0, 1.0, 5.0, 20.0)
 """Factors by which network and disks are slow: 1 is 0.4 ms for a packet and 1 ms for a sync. While
 they are slow more is under way, which a crash or a cut can hit."""
 BUGGIFY: Final = (0.0, 0.1, 0.3, 0.6)
-"""Shares of the marks ``rare`` that take part (``raftcache.runtime.buggify``)."""
+"""Shares of the marks ``buggify`` that take part (``raftcache.runtime.buggify``)."""
 SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     # Most clusters have none: encryption takes a tenth of an idle cluster's time.
     "secret": (None, None, None, "a secret of the simulation"),
@@ -48,6 +54,17 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     "lease_duration": (0.05, 0.2, 0.2, 0.26),
 }
 """Settings of the nodes, and the values that a seed chooses from."""
+
+
+class Branch(NamedTuple):
+    """A run that is the same as that of its seed until the second ``at``, and then one of those
+    that might have been (``guide``)."""
+
+    at: float
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.at}:{self.number}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,16 +81,20 @@ class Options:
     families: tuple[str, ...] = FAMILIES
     """Families of faults that may take part; the seed's schedule has some of them."""
     clients: int = 6
+    """Number of workers. With none, the tester ``redis`` is alone."""
+    testers: tuple[str, ...] = tuple(TESTERS)
+    """Other kinds of clients that take part."""
     load: Load = Load()  # noqa: RUF009  (immutable)
     """Rate and keys of the clients."""
     slowness: float = 1.0
     """Factor by which packets and syncs take longer than in a good machine room."""
     buggify: float = 0.0
-    """Share of the code's marks ``rare`` that take part."""
+    """Share of the code's marks ``buggify`` that take part."""
     settings: tuple[tuple[str, Any], ...] = ()
     """Settings of the nodes that are not the default."""
     without: tuple[str, ...] = ()
     """Names of guards that are switched off (``jepsen_like.guards``)."""
+    branch: Branch | None = None
 
     def command(self, seed: int) -> str:
         """The command line that replays a run of these options. It has flags for what the seed
@@ -90,6 +111,8 @@ class Options:
                 words.append(flag(value))
         if self.without:
             words.append(f"--without {','.join(self.without)}")
+        if self.branch is not None:
+            words.append(f"--branch {self.branch}")
         return " ".join(words)
 
 
@@ -101,6 +124,7 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "families": lambda value: f"--faults {','.join(value) or 'none'}",
     "seconds": lambda value: f"--seconds {value:g}",
     "clients": lambda value: f"--clients {value}",
+    "testers": lambda value: f"--testers {','.join(value) or 'none'}",
     "buggify": lambda value: f"--buggify {value:g}",
 }
 """Field of ``Options`` -> the flag that fixes it, in the order of drawing."""
@@ -118,6 +142,20 @@ def setting(text: str) -> tuple[str, Any]:
     return name, values[value]
 
 
+def testers(text: str) -> tuple[str, ...]:
+    """Some of ``TESTERS``, from a list with commas. ``ValueError`` with a message for others."""
+    names = set(text.split(",")) - {"none"}
+    if not names <= TESTERS.keys():
+        raise ValueError(f"--testers {text}: they are none, or some of {', '.join(TESTERS)}")
+    return tuple(name for name in TESTERS if name in names)
+
+
+def branch(text: str) -> Branch:
+    """A branch from ``SECOND:NUMBER``. ``ValueError`` for anything else."""
+    at, _, number = text.partition(":")
+    return Branch(float(at), int(number))
+
+
 def options_of(seed: int, given: Mapping[str, Any]) -> Options:
     """The options of a seed. ``given`` has those that the user has chosen; of the settings it may
     have some."""
@@ -128,13 +166,18 @@ def options_of(seed: int, given: Mapping[str, Any]) -> Options:
     least = given.get("replication", 0)
     nodes = given.get("nodes") or choice("nodes", [size for size in NODES if size >= least])
     load = drawn_load(random.Random(f"{seed}/load"))
+    draw = random.Random(f"{seed}/testers")
+    alone = draw.random() < ALONE
+    kinds = tuple(name for name, share in TESTERS.items() if draw.random() < share)
+    longest_s = round(MOST_OPERATIONS / (load.rate + TESTER_RATE * len(kinds)), 1)
     options = Options(
         nodes=nodes,
         replication=choice("replication", REPLICATION[nodes]),
         groups=choice("groups", GROUPS),
         durable=choice("durable", (True, False)),
-        seconds=min(choice("seconds", SECONDS), MOST_OPERATIONS / load.rate),
-        clients=choice("clients", CLIENTS),
+        seconds=min(choice("seconds", SECONDS), longest_s),
+        clients=0 if alone else choice("clients", CLIENTS),
+        testers=kinds,
         load=load,
         slowness=choice("slowness", SLOWNESS),
         buggify=choice("buggify", BUGGIFY),

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.faults.partitions import Pair, both_ways
+from jepsen_like.simulation.ambush import strike
 from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.fault_context import POLL_S, Action, FaultContext
-from jepsen_like.simulation.network_faults import reset
 from raftcache.cache.ops import Result, Status
 
 REIGNS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.02, 0.3)
@@ -166,25 +166,10 @@ class SnapshotFault:
             return
         self._left -= 1
         context.cluster.counts["snapshots disturbed"] += 1
-        name, seconds = receiver.settings.node, draw.choice((0.05, 0.3, 1.0))
-        kind = draw.choice(("crash", "crash", "crash sender", "reset", "cut", "transfer", "pause"))
-        context.log(f"snapshot from {sender} to {name}: {kind}")
-        if kind in ("crash", "crash sender"):
-            process = context.cluster.process(name if kind == "crash" else sender)
-            if process is not None:
-                crash = context.crash_of(process.name, draw.random() < 0.7, seconds)
-                process.crash_after(draw.randint(1, 60), crash)
-        elif kind == "reset":
-            context.after(0.0, lambda: reset(context, name, sender))
-        elif kind == "cut":
-            pairs = both_ways([name], [sender])
-            context.cluster.network.block_all(pairs)
-            context.after(seconds, lambda: context.cluster.network.unblock(*pairs))
-        elif kind == "transfer":
+        if draw.random() < 0.15:
             transfer(context, draw, 1.0)
         else:
-            receiver.process.pause()
-            context.after(seconds, receiver.process.resume)
+            strike(context, draw, receiver.name, sender)
 
 
 ACTIONS: Final[dict[str, Action]] = {

@@ -1,6 +1,6 @@
 """One simulated run, from the first start of the nodes to the verdict.
 
-The order of events: all nodes start. Faults happen from second 1 to second ``seconds``. Everything
+The order of events: all nodes start. Faults happen until second ``seconds``. Everything
 is repaired, and nodes that are down are started. Within a few seconds every node has to serve
 writes and linearizable reads of every group, and operations that begin later have to succeed. The
 clients stop, all keys are read through every node, and all replicas have to be equal. Finally the
@@ -14,7 +14,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 from unittest.mock import patch
 
@@ -34,6 +34,7 @@ from jepsen_like.simulation.clients import Clients
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
+from jepsen_like.simulation.commands.rivals import Rivals
 from jepsen_like.simulation.injector import Injector
 from jepsen_like.simulation.invariants import InvariantChecker
 from jepsen_like.simulation.knobs import small_knobs
@@ -66,16 +67,19 @@ SLACK_NS: Final = 2_000_000
 """Clocks are read in milliseconds."""
 MOST_VIOLATIONS: Final = 20
 """More violations of a run are not reported."""
-ALONE: Final = 0.12
-"""Share of runs with no other client than the one that asks every command. It also deletes all keys
-and counts them there."""
 TESTERS: Final = (1, 2, 4)
-"""Number of clients that try every command, and of those that try every path of the HTTP API."""
+"""Number of clients of a protocol that try all of its commands."""
+RESTING: Final = 0.8
+"""Share of runs whose clients rest while the cluster recovers, which took a third of all time."""
+BUSY_S: Final = 0.3
+"""They go on for so long after the last fault, or after a node was lost."""
 WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Bytes on their way in each direction of a connection. With few, connections are often full."""
 BEATS_S: Final = (0.0, 0.0, 0.003)
 """``Links.beat``: with one, requests of several clients often share a batch."""
-SELF_CHECKING: Final = (ScanClient, TtlClient)
+STRICT: Final = {"redis": RedisTester, "http": HttpTester}
+SELF_CHECKING: Final = {"scan": ScanClient, "ttl": TtlClient}
+"""With ``rivals``, the kinds of ``Options.testers``."""
 
 
 @dataclass(slots=True)
@@ -93,6 +97,8 @@ class Outcome:
     """CPU seconds of the checkers."""
     undecided: bool = False
     """Whether the checker ran out of time."""
+    marks: dict[str, float] = field(default_factory=dict)
+    """The time at which each mark of the code was reached first."""
     history: list[Operation] = field(default_factory=list)
     report: Report = Report()  # noqa: RUF009  (immutable)
 
@@ -115,7 +121,14 @@ class Outcome:
 def drawn(seed: int, options: Options) -> list[Fault]:
     """The faults that a seed draws."""
     families = applicable(options.families, options.nodes, options.durable)
-    return schedule(Scheduler(f"sim/{seed}").generator("faults"), options.seconds, families)
+    generator = Scheduler(f"sim/{seed}").generator
+    faults = schedule(generator("faults"), options.seconds, families)
+    if options.branch is None:
+        return faults
+    at, draw = options.branch.at, generator(f"faults/{options.branch}")
+    if "ambush" in families and at < options.seconds and draw.random() < 0.5:
+        faults = sorted([*faults, Fault(at, BUSY_S, "ambush", 0)], key=lambda fault: fault.start)
+    return [x if x.start < at else replace(x, seed=draw.getrandbits(32)) for x in faults]
 
 
 class Participant(Protocol):
@@ -144,7 +157,7 @@ class Run:
     ) -> None:
         self.options = options
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
-        self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
+        self.marks = Marks(seed, options.buggify, lambda: scheduler.now, self._on_mark)
         scheduler.trace = trace
         self.cluster = Cluster(
             scheduler,
@@ -157,6 +170,8 @@ class Run:
         self.cluster.slow_hardware(options.slowness)
         network, draw = self.cluster.network, scheduler.generator("network settings")
         network.window, network.beat = draw.choice(WINDOWS), draw.choice(BEATS_S)
+        if options.branch is not None:
+            scheduler.call_at(options.branch.at, network.random.seed, f"{seed}/{options.branch}")
         scheduler.together = network.beat > 0.0
         self.faults = drawn(seed, options) if faults is None else faults
         if any(fault.family == "replay" for fault in self.faults):
@@ -173,22 +188,29 @@ class Run:
         """Participants whose requests may not fail once the cluster has recovered."""
         self.participants: list[Participant] = [self.clients]
         self.fillers: list[Filler] = []
-        if scheduler.generator("alone").random() < ALONE:
+        self.rivals = Rivals(self.cluster, self.target, self.invariants.state_checker.commits)
+        if not options.clients:
             other_keys = self._probe_keys()
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
             self.participants = [*self.strict]
             return
         count = scheduler.generator("askers").choice(TESTERS)
-        for number in range(1, count + 1) if count > 1 else (0,):  # number 0 is alone
-            self.strict.append(RedisTester(number, self.cluster, self.target))
-            self.strict.append(HttpTester(number, self.cluster, self.target))
+        numbers = range(1, count + 1) if count > 1 else (0,)  # number 0 is alone
+        for kind in options.testers:
+            if kind in STRICT:
+                self.strict += [STRICT[kind](n, self.cluster, self.target) for n in numbers]
+            elif kind in SELF_CHECKING:
+                self.participants.append(SELF_CHECKING[kind](self.cluster, self.target))
+            else:
+                self.participants.append(self.rivals)
         self.participants += self.strict[1:]
-        self.participants += [
-            client_type(self.cluster, self.target) for client_type in SELF_CHECKING
-        ]
         if small:
             self.fillers = [Filler(self.cluster, self.target)]
             self.participants += self.fillers
+
+    def _on_mark(self, name: str, times: int) -> None:
+        if self.cluster.on_mark is not None:
+            self.cluster.on_mark(name, times)
 
     def play(self) -> None:
         """Run everything, but do not judge the history."""
@@ -234,6 +256,7 @@ class Run:
         scheduler.run_until(lambda: not self.invariants.converged(), scheduler.now + 3.0)
         self.invariants.check()
         self.invariants.state_checker.check()
+        self.rivals.judge()
         for problem in self.invariants.converged():
             scheduler.violation("replicas do not converge", problem)
 
@@ -277,7 +300,12 @@ class Run:
         first start."""
         started = len(self._ready) == len(self.cluster.names)
         patience_s = RECOVERY_S if started else START_S
-        self.scheduler.run(self.scheduler.now + patience_s - PROBE_S)
+        probe_at = self.scheduler.now + patience_s - PROBE_S
+        self.scheduler.run(self.scheduler.now + BUSY_S)
+        if self.scheduler.generator("rest").random() < RESTING:
+            self.target.rest_until = probe_at + PROBE_S
+            self.clients.rest()
+        self.scheduler.run(probe_at)
         self._probe(names)
 
     def _check(self) -> None:
@@ -419,6 +447,7 @@ def _run(
         callbacks=scheduler.callbacks,
         virtual_s=scheduler.now,
         cpu_s=time.process_time() - started,
+        marks=playing.marks.reached_at,
         history=history,
     )
     punctual_from = playing.clients.succeeds_from or math.inf

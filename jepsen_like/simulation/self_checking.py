@@ -81,7 +81,7 @@ class SelfCheckingClient:
         raise NotImplementedError
 
     async def _pause(self) -> None:
-        await asyncio.sleep(self._random.uniform(*PAUSES_S))
+        await self._target.think(self._random.uniform(*PAUSES_S))
 
     async def _ask(self, *command: str) -> Any:
         """The reply of a random node to a command; ``Refused`` or ``Unknown``."""

@@ -28,6 +28,7 @@ from jepsen_like.reference.drawing import Drawing
 from jepsen_like.reference.model import answer
 from jepsen_like.simulation.at_most_once import AtMostOnce
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.commits import Commits
 from raftcache.cache import Machine, Restoring
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (
@@ -99,7 +100,10 @@ class StateChecker:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._outcomes = AtMostOnce(cluster.scheduler)
-        self.groups = [_Group(cluster, self._outcomes, n) for n in range(cluster.groups)]
+        self.commits = Commits(cluster.scheduler)
+        self.groups = [
+            _Group(cluster, self._outcomes, self.commits, group) for group in range(cluster.groups)
+        ]
 
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
@@ -193,9 +197,12 @@ class StateChecker:
 class _Group:
     """The model of one group, and what it has seen."""
 
-    def __init__(self, cluster: Cluster, outcomes: AtMostOnce, group: int) -> None:
+    def __init__(
+        self, cluster: Cluster, outcomes: AtMostOnce, commits: Commits, group: int
+    ) -> None:
         self._scheduler = cluster.scheduler
         self._outcomes = outcomes
+        self._commits = commits
         self._group = group
         self._model = Model()
         self.index = 0
@@ -366,7 +373,9 @@ class _Group:
                 self._until[key, old] = self.index
         for key, entry in self._model.stored:
             self._stored[entry.version, key] = entry
-        for op, result in zip(command.operations(), results, strict=True):
+        changes = self._model.changes
+        for op, result, change in zip(command.operations(), results, changes, strict=True):
+            self._commits.on_operation(self._group, op, change)
             self._outcomes.applied(op, result)
             for part, its in parts(op, result):
                 if its.version and its.status <= Status.CREATED:

@@ -57,6 +57,8 @@ class SimTarget:
         self._last = 0
         self.running = 0
         """Number of clients with requests that have not ended."""
+        self.rest_until = 0.0
+        """Clients begin no requests before this time."""
         self._calm_since = dict.fromkeys(cluster.names, 0.0)
         self._processes: dict[str, Process | None] = {}
         self.nodes = cluster.names
@@ -82,6 +84,12 @@ class SimTarget:
 
         loop = self.process.loop
         self.process.call_soon(lambda: loop.create_task(coroutine).add_done_callback(ended))
+
+    async def think(self, seconds: float) -> None:
+        """Pause between two requests of a client, and for as long as clients rest."""
+        await asyncio.sleep(seconds)
+        if (left_s := self.rest_until - self._scheduler.now) > 0.0:
+            await asyncio.sleep(left_s)
 
     def note_calm(self) -> None:
         """Note which nodes run normally now. Called at short intervals."""

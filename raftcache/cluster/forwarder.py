@@ -27,7 +27,7 @@ from raftcache.config.limits import Limits
 from raftcache.raft.messages import WireError
 from raftcache.raft.peers import Peers
 from raftcache.raft.proposals import Outcome
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 SILENT_S: Final = 0.4
@@ -212,6 +212,7 @@ class Forwarder:
         results: Results,
     ) -> None:
         if self._peers.incarnation_of(node) != incarnation:
+            mark("answer due to a process that has ended")
             return  # the node has restarted, and numbers its messages from 1 again
         most_in_part = -1 if len(results) > 1 and buggify("answer in pieces") else PART_BYTES
         if results.size > most_in_part:

@@ -39,7 +39,7 @@ from raftcache.cluster.replica import Replica
 from raftcache.cluster.router import Router
 from raftcache.cluster.slices import Slice, cut, is_long, results_of
 from raftcache.cluster.slots import SlotMap
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 LIFETIME_MS: Final = 10_000
@@ -60,7 +60,7 @@ RECOVER_SLICE_MS: Final = 100
 """Or after so long for each slice, if that is more."""
 SLICE_S: Final = 0.1
 """Further time that a transaction may take for each further slice of a group."""
-_TXN_BYTES: Final = 16
+TXN_BYTES: Final = 16
 
 _UNHEARD: Final = frozenset((Status.UNKNOWN, Status.ANSWER_TOO_LARGE))
 """Votes that may be a yes."""
@@ -191,7 +191,7 @@ class Transactions:
     def _recover_late(self, replica: Replica) -> None:
         now_ms = replica.clock.now_ms()
         for vote_id, transaction in replica.machine.participant.prepared.items():
-            txn, voters = vote_id[:_TXN_BYTES], transaction.groups
+            txn, voters = vote_id[:TXN_BYTES], transaction.groups
             late_ms = transaction.since_ms + max(RECOVER_MS, RECOVER_SLICE_MS * len(voters))
             if txn in self.coordinated:
                 continue
@@ -271,9 +271,9 @@ class Coordinator:
                 self._prepare(in_turn=False)
             return
         kept = all(
-            unchanged(mark, now.version, now.number)
+            unchanged(version, now.version, now.number)
             for each, answer in zip(self._slices, answers, strict=True)
-            for (_, mark), now in zip(each.watched, answer.parts[len(each.ops) :], strict=True)
+            for (_, version), now in zip(each.watched, answer.parts[len(each.ops) :], strict=True)
         )
         parts = self._results(answers) if kept else ()
         self._finish((Result(Status.OK if kept else Status.PRECONDITION_FAILED, parts=parts),))
@@ -282,7 +282,7 @@ class Coordinator:
 
     def _prepare(self, *, in_turn: bool) -> None:
         """Have all groups vote: at once, or each after the one before has said yes."""
-        owner, txn = self._owner, self._owner.runtime.random.randbytes(_TXN_BYTES)
+        owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         numbers = [each.group for each in self._slices]
         voters = owner.voters(numbers)
         owner.coordinated.add(txn)
@@ -308,6 +308,7 @@ class Coordinator:
         commit = statuses == {Status.OK}
         # Nobody has said no, but somebody was not heard: the logs know, and ``recover`` asks them.
         if not commit and statuses <= {Status.OK, *_UNHEARD} and len(votes) == len(voters):
+            mark("vote not heard")
             owner.recover(txn, voters)
             self._finish((Result(Status.UNAVAILABLE if self._reads else Status.UNKNOWN),))
             return

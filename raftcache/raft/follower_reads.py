@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftcache.raft import messages as wire
 from raftcache.raft.batching import BatchLimits, InFlight
 from raftcache.raft.read_index import Confirmed
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 
 if TYPE_CHECKING:
@@ -156,6 +156,7 @@ class FollowerReads:
 
         def answer(ok: bool) -> None:
             if self._connection.get(node, 0) != connection:
+                mark("read index due on a connection that has ended")
                 return
             index = self._group.applied_index if ok else 0
             if ok:
@@ -165,6 +166,7 @@ class FollowerReads:
         if not self._group.is_leader or buggify("read index refused"):
             answer(False)
         elif message.term != self._log.term or not self._reads.confirm_by_follower(answer):
+            mark("read index waits for a round")
             self._reads.confirm(answer)
 
     def on_reply(self, node: str, message: wire.ReadIndexReply) -> None:

@@ -321,6 +321,8 @@ class RaftGroup:
             self.follower_reads.remind()
         trim(self)
         if self.log.snapshot_due:
+            if self.applied_index < self.commit_index:
+                mark("snapshot stored while committed entries wait")
             self.runtime.spawn(self.snapshots.store(), f"store snapshot {self.id}")
         if self._due:
             self.schedule()

@@ -363,6 +363,8 @@ class Replication:
         pairs: list[tuple[bytes, int]],
     ) -> None:
         """Have PySyncObj replace everything after ``previous`` by ``pairs``."""
+        if previous < self._log.last_index:
+            mark("tail of a deposed leader replaced")
         entries = [(pair[0], previous + 1 + i, pair[1]) for i, pair in enumerate(pairs)]
         place = previous, previous_term
         next_index, replaced = self._engine.replace(node, message.term, *place, entries)
@@ -400,6 +402,8 @@ class Replication:
     def on_verified(self, node: str, term: int, index: int, commit: int) -> None:
         """The log is known to equal that of ``node``, the leader of ``term``, up to ``index``."""
         self.follow(node, term)
+        if index < min(commit, self._log.last_index):
+            mark("commit index beyond what is verified of a longer log")
         self._group.commit(min(commit, index))
         self._acknowledge(node, self._log.term, index + 1)
 

@@ -293,6 +293,8 @@ class SnapshotTransfer:
             return
         self._incoming = None
         if not self._known(first):
+            if self._group.applied_index < self._group.commit_index:
+                mark("snapshot installed while committed entries wait")
             self._machine.install(restored)
             self._log.install(header)
             self.received += 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 from collections import deque
@@ -79,7 +78,7 @@ class HttpTester:
 
     async def _run(self) -> None:
         while not self._stopped:
-            await asyncio.sleep(self._draw.expovariate(1.0 / self._think_s))
+            await self._target.think(self._draw.expovariate(1.0 / self._think_s))
             if not self._hung_up:  # connections may have died of faults, and nobody has noticed
                 self._hung_up = True
                 for connection in self._connections.values():

@@ -887,6 +887,12 @@ def _swap(w: World, keys: tuple[bytes, ...], argv: tuple[bytes, ...]) -> Any:
     return [b"swapped", len(one or b""), len(other or b"")]
 
 
+def _skew(w: World, keys: tuple[bytes, ...], argv: tuple[bytes, ...]) -> Any:
+    other = w.value(keys[1])
+    w.put(keys[0], argv[0])
+    return other
+
+
 def _extend(w: World, keys: tuple[bytes, ...], argv: tuple[bytes, ...]) -> Any:
     if w.value(keys[0]) is None:
         return b"false"
@@ -918,6 +924,9 @@ return 0""": (1, ("value",), _release),
 if other then redis.call('SET', KEYS[1], other) else redis.call('DEL', KEYS[1]) end
 if one then redis.call('SET', KEYS[2], one) else redis.call('DEL', KEYS[2]) end
 return {'swapped', one and #one or 0, other and #other or 0}""": (2, ("value",), _swap),
+    b"""local other = redis.call('GET', KEYS[2])
+redis.call('SET', KEYS[1], ARGV[1])
+return other""": (2, ("value",), _skew),
     b"""local value = redis.call('GET', KEYS[1])
 if value then redis.call('PEXPIRE', KEYS[1], ARGV[1]) return type(value) end
 return tostring(value)""": (1, ("ms",), _extend),

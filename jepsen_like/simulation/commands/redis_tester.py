@@ -156,7 +156,7 @@ class RedisTester:
 
     async def _run(self) -> None:
         while not self._stopped:
-            await asyncio.sleep(self._draw.expovariate(1.0 / self._think_s))
+            await self._target.think(self._draw.expovariate(1.0 / self._think_s))
             if not self._hung_up:  # connections may have died of faults, and nobody has noticed
                 self._hung_up = True
                 for number in list(self._wires):

@@ -203,13 +203,18 @@ class World:
             yield reply, world
         raise UndecidedError
 
-    def _at(self, when: Moment, connection: int, path: Sequence[bool]) -> World:
+    def copy(self) -> World:
+        """An independent copy, between two commands."""
         world = World()
         world.databases = {number: dict(keys) for number, keys in self.databases.items()}
         world.scripts, world.forgot_at = dict(self.scripts), self.forgot_at
         world.sessions = {number: each.copy() for number, each in self.sessions.items()}
         world.other_keys, world.turns = self.other_keys, dict(self.turns)
         world.version, world._removed = self.version, dict(self._removed)
+        return world
+
+    def _at(self, when: Moment, connection: int, path: Sequence[bool]) -> World:
+        world = self.copy()
         world.when, world._path = when, path
         world.session = world.sessions.setdefault(connection, Session())
         return world

@@ -1,0 +1,66 @@
+"""Faults that wait for a bad moment: a node is struck just when something rare happens in it.
+
+What is rare lasts for milliseconds, so that faults at random times hardly ever meet it. The code
+itself says when it is there (``raftcache.runtime.buggify.mark``): a new mark is a new ambush.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import Final
+
+from jepsen_like.faults.partitions import both_ways
+from jepsen_like.simulation.fault_context import Action, FaultContext
+from jepsen_like.simulation.network_faults import reset
+
+STRIKES: Final = ("crash", "crash", "crash other", "reset", "cut", "isolate", "pause", "disk")
+
+
+def strike(context: FaultContext, draw: random.Random, name: str, other: str) -> None:
+    """Let something happen to a node that is in a callback now, or between it and an ``other``
+    one."""
+    cluster, kind = context.cluster, draw.choice(STRIKES)
+    seconds = draw.choice((0.0, 0.05, 0.3, 1.0))
+    context.log(f"{name} is struck, beside {other}: {kind}")
+    victim = other if kind == "crash other" else name
+    process = cluster.process(victim)
+    crash = context.crash_of(victim, draw.random() < 0.6, seconds)
+    if process is None:
+        return
+    if kind in ("crash", "crash other"):
+        process.crash_after(draw.randint(1, draw.choice((3, 60))), crash)
+    elif kind == "reset":
+        context.after(0.0, lambda: reset(context, name, other))
+    elif kind in ("cut", "isolate"):
+        pairs = both_ways([name], [other] if kind == "cut" else context.others(name))
+        cluster.network.block_all(pairs)
+        context.after(seconds, lambda: cluster.network.unblock(*pairs))
+    elif kind == "pause":
+        process.pause()
+        context.after(seconds, process.resume)
+    elif draw.random() < 0.5:
+        cluster.disks[name].errors["fdatasync"] += 1
+    else:
+        cluster.disks[name].crash_after(draw.randrange(6), crash)
+
+
+def _ambush(context: FaultContext, draw: random.Random, seconds: float) -> None:
+    """Strike nodes that reach a mark: the less often it was reached in this run, the likelier."""
+    cluster, struck = context.cluster, Counter[str]()
+
+    def on_mark(mark: str, times: int) -> None:
+        node = context.scheduler.current
+        if context.over or node is None or node.name not in cluster.names or struck[mark]:
+            return
+        if draw.random() * times < 1.0:
+            struck[mark] += 1
+            cluster.counts["ambushes"] += 1
+            context.log(f"{node.name} has reached {mark!r}")
+            strike(context, draw, node.name, draw.choice(context.others(node.name) or [node.name]))
+
+    cluster.on_mark = on_mark
+    context.after(seconds, lambda: setattr(cluster, "on_mark", None))
+
+
+ACTIONS: Final[dict[str, Action]] = {"ambush": _ambush}
