@@ -294,15 +294,13 @@ class ClientConnection(Client):
             self._pushed = []
         self.go_on()
 
-    def push(self, message: bytes) -> bool:
-        """Write something that is no reply, after the replies to earlier requests. False: the
-        client has gone."""
+    def push(self, message: bytes) -> None:
+        """Write something that is no reply, after the replies to earlier requests."""
         if message and self.busy:
             self._pushed.append(message)
         elif message:
             self._writer.add((message,))
             self.go_on()
-        return self.transport is not None
 
     @property
     def keeps_up(self) -> bool:

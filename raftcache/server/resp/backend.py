@@ -68,6 +68,8 @@ class Backend:
         """Clients that are told of all commands (``commands.monitor``), if there are any."""
         self.pause: Any = None
         """Says which commands have to wait (``commands.pause``), if some do."""
+        self.on_gone: list[Callable[[Session], None]] = []
+        """Called for each client whose connection has ended, so that nobody keeps its session."""
 
     def shared(self, kind: Callable[[Backend], _Shared]) -> _Shared:
         """The node's only object of class ``kind``, such as its ``SlowLog``; made at the first

@@ -147,6 +147,8 @@ class Connection(ClientConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._backend.pause is not None:
             self._backend.pause.forget(self._go_on_after_pause)
+        for forget in self._backend.on_gone:
+            forget(self.session)
         super().connection_lost(exc)
 
     def hang_up(self) -> None:

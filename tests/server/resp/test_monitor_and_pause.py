@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raftcache.server.resp.commands.monitor import MOST_MONITORS
 from tests.cluster.conftest import Stage
 
 from .conftest import Served
@@ -101,6 +102,14 @@ async def test_a_monitor_that_ends_without_having_read_is_forgotten(served: Serv
     async with asyncio.timeout(30):
         while served.server.backend.monitors is not None:
             await slow.send()
+
+
+def test_monitors_that_have_gone_leave_their_places_to_others() -> None:
+    first = Client(Stage(durable=False), "n1")
+    for _ in range(MOST_MONITORS + 1):
+        monitor = first.another()
+        assert monitor.ask(("MONITOR",)) == [b"+OK\r\n"]
+        monitor.close()
 
 
 async def _until_gap(monitor: Wire, lines: list[bytes]) -> int:

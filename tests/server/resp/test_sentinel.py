@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 
 import pytest
 from redis.asyncio.sentinel import Sentinel
@@ -56,6 +58,19 @@ def test_subscribers_hear_which_node_has_gone() -> None:
     assert all(event.startswith(head) for event in events)
     names = [event.splitlines()[-1].removesuffix(b" host 3 host 2") for event in events]
     assert names == [b"mymaster", b"raftcache", b"cache"]
+
+
+def test_a_subscriber_that_has_gone_is_not_kept() -> None:
+    stage = Stage(durable=False)
+    server = front_end(stage, "n2")
+    client = Client(stage, "n2", server)
+    client.ask(("SUBSCRIBE", "+switch-master"))
+    (connection,) = [weakref.ref(session.connection) for session in server.backend.sessions()]
+    client.close()
+    del client
+    stage.wait(1.0)
+    gc.collect()
+    assert connection() is None
 
 
 def test_a_made_up_service_name_tells_others_no_other_address() -> None:

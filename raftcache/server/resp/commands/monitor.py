@@ -40,9 +40,12 @@ class Monitors:
         """The clients, each with the number of commands that it has missed lately."""
         self._lines: list[bytes] = []
         """Commands of this turn of the event loop."""
+        backend.on_gone.append(self.remove)
 
     def add(self, session: Session) -> None:
         """Tell this client from now on."""
+        if session.connection is None or session.connection.transport is None:
+            return  # it has gone while its transaction was under way
         if len(self._missed) >= MOST_MONITORS:
             raise RedisError(f"ERR at most {MOST_MONITORS} clients of a node monitor it")
         self._missed.setdefault(session, 0)
@@ -75,9 +78,8 @@ class Monitors:
         lines, self._lines = self._lines, []
         told = b"".join(lines)
         for session, missed in list(self._missed.items()):
-            if session.connection is None or not session.connection.push(b""):
-                self.remove(session)  # it has gone
-            elif not session.connection.keeps_up:
+            assert session.connection is not None
+            if not session.connection.keeps_up:
                 self._missed[session] += len(lines)
             elif missed:
                 self._missed[session] = 0

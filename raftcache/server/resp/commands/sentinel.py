@@ -60,6 +60,7 @@ class Announcements:
         self._missed: frozenset[str] = frozenset()
         """Nodes that were not connected at the last look, if this node was ready then."""
         self._running = False
+        backend.on_gone.append(self._forget)
 
     def names(self) -> list[str]:
         """The service names that clients may use: any, but some look for theirs in a list."""
@@ -74,6 +75,9 @@ class Announcements:
             self._running = True
             self._known, self._missed = _connected(self._backend), frozenset()
             self._backend.call_later(WATCHED_S, self._look)
+
+    def _forget(self, session: Session) -> None:
+        self._sessions.pop(session, None)
 
     def _look(self) -> None:
         for session in [x for x in self._sessions if not x.subscribed]:
@@ -101,22 +105,21 @@ class Announcements:
                 (host, port), (_, here, here_port) = addresses[node], found
                 text = f"{name} {host} {port} {here} {here_port}".encode()
                 for session in [*self._sessions]:
-                    if not _tell(session, b"+switch-master", text):
-                        del self._sessions[session]
+                    _tell(session, b"+switch-master", text)
         self._known -= gone
 
 
-def _tell(session: Session, channel: bytes, text: bytes) -> bool:
-    """Send an event to a subscriber. False: the client has gone."""
+def _tell(session: Session, channel: bytes, text: bytes) -> None:
+    """Send an event to a subscriber."""
     if session.connection is None:
-        return False
+        return
     parts: list[bytes] = []
     if channel in session.subscribed:
         parts = [b"message", channel, text]
     elif b"*" in session.subscribed:
         parts = [b"pmessage", b"*", channel, text]
     head = b">%d\r\n" if session.resp3 else b"*%d\r\n"
-    return session.connection.push(head % len(parts) + b"".join(map(bulk, parts)) if parts else b"")
+    session.connection.push(head % len(parts) + b"".join(map(bulk, parts)) if parts else b"")
 
 
 def _connected(backend: Backend) -> frozenset[str]:
