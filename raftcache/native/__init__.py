@@ -10,6 +10,7 @@ compiler, or with ``RAFTCACHE_CORE=python``. ``core`` is the extension, or ``Non
 - ``deadlines.h``: which entry expires next.
 - ``index.h``: the hash table.
 - ``entry.h``: one entry.
+- ``blocks.h``: takes and frees memory, and counts its blocks.
 - ``hashing.h``: hash functions.
 - ``objects.h``: keys and entries as Python objects.
 - ``edit.h``: changes of parts of a value, where it is.

@@ -108,13 +108,13 @@ static inline const Answer *answer_at(const ResultAt *place)
 static int reserve_pipeline(Client *client, uint32_t commands, uint32_t operations)
 {
     if (client->command_room < commands) {
-        Command *room = PyMem_RawRealloc(client->commands, commands * sizeof *room);
+        Command *room = raw_realloc(client->commands, commands * sizeof *room);
         if (room == NULL)
             return 0;
         client->commands = room, client->command_room = (uint16_t)commands;
     }
     if (client->operation_room < operations) {
-        ResultAt *room = PyMem_RawRealloc(client->places, operations * sizeof *room);
+        ResultAt *room = raw_realloc(client->places, operations * sizeof *room);
         if (room == NULL)
             return 0;
         client->places = room, client->operation_room = (uint16_t)operations;
@@ -133,22 +133,39 @@ static void end_pipeline(Client *client)
     Py_CLEAR(client->sent);
     Py_CLEAR(client->plans);
     if (client->operation_room > MOST_IDLE) {
-        PyMem_RawFree(client->commands);
-        PyMem_RawFree(client->places);
+        raw_free(client->commands);
+        raw_free(client->places);
         client->commands = NULL, client->places = NULL;
         client->command_room = client->operation_room = 0;
     }
 }
 
+/* The transport has the client, and the client the transport's methods. */
+static int client_traverse(Client *client, visitproc visit, void *arg)
+{
+    Py_VISIT(client->front);
+    Py_VISIT(client->write);
+    Py_VISIT(client->writelines);
+    Py_VISIT(client->plans);
+    return 0;
+}
+
+static int client_clear(Client *client)
+{
+    Py_CLEAR(client->front);
+    Py_CLEAR(client->write);
+    Py_CLEAR(client->writelines);
+    return 0;
+}
+
 static void client_dealloc(Client *client)
 {
+    PyObject_GC_UnTrack(client);
     end_pipeline(client);
-    PyMem_RawFree(client->commands);
-    PyMem_RawFree(client->places);
+    raw_free(client->commands);
+    raw_free(client->places);
     Py_XDECREF(client->kept);
-    Py_XDECREF(client->front);
-    Py_XDECREF(client->write);
-    Py_XDECREF(client->writelines);
+    client_clear(client);
     Py_TYPE(client)->tp_free((PyObject *)client);
 }
 

@@ -67,8 +67,8 @@ static void batch_dealloc(CommandBatch *batch)
 {
     for (uint32_t at = 0; at < batch->count; at++)
         Py_XDECREF(batch->records[at].op);
-    PyMem_RawFree(batch->records);
-    PyMem_RawFree(batch->parts);
+    raw_free(batch->records);
+    raw_free(batch->parts);
     free_buffer(&batch->data);
     if (batch->source.obj != NULL)
         PyBuffer_Release(&batch->source);

@@ -2,8 +2,7 @@
 
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "blocks.h"
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -14,7 +13,7 @@ static int double_room(void *array, uint32_t *room, size_t item_bytes)
     void *items;
     uint32_t more = *room ? *room * 2 : 4;
     memcpy(&items, array, sizeof items);
-    if ((items = PyMem_RawRealloc(items, more * item_bytes)) == NULL)
+    if ((items = raw_realloc(items, more * item_bytes)) == NULL)
         return 0;
     memcpy(array, &items, sizeof items);
     *room = more;
@@ -122,7 +121,7 @@ static inline int expires_before(Entry *entry, Entry *other)
 static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date)
 {
     size_t own = is_object ? sizeof(PyObject *) : value_bytes;
-    Entry *entry = PyMem_Malloc(sizeof(Entry) + (date ? 8 : 0) + key.length + own);
+    Entry *entry = small_malloc(sizeof(Entry) + (date ? 8 : 0) + key.length + own);
     if (entry == NULL)
         return NULL;
     memset(entry, 0, sizeof(Entry));
@@ -142,5 +141,5 @@ static void free_block(Entry *entry)
 {
     if (entry->is_object)
         Py_DECREF(object_of(entry));
-    PyMem_Free(entry);
+    small_free(entry);
 }

@@ -76,11 +76,19 @@ typedef struct {
 
 #define FRONT_OBJECTS (int)(sizeof ((Front *)NULL)->objects / sizeof(PyObject *))
 
-static void callers_dealloc(Callers *callers)
+static int callers_traverse(Callers *callers, visitproc visit, void *arg)
 {
     for (uint32_t at = 0; at < callers->count; at++)
+        Py_VISIT(callers->callers[at].client);
+    return 0;
+}
+
+static void callers_dealloc(Callers *callers)
+{
+    PyObject_GC_UnTrack(callers);
+    for (uint32_t at = 0; at < callers->count; at++)
         Py_DECREF(callers->callers[at].client);
-    PyMem_RawFree(callers->callers);
+    raw_free(callers->callers);
     Py_TYPE(callers)->tp_free((PyObject *)callers);
 }
 

@@ -50,14 +50,14 @@ static int index_init(Index *index, Seed seed)
     memset(index, 0, sizeof *index);
     index->seed = seed;
     index->now.mask = LEAST_SLOTS - 1;
-    index->now.slots = PyMem_RawCalloc(LEAST_SLOTS, sizeof(Slot));
+    index->now.slots = raw_calloc(LEAST_SLOTS, sizeof(Slot));
     return index->now.slots != NULL;
 }
 
 static void index_free(Index *index)
 {
-    PyMem_RawFree(index->now.slots);
-    PyMem_RawFree(index->old.slots);
+    raw_free(index->now.slots);
+    raw_free(index->old.slots);
 }
 
 static inline uint64_t index_hash(const Index *index, Span key)
@@ -111,7 +111,7 @@ static void move_some(Index *index)
         }
     }
     if (index->moved > old->mask) {
-        PyMem_RawFree(old->slots);
+        raw_free(old->slots);
         memset(old, 0, sizeof *old);
     }
 }
@@ -129,7 +129,7 @@ static int index_reserve(Index *index)
     size_t size = LEAST_SLOTS;
     while (size < index->count * 3)
         size *= 2;
-    Slot *slots = PyMem_RawCalloc(size, sizeof(Slot));
+    Slot *slots = raw_calloc(size, sizeof(Slot));
     if (slots == NULL)
         return 0;
     index->old = index->now;

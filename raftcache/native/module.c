@@ -21,9 +21,10 @@ static PyMethodDef callers_methods[] = {
 static PyTypeObject CallersType = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Callers",
     .tp_basicsize = sizeof(Callers),
-    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION | Py_TPFLAGS_HAVE_GC,
     .tp_doc = "Who waits for the results of a batch.",
     .tp_dealloc = (destructor)callers_dealloc,
+    .tp_traverse = (traverseproc)callers_traverse,
     .tp_methods = callers_methods,
     .tp_members = callers_members,
     .tp_as_sequence = &callers_as_sequence,
@@ -56,10 +57,12 @@ static PyMemberDef client_members[] = {
 static PyTypeObject ClientType = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Client",
     .tp_basicsize = sizeof(Client),
-    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE,
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
     .tp_doc = "A connection whose usual commands take the way in C.",
     .tp_new = PyType_GenericNew,
     .tp_dealloc = (destructor)client_dealloc,
+    .tp_traverse = (traverseproc)client_traverse,
+    .tp_clear = (inquiry)client_clear,
     .tp_methods = client_methods,
     .tp_members = client_members,
 };
@@ -100,7 +103,7 @@ static PyObject *front_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     front->groups = groups;
     front->longest_key = (size_t)longest_key, front->longest_value = (size_t)longest_value;
     front->longest_answer = (size_t)longest_answer;
-    front->open = PyMem_RawCalloc(2 * groups, sizeof *front->open);
+    front->open = raw_calloc(2 * groups, sizeof *front->open);
     if (front->open == NULL || front->led == NULL || front->hosts == NULL) {
         Py_DECREF(front);
         return PyErr_NoMemory();
@@ -114,6 +117,8 @@ static int front_traverse(Front *front, visitproc visit, void *arg)
     for (int at = 0; at < FRONT_OBJECTS; at++)
         Py_VISIT(front->objects[at]);
     Py_VISIT(front->resumed);
+    for (uint32_t place = 0; front->open != NULL && place < 2 * front->groups; place++)
+        Py_VISIT(front->open[place].callers);
     return 0;
 }
 
@@ -133,7 +138,7 @@ static void front_dealloc(Front *front)
         Py_XDECREF(front->open[place].batch);
         Py_XDECREF(front->open[place].callers);
     }
-    PyMem_RawFree(front->open);
+    raw_free(front->open);
     Py_TYPE(front)->tp_free((PyObject *)front);
 }
 
@@ -193,6 +198,7 @@ static PyMethodDef functions[] = {
     {"combine", combine, METH_VARARGS, NULL},
     {"count_bits", count_bits, METH_VARARGS, NULL},
     {"crc64", crc64, METH_VARARGS, NULL},
+    {"count_blocks", count_blocks, METH_NOARGS, NULL},
     {"expand", expand, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

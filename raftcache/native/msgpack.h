@@ -17,7 +17,7 @@ static inline char *grown(Buffer *buffer, size_t more)
         size_t room = buffer->room * 2 < 256 ? 256 : buffer->room * 2;
         while (room < buffer->used + more)
             room *= 2;
-        char *bytes = PyMem_RawRealloc(buffer->bytes, room);
+        char *bytes = raw_realloc(buffer->bytes, room);
         if (bytes == NULL)
             return NULL;
         buffer->bytes = bytes, buffer->room = room;
@@ -27,7 +27,7 @@ static inline char *grown(Buffer *buffer, size_t more)
 
 static inline void free_buffer(Buffer *buffer)
 {
-    PyMem_RawFree(buffer->bytes);
+    raw_free(buffer->bytes);
     memset(buffer, 0, sizeof *buffer);
 }
 

@@ -81,7 +81,7 @@ static void preserve(Chunk *chunk)
     FrozenChunk *frozen = chunk->frozen;
     size_t size = chunk->end * sizeof(uint64_t);
     frozen->count = chunk->end;
-    if ((frozen->slots = PyMem_RawMalloc(size)) != NULL)
+    if ((frozen->slots = raw_malloc(size)) != NULL)
         memcpy(frozen->slots, chunk->slots, size);
     frozen->chunk = NULL, chunk->frozen = NULL;
 }
@@ -102,7 +102,7 @@ static Chunk *new_chunk(Order *order, Queue *queue)
     }
     Chunk *chunk = order->spare;
     order->spare = NULL;
-    if (chunk == NULL && (chunk = PyMem_RawMalloc(sizeof *chunk)) == NULL)
+    if (chunk == NULL && (chunk = raw_malloc(sizeof *chunk)) == NULL)
         return NULL;
     memset(chunk, 0, offsetof(Chunk, slots));
     chunk->id = order->free_id;
@@ -132,7 +132,7 @@ static void free_chunk(Order *order, Chunk *chunk)
         queue->last = chunk->previous;
     order->by_id[chunk->id] = (Chunk *)(uintptr_t)order->free_id;
     order->free_id = chunk->id;
-    PyMem_RawFree(order->spare);
+    raw_free(order->spare);
     order->spare = chunk;
 }
 

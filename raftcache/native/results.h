@@ -69,7 +69,7 @@ static void results_dealloc(Results *results)
             Py_XDECREF(answers->answers[at].whole);
             Py_XDECREF(answers->answers[at].object);
         }
-        PyMem_RawFree(answers->answers);
+        raw_free(answers->answers);
     }
     free_buffer(&results->values);
     Py_TYPE(results)->tp_free((PyObject *)results);

@@ -44,7 +44,7 @@ static int freeze_queues(Part *part, Queue *const *queues, const int64_t *marks,
     for (int number = 0; number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next)
             chunks++;
-    part->chunks = PyMem_RawCalloc(chunks + 1, sizeof(FrozenChunk));
+    part->chunks = raw_calloc(chunks + 1, sizeof(FrozenChunk));
     for (int number = 0; part->chunks != NULL && number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next) {
             changing(chunk); /* it knows only one snapshot */
@@ -61,7 +61,7 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     if (frozen == NULL)
         return NULL;
     frozen->table = (Table *)Py_NewRef(table);
-    Reading *reading = frozen->reading = PyMem_RawCalloc(1, sizeof *reading);
+    Reading *reading = frozen->reading = raw_calloc(1, sizeof *reading);
     if (reading == NULL) {
         Py_DECREF(frozen);
         return PyErr_NoMemory();
@@ -97,9 +97,9 @@ static void release(Frozen *frozen)
         for (size_t at = 0; at < part->count; at++) {
             if (part->chunks[at].chunk != NULL)
                 part->chunks[at].chunk->frozen = NULL;
-            PyMem_RawFree(part->chunks[at].slots);
+            raw_free(part->chunks[at].slots);
         }
-        PyMem_RawFree(part->chunks);
+        raw_free(part->chunks);
         *part = (Part){0};
     }
     frozen->reading->open = 0;
@@ -134,7 +134,7 @@ static Entry *frozen_next(Frozen *frozen, int kept, int64_t *mark)
         }
         if (chunk->chunk != NULL)
             chunk->chunk->frozen = NULL, chunk->chunk = NULL;
-        PyMem_RawFree(chunk->slots);
+        raw_free(chunk->slots);
         chunk->slots = NULL;
     }
     if (others->next == others->count)

@@ -188,8 +188,8 @@ static int free_some(Table *table, int64_t most)
         if (older != NULL)
             older->newer = reading->newer;
         *(reading->newer != NULL ? &reading->newer->older : &table->readings) = older;
-        PyMem_RawFree(reading->blocks);
-        PyMem_RawFree(reading);
+        raw_free(reading->blocks);
+        raw_free(reading);
     }
     return 0;
 }

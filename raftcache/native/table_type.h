@@ -49,7 +49,7 @@ static void free_queue(Queue *queue)
         for (uint16_t at = chunk->first; at < chunk->end; at++)
             if (chunk->slots[at] != 0)
                 free_block(entry_at(chunk->slots[at]));
-        PyMem_RawFree(chunk);
+        raw_free(chunk);
     }
 }
 
@@ -60,13 +60,13 @@ static void table_dealloc(Table *table)
         free_queue(&table->queues[number]);
     free_some(table, INT64_MAX);
     for (int number = 0; number < 4; number++)
-        PyMem_RawFree(table->deadlines[number / 2][number % 2].items);
-    PyMem_RawFree(table->order.by_id);
-    PyMem_RawFree(table->order.spare);
-    PyMem_RawFree(table->chunks);
+        raw_free(table->deadlines[number / 2][number % 2].items);
+    raw_free(table->order.by_id);
+    raw_free(table->order.spare);
+    raw_free(table->chunks);
     index_free(&table->index);
     for (int at = 0; at < 6; at++)
-        PyMem_RawFree(table->spent[at].data);
+        raw_free(table->spent[at].data);
     Py_XDECREF(table->ghosts);
     Py_XDECREF(table->created);
     Py_XDECREF(table->evicted);
@@ -179,9 +179,9 @@ static int return_some(Large *large)
 {
     void *rest = NULL;
     if (large->bytes > RETURNED_AT_ONCE)
-        rest = PyMem_RawRealloc(large->data, large->bytes -= RETURNED_AT_ONCE);
+        rest = raw_realloc(large->data, large->bytes -= RETURNED_AT_ONCE);
     if (rest == NULL)
-        PyMem_RawFree(large->data);
+        raw_free(large->data);
     large->data = rest;
     return rest != NULL;
 }
@@ -258,12 +258,12 @@ static PyObject *table_make_room(Table *table, PyObject *const *args, Py_ssize_t
     if (keys == NULL)
         return NULL;
     size_t number = (size_t)PySequence_Fast_GET_SIZE(keys);
-    Span *spared = PyMem_RawMalloc((number + 1) * sizeof *spared);
+    Span *spared = raw_malloc((number + 1) * sizeof *spared);
     int good = spared != NULL;
     for (size_t at = 0; good && at < number; at++)
         good = as_key(PySequence_Fast_GET_ITEM(keys, (Py_ssize_t)at), &spared[at]);
     good = good && make_room_sparing(table, needed, spared, number);
-    PyMem_RawFree(spared);
+    raw_free(spared);
     Py_DECREF(keys);
     return good ? Py_NewRef(Py_None) : PyErr_Occurred() ? NULL : PyErr_NoMemory();
 }
@@ -345,7 +345,7 @@ static PyObject *table_change(Table *table, PyObject *name)
     append_queue(&table->queues[WAITING_KEPT], &table->queues[KEPT]);
     table->turn = !table->turn, table->policy = policy, table->age = 0, table->chunk_count = 0;
     for (int kept = 0; kept < 2; kept++) { /* the others are those that wait */
-        PyMem_RawFree(table->deadlines[table->turn][kept].items);
+        raw_free(table->deadlines[table->turn][kept].items);
         table->deadlines[table->turn][kept] = (Deadlines){0};
     }
     return Py_NewRef(Py_None);
@@ -497,6 +497,15 @@ COUNT(waiting, waiting(table))
 COUNT(waiting_bytes, cost_of_queue(table, WAITING) + cost_of_queue(table, WAITING_KEPT))
 COUNT(volatile, expiring_in(table))
 
+/* Snapshots that have not been freed, and the blocks that are kept for them. */
+static PyObject *table_held_for_snapshots(Table *table, void *unused)
+{
+    size_t count = 0;
+    for (const Reading *reading = table->readings; reading != NULL; reading = reading->older)
+        count += 1 + reading->count;
+    return PyLong_FromSize_t(count);
+}
+
 static PyObject *table_policy(Table *table, void *unused)
 {
     return PyUnicode_FromString(policies[table->policy]);
@@ -546,6 +555,7 @@ static PyGetSetDef table_properties[] = {
     {"waiting", (getter)table_waiting, NULL, NULL, NULL},
     {"waiting_bytes", (getter)table_waiting_bytes, NULL, NULL, NULL},
     {"volatile", (getter)table_volatile, NULL, NULL, NULL},
+    {"held_for_snapshots", (getter)table_held_for_snapshots, NULL, NULL, NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 

@@ -382,7 +382,7 @@ static int allocate(Transaction *transaction, size_t count)
     size_t places = 8;
     while (places < 2 * count)
         places *= 2;
-    Change *changes = PyMem_RawCalloc(1, count * (sizeof(Change) + 2 * sizeof(Span)) + 2 * places * sizeof(uint16_t));
+    Change *changes = raw_calloc(1, count * (sizeof(Change) + 2 * sizeof(Span)) + 2 * places * sizeof(uint16_t));
     if (changes == NULL)
         return 0;
     transaction->changes = changes;
@@ -414,7 +414,7 @@ static int run_several(Table *table, const CommandBatch *batch, const Record *op
     if (!allocate(&transaction, op->part_count))
         return 0;
     if (op->code == SET_MANY && repeats(batch, op, table, &transaction.read)) {
-        PyMem_RawFree(transaction.changes);
+        raw_free(transaction.changes);
         return -1;
     }
     Results unread = {0}, *results = run->results != NULL ? run->results : &unread;
@@ -441,7 +441,7 @@ static int run_several(Table *table, const CommandBatch *batch, const Record *op
     }
     for (uint32_t at = 0; at < transaction.changed.count; at++)
         Py_XDECREF(transaction.changes[at].held);
-    PyMem_RawFree(unread.parts.answers);
-    PyMem_RawFree(transaction.changes);
+    raw_free(unread.parts.answers);
+    raw_free(transaction.changes);
     return good && status >= 0;
 }
