@@ -157,6 +157,8 @@ class Model:
         self.refresh_leases: dict[bytes, RefreshLease] = {}
         self.stored: list[tuple[bytes, Entry]] = []
         """Every entry that the last command has stored."""
+        self.grown: list[int] = []
+        """By how many bytes each edit of the last command has made its value longer."""
         self.changed: dict[bytes, None] = {}
         """Keys that may have another entry, or none, since the last command."""
         self.changes: list[dict[bytes, Entry | None] | None] = []
@@ -187,7 +189,7 @@ class Model:
     ) -> list[Result]:
         """Apply a log entry; returns the results. ``victims``: the keys that the real machine has
         evicted for it, in order. ``told``: the real machine's results, for ``RandomKey``."""
-        self.stored, self.changed, self.changes = [], {}, []
+        self.stored, self.grown, self.changed, self.changes = [], [], {}, []
         self._victims = iter(victims)
         self.time_ms = max(self.time_ms, min(command.now_ms, MAX_TIME_MS))
         epoch_ms = command.epoch_ms
@@ -654,6 +656,7 @@ class Model:
     def _edit(self, key: bytes, value: bytes) -> Result:
         """Store another value, and keep flags and expiry."""
         old = self.entries.get(key, Entry(b"", 0))
+        self.grown.append(len(value) - len(old.value))
         return self._store(key, value, old.deadline, old.flags, old.date)
 
     def _single(self, op: Any) -> Result:

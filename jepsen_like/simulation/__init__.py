@@ -34,6 +34,9 @@ Checkers that see inside the cluster:
 ``freshness``       every read sees enough of the log
 ``at_most_once``    no write is applied more often than clients asked for it
 ``monotonic_time``  the time that nodes tell does not go back
+``budgets``         no log entry, and no turn of an event loop, makes more work than it may
+``leaks``           without keys and clients a node holds no more than at its start
+``census``          all that a node holds, by a walk over its objects
 
 Faults:
 

@@ -122,6 +122,9 @@ class Observer:
     def on_node(self, node: SimNode) -> None:
         """``node`` was created."""
 
+    def on_started(self, node: SimNode) -> None:
+        """``node`` has opened its ports."""
+
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """``node`` has got a message of a group."""
 
@@ -231,6 +234,7 @@ class SimNode(Node):
         await super().start()
         self.front_ends = FrontEnds(self, self.settings, self.metrics, native=self.native)
         await self.front_ends.start()
+        self._sim.observer.on_started(self)
 
     def _entries_applied(self) -> int:
         """Number of entries that were applied so far, which takes time on a slow machine. Entries

@@ -143,6 +143,8 @@ class SimDisk:
         """Space left before writes fail with ENOSPC; ``None``: no limit."""
         self.errors: Counter[str] = Counter()
         """Names of system calls, and how many of the next ones fail with EIO."""
+        self.failures = 0
+        """Number of system calls that have failed by ``errors``."""
         self.tear_next = False
         """The next power failure hits in the middle of a blocking call."""
         self.flaky = 0.0
@@ -471,6 +473,10 @@ class SimSystemCalls:
         self._disk = disk
         self._process = process
         self._open: dict[int, tuple[str, _Node]] = {}
+
+    def open_paths(self) -> list[str]:
+        """For each open descriptor the path by which it was opened."""
+        return [path for path, _ in self._open.values()]
 
     def _changes(self, call: str) -> bool:
         """A system call begins that changes something. Returns whether the process lives to see

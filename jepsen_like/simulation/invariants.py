@@ -30,9 +30,11 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.simulation.acknowledgements import Acknowledgements
+from jepsen_like.simulation.budgets import Budgets
 from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
 from jepsen_like.simulation.durability import Durability
 from jepsen_like.simulation.freshness import Freshness
+from jepsen_like.simulation.leaks import Leaks
 from jepsen_like.simulation.monotonic_time import MonotonicTime
 from jepsen_like.simulation.questions import Questions
 from jepsen_like.simulation.rehearsals import Rehearsals
@@ -67,7 +69,8 @@ class InvariantChecker(Observer):
         self._seen: dict[tuple[str, int, int], int] = {}
         """(node, incarnation, group) -> commit index up to which its log was compared."""
         self._clocks = [GroupClock(cluster, group) for group in range(cluster.groups)]
-        self.state_checker = StateChecker(cluster)
+        self.budgets, self.leaks = Budgets(cluster), Leaks(cluster)
+        self.state_checker = StateChecker(cluster, self.budgets)
         self.elections = 0
         self.freshness = Freshness(cluster)
         self._last: dict[str, SimNode] = {}
@@ -89,6 +92,7 @@ class InvariantChecker(Observer):
         self._questions = Questions(cluster)
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
+        self.budgets.messages += 1
         self._acknowledgements.on_message(node, sender, message)
         self._questions.on_message(node, sender, message)
         if self._durability is not None:
@@ -105,6 +109,9 @@ class InvariantChecker(Observer):
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
         forwarder.send = partial(self._forward, forwarder.send)  # type: ignore[method-assign]
+
+    def on_started(self, node: SimNode) -> None:
+        self.leaks.on_started(node)
 
     def on_read(self, node: SimNode, group: int, batch: Batch) -> None:
         self.freshness.on_read(group, batch)
@@ -167,6 +174,7 @@ class InvariantChecker(Observer):
             self._check_final(node, group, *self._applied[group])
             if self._durability is not None:
                 self._durability.on_applied(node, group, index)
+        self.budgets.on_applied(group, len(data))
         self.state_checker.on_applied(node, group, index, data, results)
 
     def _check_final(self, node: SimNode, group: int, index: int, term: int) -> None:

@@ -25,6 +25,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "raft.group": {"APPLY_BYTES": 1, "SHORT_BYTES": 10},
     "raft.peers": {"LONG_FRAME_BYTES": 50},
     "runtime.disk": {"FREED_AT_ONCE": 500},
+    "server.clients": {"NOTICE_BYTES": 1},
     "server.http.all_keys": {"STEP": 3},
     "server.http.batch": {"PIECE_OPERATIONS": 2},
     "server.http.parser": {"PIECE_BYTES": 10},

@@ -308,6 +308,11 @@ class SimLoop(asyncio.AbstractEventLoop):
         task.add_done_callback(self._forget)
         return task
 
+    @property
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """The tasks that have not ended."""
+        return list(self._tasks)
+
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
 

@@ -9,7 +9,6 @@ history has to be linearizable, and stale reads fresh enough.
 
 from __future__ import annotations
 
-import gc
 import math
 import time
 from collections import Counter
@@ -38,6 +37,7 @@ from jepsen_like.simulation.commands.rivals import Rivals
 from jepsen_like.simulation.injector import Injector
 from jepsen_like.simulation.invariants import InvariantChecker
 from jepsen_like.simulation.knobs import small_knobs
+from jepsen_like.simulation.leaks import NativeMemory
 from jepsen_like.simulation.links import WINDOW
 from jepsen_like.simulation.load import drawn_workloads
 from jepsen_like.simulation.marks import Marks
@@ -259,6 +259,9 @@ class Run:
         self.rivals.judge()
         for problem in self.invariants.converged():
             scheduler.violation("replicas do not converge", problem)
+        if not scheduler.violations:
+            self.invariants.state_checker.end_snapshots()
+            self.invariants.leaks.check()
 
     def _lose_one(self) -> str | None:
         """Keep one node cut off or down in some runs when all other faults end, if the others can
@@ -412,8 +415,13 @@ def run(
     check_seconds: float = 30.0,
 ) -> Outcome:
     """Run one seed and judge it. Deterministic, except for the checker's time limit."""
-    with guards.without(*options.without):
-        return _run(seed, options, faults, trace, check_seconds)
+    with guards.without(*options.without), NativeMemory() as memory:
+        outcome = _run(seed, options, faults, trace, check_seconds, memory)
+    outcome.counts["runs freed"] = memory.lost is not None
+    if memory.lost:
+        details = f"{memory.lost} blocks are left when all nodes are gone"
+        outcome.violations.append(Violation(outcome.virtual_s, "memory in C is lost", details))
+    return outcome
 
 
 def _run(
@@ -422,23 +430,22 @@ def _run(
     faults: list[Fault] | None,
     trace: Callable[[str], None] | None,
     check_seconds: float,
+    memory: NativeMemory,
 ) -> Outcome:
     started = time.process_time()
-    collecting = gc.isenabled()
-    gc.disable()  # the time of garbage collection would depend on earlier runs
     playing = Run(seed, options, faults, trace)
+    memory.watch(playing.cluster)
     logging_before = trace_logs(playing.cluster)
     try:
         # What this process takes would change the length of /metrics from run to run.
         silent = patch.object(ProcessCollector, "collect", lambda collector: ())
-        with simulated(playing.marks), small_knobs(seed, options.buggify / 2), silent:
+        metering = playing.invariants.budgets.metering()
+        with simulated(playing.marks), small_knobs(seed, options.buggify / 2), silent, metering:
             playing.play()
     except StandstillError:
         pass  # reported as a violation
     finally:
         structlog.configure(**logging_before)
-        if collecting:
-            gc.enable()
     scheduler, history = playing.scheduler, playing.clients.history()
     outcome = Outcome(
         seed,

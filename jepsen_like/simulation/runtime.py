@@ -8,7 +8,7 @@ import random
 import runpy
 import traceback
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +37,19 @@ def _program(path: str, *arguments: str) -> Callable[[bytes, Callable[[bytes], b
     return made
 
 
+def _apart(
+    program: Callable[[bytes, Callable[[bytes], bytes]], bytes],
+    request: bytes,
+    answer: list[Callable[[bytes], bytes]],
+) -> Iterator[bytes]:
+    """Run a program so that it cannot keep a node alive. It keeps its last arguments and its last
+    traceback, but the frame of a generator that has ended does not lead to its callers."""
+    try:
+        yield program(request, lambda question: answer[0](question))
+    finally:
+        answer.clear()
+
+
 class SimWorker:
     """Implements ``raftcache.runtime.worker.Worker`` within this process, at once."""
 
@@ -50,7 +63,8 @@ class SimWorker:
 
     def run(self, request: bytes, answer: Callable[[bytes], bytes]) -> asyncio.Future[bytes]:
         result = self._loop.create_future()
-        result.set_result(self._program(request, answer))
+        (reply,) = _apart(self._program, request, [answer])
+        result.set_result(reply)
         return result
 
 
@@ -64,7 +78,8 @@ class SimRuntime:
         self._scheduler = scheduler
         self._network = network
         self._store = disk
-        self._disk = Disk(SimSystemCalls(disk, self.process))
+        self.system_calls = SimSystemCalls(disk, self.process)
+        self._disk = Disk(self.system_calls)
         self._random = scheduler.generator(f"node/{node}/{self.process.incarnation}")
         self._jobs: dict[int, tuple[int, Callable[[], Any]]] = {}
         self._job = 0

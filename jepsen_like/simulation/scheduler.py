@@ -151,6 +151,11 @@ class Scheduler:
         self._sequence += 1
         heapq.heappush(self._timers, (handle.when, self._sequence, handle))
 
+    def timers_of(self, process: Owner) -> list[Callable[..., object]]:
+        """The functions that ``process`` has scheduled for later."""
+        handles = [handle for _, _, handle in self._timers if handle.process is process]
+        return [handle.function for handle in handles if handle.function is not None]
+
     def call_at(self, when: float, function: Callable[..., object], *args: Any) -> Handle:
         """Schedule a callback of the world: no crash or pause stops it."""
         now = self.now

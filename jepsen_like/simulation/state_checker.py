@@ -27,6 +27,7 @@ from jepsen_like.reference import Entry, Model, NotAllowed
 from jepsen_like.reference.drawing import Drawing
 from jepsen_like.reference.model import answer
 from jepsen_like.simulation.at_most_once import AtMostOnce
+from jepsen_like.simulation.budgets import Budgets
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.commits import Commits
 from raftcache.cache import Machine, Restoring
@@ -97,12 +98,13 @@ class _Restoring(NamedTuple):
 class StateChecker:
     """Compares all nodes of a cluster with one model for each group."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, budgets: Budgets) -> None:
         self._cluster = cluster
         self._outcomes = AtMostOnce(cluster.scheduler)
         self.commits = Commits(cluster.scheduler)
         self.groups = [
-            _Group(cluster, self._outcomes, self.commits, group) for group in range(cluster.groups)
+            _Group(cluster, self._outcomes, self.commits, budgets, group)
+            for group in range(cluster.groups)
         ]
 
     def on_applied(
@@ -116,6 +118,11 @@ class StateChecker:
         for group, reference in enumerate(self.groups):
             for node, replica in self._cluster.replicas(group):
                 reference.check(node, replica)
+
+    def end_snapshots(self) -> None:
+        """Read no more snapshots of replicas: they keep memory for those."""
+        for group in self.groups:
+            group.end_snapshots()
 
     def on_node(self, node: SimNode) -> None:
         """A node was created: check what it answers."""
@@ -198,8 +205,9 @@ class _Group:
     """The model of one group, and what it has seen."""
 
     def __init__(
-        self, cluster: Cluster, outcomes: AtMostOnce, commits: Commits, group: int
+        self, cluster: Cluster, outcomes: AtMostOnce, commits: Commits, budgets: Budgets, group: int
     ) -> None:
+        self._budgets = budgets
         self._scheduler = cluster.scheduler
         self._outcomes = outcomes
         self._commits = commits
@@ -274,6 +282,7 @@ class _Group:
         if configured and limits(before) != limits(model.settings):
             return f"a leader has replaced the settings {before} by {model.settings}"
         self._note(command, results)
+        self._budgets.on_entry(command, model)
         if problem := effects_difference(found, expected) or changed_entry_difference(
             machine, model
         ):
@@ -312,6 +321,10 @@ class _Group:
             return
         if problem := state_difference(replica.machine, self._state(replica.machine)):
             self._report(node, f"after entry {self.index}: {problem}")
+
+    def end_snapshots(self) -> None:
+        """Drop the snapshot that is being read, and begin no other."""
+        self._restoring, self._compare_at = None, EVERYTHING
 
     def _restore_next(self, copy: _Restoring, command: LogCommand) -> str:
         """Take the next piece of a snapshot, while its machine applies more. After the last one the

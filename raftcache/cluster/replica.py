@@ -47,8 +47,6 @@ MAX_ENTRY_WORK: Final = 16 * 1024 * 1024
 ms, in which a replica does nothing else. A single operation may take more."""
 TIME_HEARD_S: Final = 1.0
 """A new leader waits no longer for the cluster's time."""
-LIGHT_CHANGES_PER_ENTRY: Final = MAX_ENTRY_WORK // ENTRY_WORK
-"""Changes of one short value that make as much work."""
 ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Most bytes of keys and values in one log entry. A single batch with more is not split."""
 STANDSTILL_S: Final = 3e-7
@@ -249,7 +247,7 @@ class Replica:
         """Remove from ``waiting`` the first batch, and as many of the next as fit into the same log
         entry. If the first one alone makes too much work, only its first operations are taken."""
         first = waiting[0].ops
-        if len(waiting) == 1 and not first.heavy and first.changes <= LIGHT_CHANGES_PER_ENTRY:
+        if len(waiting) == 1 and not first.heavy and ENTRY_WORK * first.changes <= MAX_ENTRY_WORK:
             return [waiting.pop()]
         machine = self.machine
         work = Work(machine.cache.size, machine.participant.count_changes)

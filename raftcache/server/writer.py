@@ -17,7 +17,7 @@ from raftcache.runtime.turn import Turn
 PIECE_BYTES: Final = 256 * 1024
 """Replies are joined and written in pieces of about this size."""
 TURN_BYTES: Final = 2 * 1024 * 1024
-"""Bytes for one client in one turn of the event loop; the reply that exceeds them is the last."""
+"""Bytes for one client before others are served; the reply that exceeds them is the last."""
 UNCOPIED_BYTES: Final = 64 * 1024
 """Longer values of the cache are sent without a copy."""
 

@@ -1,0 +1,284 @@
+"""Checks that nodes give back what they have taken.
+
+At the end of a run all clients hang up, and all keys are deleted. Then a node may hold what it held
+when it had just started, and what ``ALLOWED`` says. Anything else is a leak, whether in a container
+or a gauge (``census``), a timer, a task, a connection or a file. What is only under way is gone at
+one of the next looks; a leak is there at each of them.
+
+Memory in C belongs to no node. All of it has to be back when the whole run has been freed
+(``NativeMemory``).
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import re
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from typing import Any, Final
+
+import structlog
+
+from jepsen_like.simulation.census import Holding, census
+from jepsen_like.simulation.cluster import CLIENTS, REQUEST_S, Cluster, SimNode, trace_logs
+from jepsen_like.simulation.disk import SimDisk
+from raftcache.cache import eviction, refresh_leases, table
+from raftcache.cache.databases import DATABASES
+from raftcache.cache.ops import Clear, Delete
+from raftcache.cluster import scans, script_cache, service_names
+from raftcache.native import core
+from raftcache.raft import log_trimming, membership
+from raftcache.runtime import counters
+from raftcache.server.http import origins
+from raftcache.server.resp.commands import slowlog
+from raftcache.storage import segments
+
+PAUSES_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
+"""Idle time before each look at the nodes. Together longer than a transaction lives."""
+AT_ONCE: Final = 0.2
+"""Share of runs that delete as ``FLUSHALL`` does. That replaces the table, and so hides what is
+wrong in its accounts."""
+
+Bound = Callable[[SimNode, Any], float]
+"""The most that a place may hold, given the node and the object that has the place; for a
+file that is the disk."""
+
+
+def _members(node: SimNode, _: Any) -> int:
+    return len(node.settings.members)
+
+
+def _groups(node: SimNode, _: Any) -> int:
+    return node.topology.groups
+
+
+def _any(node: SimNode, _: Any) -> float:
+    return math.inf
+
+
+def _log_bytes(node: SimNode, log: Any) -> float:
+    most = max(replica.raft.options.log_retention_bytes for replica in node.replicas.values())
+    return float(most * log_trimming.SLACK + sum(len(entry[0]) for entry in log.entries[-2:]))
+
+
+def _snapshot_files(node: SimNode, disk: SimDisk) -> float:
+    """Two of each group, of which one may have come in vain. Until its next snapshot also those
+    that could not be deleted, by a failure of the disk or since a process ended."""
+    return len(node.replicas) * (1 + node.process.incarnation) + disk.failures
+
+
+def _while_scanned(node: SimNode, _: Any) -> float:
+    return math.inf if sum(PAUSES_S) < scans.KEEP_S else 0
+
+
+def _new_keys(node: SimNode, table: Any) -> float:
+    caches = [replica.machine.cache for replica in node.replicas.values()]
+    indexed = any(cache.table is table and cache.index is not None for cache in caches)
+    return _while_scanned(node, table) if indexed else 0
+
+
+ALLOWED: Final[dict[str, Bound]] = {
+    # The log, up to its retention in memory, and on disk until the next snapshot.
+    r"(Group)?Log\.entries": lambda _, log: log.last_index - log.first_index + 1,
+    r"(Group)?Log\.bytes": _log_bytes,
+    r"Segments\.kept|file log/journal-N": _any,
+    r"Segments\._reusable": lambda *_: segments.MAX_REUSABLE,
+    r"Segments\.spares": lambda *_: 2,
+    r"open log/journal-N": lambda *_: 3,
+    r"file group-N/snapshot-N": _snapshot_files,
+    r"file group-N/state": _groups,
+    r"file (scripts|members)|open members": lambda *_: 1,
+    # State that outlives keys, each part with a limit of its own.
+    r"Sessions\.table": lambda node, _: node.settings.max_sessions,
+    r"Sessions\.bytes": lambda _, sessions: sessions.max_bytes if sessions.table else 0,
+    r"RefreshLeases\.table": lambda *_: refresh_leases.MAX_LEASES,
+    r"Table\.removals": lambda *_: table.REMOVAL_CELLS,
+    r"Table\._(databases|expiring)": lambda *_: DATABASES,
+    r"(Lru|Lfu|S3Fifo|Random|SoonestToExpire)\.queues": lambda *_: eviction.LFU_MOST + 1,
+    r"ScriptStore\._(sources|bytes)": lambda *_: script_cache.MAX_BYTES,
+    r"ServiceNames\._names": lambda *_: service_names.MOST_NAMES,
+    # The next log entry drops what is outdated here; the reference model sees to that.
+    r"Participant\.outcomes|(Table|SoonestToExpire)\._deadlines|Ghosts\.hashes": _any,
+    # The index for ``SCAN`` stays for a minute after its last use.
+    r"KeyIndex\._(buckets(\[\])?|sorted)": _while_scanned,
+    r"Table\.created|KeyIndex\._new": _new_keys,
+    r"timer Scans\._forget": lambda node, _: min(_groups(node, _), _while_scanned(node, _)),
+    # One for each member or group.
+    r"connection to a node": lambda node, _: _members(node, _) - 1,
+    r"Peers\._all|Thrifty\._asked|SyncObj\._SyncObj__(raft\w+Index|lastResponseTime)": _members,
+    r"Peers\._refusals": lambda node, _: _members(node, _) + 1,
+    r"Load\.led|Front\.led": _groups,
+    r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS,
+    # Statistics, by the names of commands, endpoints and errors.
+    r"FrontEnd\.(requests|seconds)|RespCounters\.seconds": lambda *_: 500,
+    r"RespCounters\.errors": lambda *_: counters.MAX_ERROR_CODES + 1,
+    r"Overviews\._counted|Load\.latencies": lambda *_: len(counters.SECONDS) + 1,
+    r"SlowLog\.entries": lambda *_: slowlog.MOST_ENTRIES,
+    r"Slow\.arguments": lambda *_: slowlog.MAX_ARGUMENTS,
+    r"Hosts\.known": lambda *_: origins._MOST_KNOWN,
+    # Parts of the Redis port that are made when they are first needed.
+    r"Backend\.(_shared|on_gone)|Jobs\.rounds": lambda *_: 10,
+    # Nothing is held by these: figures that nodes tell each other, allowances, the last message.
+    r"(Group)?Load\.bytes|Seal\._left|Engine\._answer": _any,
+    # The simulator's own list of what the last entry has evicted.
+    r"Table\.evicted": _any,
+}
+"""Places (``Holding.place``, as regular expressions) that may hold more than at the start."""
+
+
+class Leaks:
+    """Compares the nodes of a cluster with what they were at their start."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
+        self._at_start: Counter[str] = Counter()
+        """The most that each place held in a new node."""
+        self._started: set[str] = set()
+        self._kinds: set[tuple[bool, int]] = set()
+        """New nodes that were counted: whether they had parts in C, and how many replicas."""
+        self._deleting: set[int] = set()
+        """Groups whose keys are being deleted."""
+
+    def on_started(self, node: SimNode) -> None:
+        """``node`` has opened its ports. The first time it has no data yet."""
+        kind = node.native, len(node.replicas)
+        if node.name not in self._started and kind not in self._kinds:
+            self._kinds.add(kind)
+            for place, _, amount, _ in self._holdings(node):
+                self._at_start[place] = max(self._at_start[place], amount)
+        self._started.add(node.name)
+
+    def check(self) -> None:
+        """Empty the cluster, in which no faults are left, and report what stays."""
+        scheduler, nodes = self._scheduler, self._cluster.nodes
+        at_once = scheduler.generator("leaks").random() < AT_ONCE
+        self._hang_up()
+        suspects: dict[str, dict[str, Holding] | None] = dict.fromkeys(nodes)
+        for pause_s in PAUSES_S:
+            # Again and again, since what clients have left behind may still write.
+            if self._delete_keys(at_once):
+                scheduler.run_until(lambda: not self._deleting, scheduler.now + 2 * REQUEST_S)
+            scheduler.run(scheduler.now + pause_s)
+            for name, before in list(suspects.items()):
+                found = self._excess(nodes[name])
+                suspects[name] = {p: found[p] for p in found if before is None or p in before}
+                if not suspects[name]:
+                    del suspects[name]
+            if not suspects:
+                return
+        for name, leaks in suspects.items():
+            told = ", ".join(f"{leak.path} has {leak.amount}" for leak in (leaks or {}).values())
+            scheduler.violation("a node leaks", f"{name} without keys and clients: {told}")
+
+    def _hang_up(self) -> None:
+        """End the clients' process. Where a node has never heard of the end of a connection,
+        keep-alive probes would tell it, which the network does not model."""
+        for connection in list(self._cluster.network.connections.values()):
+            if connection.client.host == CLIENTS and connection.client.lost:
+                connection.kill()
+        if self._cluster.clients is not None:
+            self._cluster.clients.crash()
+
+    def _delete_keys(self, at_once: bool) -> bool:
+        """Begin to delete all keys. Returns whether there are any."""
+        self._deleting = deleting = set[int]()
+        for group in range(self._cluster.groups):
+            node, replica = self._cluster.replicas(group)[0]
+            if keys := replica.machine.cache.table.freeze().keys(2**31 - 1):
+                deleting.add(group)
+                ops = [Clear()] if at_once else [Delete(key) for key in keys]
+                submit = partial(node.submit, ops, node.now() + REQUEST_S, group=group)
+                node.process.call_soon(submit, lambda _, group=group: deleting.discard(group))
+        return len(deleting) > 0
+
+    def _excess(self, node: SimNode) -> dict[str, Holding]:
+        """What ``node`` holds and should not, by place."""
+        return {
+            holding.place: holding
+            for holding in self._holdings(node)
+            if not 0 < holding.amount <= self._at_start[holding.place]
+            and not 0 < holding.amount <= _bound(holding.place)(node, holding.owner)
+        }
+
+    def _holdings(self, node: SimNode) -> Iterator[Holding]:
+        few = (*self._cluster.names, *range(self._cluster.groups))
+        yield from census({"": node, "front_ends": node.front_ends}, few)
+        for place, amount in Counter(self._of_the_system(node)).items():
+            yield Holding(place, place, amount, self._cluster.disks[node.name])
+
+    def _of_the_system(self, node: SimNode) -> Iterator[str]:
+        """A place for each timer, task, connection and file of a node."""
+        process, runtime = node.process, self._cluster.starting[node.name]
+        for function in self._scheduler.timers_of(process):
+            function = getattr(function, "func", function)
+            yield f"timer {getattr(function, '__qualname__', type(function).__name__)}"
+        for task in process.loop.tasks:
+            yield f"task {getattr(task.get_coro(), '__qualname__', '')}"
+        for connection in self._cluster.network.connections.values():
+            for end in (connection.client, connection.server):
+                if end.process is process and not end.lost:
+                    other = "client" if connection.client.host == CLIENTS else "node"
+                    yield f"connection to a {other}"
+        files = self._cluster.disks[node.name].entries
+        for kind, paths in (("open", runtime.system_calls.open_paths()), ("file", [*files])):
+            for path in paths:
+                yield f"{kind} {re.sub('[0-9]+', 'N', path.removeprefix('/data/'))}"
+
+
+@cache
+def _bound(place: str) -> Bound:
+    fitting = (bound for places, bound in ALLOWED.items() if re.fullmatch(places, place))
+    return next(fitting, lambda *_: 0)
+
+
+class NativeMemory:
+    """A context for one run, without garbage collection, whose time would depend on earlier runs.
+    At its end the run is freed, and the blocks of memory that C has not given back are counted."""
+
+    def __init__(self) -> None:
+        self.lost: int | None = None
+        """``None``: it is not known, since somebody still has a part of the run."""
+        self._cluster: Cluster | None = None
+
+    def __enter__(self) -> NativeMemory:
+        self._collecting, self._before = gc.isenabled(), _blocks()
+        gc.disable()
+        return self
+
+    def watch(self, cluster: Cluster) -> None:
+        """The run is that of ``cluster``."""
+        self._cluster = cluster
+
+    def _end_processes(self) -> Callable[[], object]:
+        """Tasks that have not ended would keep their nodes alive. Returns a weak reference to what
+        all parts of the run refer to."""
+        cluster, self._cluster = self._cluster, None
+        if cluster is None:
+            return lambda: None
+        cluster.scheduler.trace = None
+        logging_before = trace_logs(None)
+        for process in (*map(cluster.process, cluster.names), cluster.clients):
+            if process is not None:
+                process.crash()
+        structlog.configure(**logging_before)
+        return weakref.ref(cluster.scheduler)
+
+    def __exit__(self, *_: object) -> None:
+        run = self._end_processes()
+        # The youngest generation has the whole run. Finalizers may keep parts of it for longer.
+        for generation in (0, 2, 2):
+            gc.collect(generation)
+            if _blocks() <= self._before:
+                break
+        if run() is None:
+            self.lost = max(0, _blocks() - self._before)
+        if self._collecting:
+            gc.enable()
+
+
+def _blocks() -> int:
+    return 0 if core is None else int(core.count_blocks())

@@ -1,0 +1,109 @@
+"""Leaks and too much work at once are convicted, also where the checkers know no name."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from jepsen_like.simulation.options import Options
+from jepsen_like.simulation.run import run
+from raftcache.cache import scan
+from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.ops import Get
+from raftcache.cache.work import ENTRY_WORK, Work
+from raftcache.cluster import replica
+from raftcache.cluster.router import Router
+from raftcache.native import core
+from raftcache.node import Node
+from raftcache.server.clients import Clients
+
+SHORT = Options(seconds=1.0, groups=1, families=())
+
+
+def found(kind: str) -> str:
+    """The violations of this kind in a run."""
+    return " ".join(x.detail for x in run(1, SHORT).violations if x.kind == kind)
+
+
+def after(patch: pytest.MonkeyPatch, owner: type, name: str, more: Callable[[Any], object]) -> None:
+    """Let a method do ``more(self)``, too."""
+    method = getattr(owner, name)
+
+    def longer(self: Any, *args: Any) -> Any:
+        result = method(self, *args)
+        more(self)
+        return result
+
+    patch.setattr(owner, name, longer)
+
+
+def test_a_run_without_mistakes_is_freed_and_acquitted() -> None:
+    outcome = run(1, SHORT)
+    assert outcome.violations == []
+    assert outcome.counts["runs freed"] == 1
+
+
+def test_a_new_container_that_leaks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def remember(router: Router) -> None:
+        vars(router.forwarder).setdefault("recent", {"n1": []})["n1"].append(0)
+
+    after(monkeypatch, Router, "on_forward", remember)
+    assert "router.forwarder.recent[] has" in found("a node leaks")
+
+
+def test_a_gauge_that_does_not_come_back_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def miscount(router: Router) -> None:
+        router.operations -= 1
+
+    after(monkeypatch, Router, "on_reply", miscount)
+    assert "router.operations has -" in found("a node leaks")
+
+
+def test_timers_and_tasks_that_clients_leave_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def begin(clients: Clients) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_later(3600.0, clients.stop)
+        loop.create_task(asyncio.Event().wait())  # noqa: RUF006  (the loop keeps it)
+
+    after(monkeypatch, Clients, "enter", begin)
+    leaks = found("a node leaks")
+    assert "timer Clients.stop has" in leaks
+    assert "task Event.wait has" in leaks
+
+
+def test_a_file_that_stays_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def create(node: Node) -> None:
+        node.runtime.disk.create(f"/data/left-{node.draw()}")
+
+    after(monkeypatch, Node, "on_group_change", create)
+    leaks = found("a node leaks")
+    assert "file left-N has" in leaks
+    assert "open left-N has" in leaks
+
+
+@pytest.mark.skipif(core is None, reason="the extension in C was not built")
+def test_memory_that_c_does_not_free_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose(_: Node) -> None:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(CommandBatch([Get(b"key")])))
+
+    after(monkeypatch, Node, "on_up", lose)
+    assert "blocks are left" in found("memory in C is lost")
+
+
+def test_an_entry_whose_work_is_underestimated_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica, "MAX_ENTRY_WORK", ENTRY_WORK)
+    assert found("too much work at once") == ""
+    monkeypatch.setattr(Work, "of", lambda work, op: 0)
+    assert "a log entry of" in found("too much work at once")
+
+
+def test_an_index_that_is_built_at_once_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan, "SLICE_KEYS", 1)
+    assert found("too much work at once") == ""
+    steps = scan.KeyIndex.steps
+    monkeypatch.setattr(scan.KeyIndex, "steps", lambda index: iter([*steps(index)][:0]))
+    assert "keys put into the index" in found("too much work at once")
