@@ -30,6 +30,7 @@ from raftcache.server.memcached.operations import (
     add,
     add_or_create,
     checked,
+    discard,
     expiry,
     found,
     key,
@@ -168,7 +169,7 @@ def _store(backend: Backend, command: Command, frame: Frame) -> Steps:
     if flags > MAX_FLAGS:
         raise MemcachedError(BAD_LINE)
     if command.problem == TOO_LARGE and verb == b"set":
-        yield (Delete(name),)  # as in the text protocol
+        yield from discard(name)
     if command.problem:
         raise MemcachedError(command.problem)
     most, cas = backend.limits.max_value_bytes, frame.cas or None
@@ -191,7 +192,7 @@ def _count(backend: Backend, command: Command, frame: Frame) -> Steps:
         entry = yield from add_or_create(name, delta, first, expiry(b"%d" % exptime), cas)
     if entry.value is None:
         return refusal(frame, _EXISTS if entry.version else _NOT_FOUND)
-    return _usual(frame, struct.pack("!Q", int(entry.value)), entry.version)
+    return _usual(frame, struct.pack("!Q", int(entry.value) % 2**64), entry.version)
 
 
 def _delete(backend: Backend, command: Command, frame: Frame) -> Steps:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from typing import Final, NamedTuple
 
-from raftcache.cache.ops import Clear, Delete, Expire, Result, Status
+from raftcache.cache.ops import Clear, Delete, Expire, Result, Status, with_doubt
 from raftcache.server.memcached.backend import Backend
 from raftcache.server.memcached.operations import (
     ALONE,
@@ -17,6 +17,7 @@ from raftcache.server.memcached.operations import (
     Steps,
     add,
     checked,
+    discard,
     expiry,
     found,
     key,
@@ -50,6 +51,8 @@ def _get(backend: Backend, command: Command) -> Steps:
     for start in range(0, len(names), PIECE_KEYS):
         piece = names[start : start + PIECE_KEYS]
         results = yield [read(key(name), new) for name in piece]
+        if new is not None:
+            results = with_doubt(results, begun=start > 0)
         for name, result in zip(piece, results, strict=True):
             entry = found(result)
             if entry.value is None:
@@ -71,7 +74,7 @@ def _store(backend: Backend, command: Command) -> Steps:
     cas = number(rest[0], BAD_LINE) if verb == b"cas" else None
     stored_flags = number(flags, BAD_LINE, most=MAX_FLAGS)
     if command.problem == TOO_LARGE and verb == b"set":
-        yield (Delete(name),)  # as in memcached: nobody may take the old value for the new one
+        yield from discard(name)
     if command.problem:
         raise MemcachedError(command.problem)
     mode, most = _MODES.get(verb, b"S"), backend.limits.max_value_bytes

@@ -1,7 +1,8 @@
 """One client: from commands to operations, and from their results to replies.
 
-All commands that are there when the connection is free go together, up to one that has to go alone:
-their operations are submitted as one batch, and their replies are written in order.
+All commands that are there when the connection is free go together, up to one that has to go alone
+or to wait for an earlier one: their operations are submitted as one batch, and their replies are
+written in order.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 import structlog
 
-from raftcache.cache.ops import Result
+from raftcache.cache.ops import Get, Result
 from raftcache.cluster.batches import SAME_DEADLINE_S
 from raftcache.server import foreign
 from raftcache.server.clients import CUT_OFF
@@ -23,7 +24,7 @@ from raftcache.server.front import MEMCACHED
 from raftcache.server.listener import Server
 from raftcache.server.memcached import binary, classic, meta
 from raftcache.server.memcached.backend import Backend
-from raftcache.server.memcached.operations import MemcachedError, Operations, Reply
+from raftcache.server.memcached.operations import Look, MemcachedError, Operations, Reply, key_of
 from raftcache.server.memcached.parser import (
     MAX_LINE_BYTES,
     MAX_UNAUTHENTICATED_BYTES,
@@ -101,6 +102,15 @@ class Call:
         self._counters.count_keys(self.name, self.cas, self.ops, results)
         self.go_on(results)
 
+    def overtakes(self, looked_at: dict[bytes, bool]) -> bool:
+        """Whether it would overtake the second step of an earlier command in the same batch.
+        ``looked_at``: the keys of those, and ``Look.stores``."""
+        for op in self.ops:
+            stores = looked_at.get(key_of(op))
+            if stores or (stores is not None and type(op) is not Get):
+                return True
+        return False
+
     def made(self) -> Rendered:
         """The reply, when the client takes it (``writer.Unmade``)."""
         return joined(self.reply or ())
@@ -130,7 +140,7 @@ class Connection(ClientConnection):
         self._calls: list[Call] = []
         """The batch under way."""
         self._next: Call | None = None
-        """A call that has to go alone, after the batch."""
+        """A call that has to wait until the batch has ended."""
         self._started = 0.0
         """Beginning of the batch."""
 
@@ -218,6 +228,7 @@ class Connection(ClientConnection):
     def _plan(self) -> None:
         """Take the commands of the next batch."""
         size = 0
+        looked_at: dict[bytes, bool] = {}
         while not self._calls or (
             len(self._calls) < MAX_BATCH_COMMANDS and size < MAX_BATCH_BYTES and not self._turn.over
         ):
@@ -232,7 +243,7 @@ class Connection(ClientConnection):
                     return
                 self.served = True
                 call = Call(self._backend, command)
-            if call.alone and self._calls:
+            if (call.alone and self._calls) or (looked_at and call.overtakes(looked_at)):
                 self._next = call
                 return
             self._calls.append(call)
@@ -240,6 +251,8 @@ class Connection(ClientConnection):
             if call.alone:
                 call.go_on(())
                 return
+            if type(call.ops) is Look:
+                looked_at[key_of(call.ops[0])] = call.ops.stores
 
     def _submit(self) -> None:
         """Have done what the commands of the batch want next; reply when that is nothing."""

@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
     TakeRefreshLease,
+    with_doubt,
 )
 from raftcache.server.memcached.backend import Backend
 from raftcache.server.memcached.classic import Kind
@@ -34,12 +35,14 @@ from raftcache.server.memcached.operations import (
     NOT_STORED,
     STORED,
     Expiry,
+    Look,
     MemcachedError,
     Reply,
     Steps,
     add,
     add_or_create,
     checked,
+    discard,
     expiry,
     found,
     key,
@@ -54,7 +57,7 @@ from raftcache.server.recaching import MAX_FLAGS, PLACEHOLDER, flags_of, is_stal
 
 _Parsed = TypeVar("_Parsed")
 MAX_OPAQUE_BYTES: Final = 31
-_LETTERS: Final = b"bkOqvtscfuhlNTRFCMJDIE"
+LETTERS: Final = b"bkOqvtscfuhlNTRFCMJDIE"
 _UNSUPPORTED: Final = {b"mg": b"hlIE", b"ms": b"NE", b"md": b"E", b"ma": b"IE"}
 _TURN_MS: Final = 60_000
 """Time that a client has to replace a stale value that does not expire."""
@@ -76,7 +79,7 @@ class Request:
             letter = word[:1]
             if letter in self._flags:
                 raise MemcachedError(vague or "CLIENT_ERROR duplicate flag")
-            if letter not in _LETTERS:
+            if letter not in LETTERS:
                 raise MemcachedError(vague or "CLIENT_ERROR invalid flag")
             if letter in _UNSUPPORTED[verb]:
                 raise MemcachedError(f"CLIENT_ERROR flag {letter.decode()} is not supported")
@@ -142,9 +145,10 @@ def _get(backend: Backend, command: Command) -> Steps:
     expire. The others are told that one has been (``Z``)."""
     request = Request(command.words)
     vivify, recache = request.get(b"N", expiry), request.get(b"R", number)
-    (result,) = yield (read(request.key, request.get(b"T", expiry)),)
+    new = request.get(b"T", expiry)
+    (result,) = yield Look(read(request.key, new), stores=vivify is not None)
     entry, end = found(result), b""
-    if entry.value is None and vivify is not None:  # not ``ALONE``: who asks has not stored yet
+    if entry.value is None and vivify is not None:
         ttl_ms, at_ms = vivify
         placeholder = Set(request.key, b"", ttl_ms, PLACEHOLDER, ABSENT, at_ms=at_ms)
         (result,) = yield (Atomic((placeholder, Get(request.key)), independent=True),)
@@ -157,7 +161,8 @@ def _get(backend: Backend, command: Command) -> Steps:
         end = end or b" Z"
     elif stale or (recache is not None and 0 < entry.ttl_ms < recache * 1000):
         left_ms = entry.ttl_ms if entry.ttl_ms > 0 else _TURN_MS
-        (made,) = yield (TakeRefreshLease(request.key, entry.version, left_ms),)
+        results = yield (TakeRefreshLease(request.key, entry.version, left_ms),)
+        (made,) = with_doubt(results, begun=new is not None)
         won = checked(made).status is Status.CREATED
         end = (b" X W" if won else b" Z X") if stale else b" W" if won else b" Z"
     return request.found(entry, b"tscf", end)
@@ -173,7 +178,7 @@ def _store(backend: Backend, command: Command) -> Steps:
     flags: int = request.get(b"F", partial(number, most=MAX_FLAGS)) or 0
     mode = request.mode("ms", b"SEAPR")
     if command.problem == TOO_LARGE:
-        yield (Delete(request.key),)  # as ``set`` does
+        yield from discard(request.key)
     if command.problem:
         raise MemcachedError(command.problem)
     most = backend.limits.max_value_bytes

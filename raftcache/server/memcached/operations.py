@@ -16,6 +16,7 @@ from raftcache.cache.ops import (
     Append,
     Atomic,
     Condition,
+    Delete,
     Expire,
     Get,
     Incr,
@@ -65,6 +66,22 @@ _ERRORS: Final = {
 
 class MemcachedError(Exception):
     """Ends a command with this error reply."""
+
+
+class Look(list[Read | Write]):
+    """Yielded first by a command that reads a key, and may go on by what it finds. It goes together
+    with others, but later commands of the connection that change the key wait until it has ended.
+    ``stores``: it may store a value, so that those wait, too, that only read the key."""
+
+    def __init__(self, op: Read | Write, stores: bool) -> None:
+        super().__init__((op,))
+        self.stores = stores
+
+
+def key_of(op: Any) -> bytes:
+    """The key of an operation that a command has yielded, unless that is ``ALONE``."""
+    name: bytes = (op.ops[0] if type(op) is Atomic else op).key
+    return name
 
 
 class Expiry(NamedTuple):
@@ -154,6 +171,13 @@ def store(
     if result.version:
         return EXISTS, result
     return NOT_FOUND if mode in (b"S", b"R") else NOT_STORED, result
+
+
+def discard(name: bytes) -> Generator[Operations, Sequence[Result], None]:
+    """Delete a key whose new value is too large. As in memcached: nobody may take the old value for
+    the new one."""
+    (result,) = yield (Delete(name),)
+    checked(result)
 
 
 def add(name: bytes, delta: int, cas: int | None = None, new: Expiry | None = None) -> Part:

@@ -211,3 +211,8 @@ async def test_who_quits_gets_an_answer_unless_that_is_quiet(served: Served, qui
 @pytest.mark.parametrize("quit_", GOODBYES)
 async def test_so_it_is_with_memcached(memcached: int, quit_: bytes) -> None:  # noqa: F811
     assert await goodbye(await Wire.open(memcached), quit_) == GOODBYES[quit_]
+
+
+async def test_a_negative_number_is_told_in_twos_complement(served: Served) -> None:
+    requests = request(SET, b"n", FLAGS, b"-3"), request(INCR, b"n", number(1))
+    assert await ask(await served.connect(), *requests) == [OK, answer(2**64 - 2)]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
 
-from raftcache.cache.ops import Get, Result, Set, Status
+from raftcache.cache.ops import Delete, Get, Result, Set, Status, TakeRefreshLease
 
 from .conftest import LIMITS, Served
 
@@ -173,6 +173,59 @@ async def test_errors_say_what_happened(served: Served, status: Status, said: by
     for command in ("get a", "set a 0 0 1\r\n1", "decr a 1", "flush_all", "mg a N9", "gat 0 a"):
         reply = await served.ask(command + "\r\n")
         assert reply.startswith(b"SERVER_ERROR ") and said in reply, command
+
+
+@pytest.mark.parametrize(
+    ("before", "pipeline", "said"),
+    [
+        ("", "mg a N30|get a|", "HD W|VALUE a 0 0||END|"),
+        ("", "mg a N30|md a|mg a|", "HD W|HD|EN|"),
+        ("", "mg a N30 v|ms a 1|1|", "VA 0 W||HD|"),
+        ("ms a 1 T20|1|", "mg a R30|ms a 1|2|", "HD W|HD|"),
+        ("ms a 1|1|md a I|", "mg a|gat 0 b a|", "HD X W|VALUE a 0 1|1|END|"),
+    ],
+)
+async def test_no_command_overtakes_the_second_step_of_mg(
+    served: Served, before: str, pipeline: str, said: str
+) -> None:
+    await served.ask(before.replace("|", "\r\n"))
+    assert await served.ask(pipeline.replace("|", "\r\n")) == said.replace("|", "\r\n").encode()
+
+
+def refuse(served: Served, refused: Callable[[Any], bool]) -> None:
+    """Have no leader take these operations."""
+    submit = served.node.submit
+
+    def partly(ops: Sequence[Any], deadline: float, finish: Any, **_: Any) -> None:
+        def merge(results: Sequence[Result]) -> None:
+            done = iter(results)
+            finish([Result(Status.UNAVAILABLE) if refused(op) else next(done) for op in ops])
+
+        if taken := [op for op in ops if not refused(op)]:
+            submit(taken, deadline, merge)
+        else:
+            merge(())
+
+    served.node.submit = partly  # type: ignore[method-assign, assignment]
+
+
+@pytest.mark.parametrize("command", ["gat 20 a b", "gats 20 b a", "mg a T20 R30"])
+async def test_a_command_that_has_touched_a_key_does_not_say_not_applied(
+    served: Served, command: str
+) -> None:
+    await served.ask("set a 0 0 1\r\n1\r\n")
+    refuse(served, lambda op: type(op) is TakeRefreshLease or Get(b"b") in getattr(op, "ops", ()))
+    assert b"may have been applied" in await served.ask(command + "\r\n")
+    assert await served.ask("mg a t\r\n") != b"HD t-1\r\n"
+
+
+@pytest.mark.parametrize("line", ["set a 0 0 {}", "ms a {}"])
+async def test_too_large_is_not_said_while_the_old_value_is_there(
+    served: Served, line: str
+) -> None:
+    size = LIMITS.max_value_bytes + 1
+    refuse(served, lambda op: type(op) is Delete)
+    assert b"not applied" in await served.ask(f"{line.format(size)}\r\n{'x' * size}\r\n")
 
 
 async def test_memcached_clients_reach_no_key_of_another_database(served: Served) -> None:
