@@ -1,4 +1,4 @@
-"""A simulated cluster of real nodes, with their HTTP and Redis front ends.
+"""A simulated cluster of real nodes, with their HTTP, Redis and memcached front ends.
 
 Nodes are ``raftcache.node.Node`` as in production, with two exceptions. In most runs logs are
 trimmed, segments end and snapshots are taken at small sizes, so that all of this happens often. And
@@ -52,6 +52,9 @@ CLIENTS: Final = "clients"
 PEER_PORT: Final = 7000
 HTTP_PORT: Final = 8000
 RESP_PORT: Final = 6379
+MEMCACHED_PORT: Final = 11211
+PORTS: Final = {"http": HTTP_PORT, "resp": RESP_PORT, "memcached": MEMCACHED_PORT}
+"""The ports for clients, by protocol."""
 REQUEST_S: Final = 1.0
 """Time limit of requests without one of their own, as in Redis's protocol."""
 READONLY_S: Final = 0.1
@@ -92,6 +95,7 @@ def settings_of(
                 peer=f"{name}:{PEER_PORT}",
                 http=f"{name}:{HTTP_PORT}",
                 resp=f"{name}:{RESP_PORT}",
+                memcached=f"{name}:{MEMCACHED_PORT}",
             )
             for name in names
         ),

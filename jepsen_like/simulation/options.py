@@ -25,7 +25,14 @@ SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
 MOST_OPERATIONS: Final = 800.0
 """Faults end after about so many operations at the latest. Clients take nearly all CPU time: a
 second of an idle cluster costs as much as 6 of their operations."""
-TESTERS: Final = {"redis": 0.25, "http": 0.2, "rivals": 0.2, "scan": 0.2, "ttl": 0.5}
+TESTERS: Final = {
+    "redis": 0.25,
+    "http": 0.2,
+    "memcached": 0.2,
+    "rivals": 0.2,
+    "scan": 0.2,
+    "ttl": 0.5,
+}
 """Clients beside the workers, and the share of runs in which each kind takes part."""
 TESTER_RATE: Final = 30.0
 """A kind of testers costs about as much as so many operations in a second."""

@@ -32,8 +32,10 @@ from jepsen_like.faults.schedule import Fault, applicable, schedule
 from jepsen_like.simulation.clients import Clients
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.http_tester import HttpTester
+from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.commands.rivals import Rivals
+from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.injector import Injector
 from jepsen_like.simulation.invariants import InvariantChecker
 from jepsen_like.simulation.knobs import small_knobs
@@ -77,7 +79,7 @@ WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Bytes on their way in each direction of a connection. With few, connections are often full."""
 BEATS_S: Final = (0.0, 0.0, 0.003)
 """``Links.beat``: with one, requests of several clients often share a batch."""
-STRICT: Final = {"redis": RedisTester, "http": HttpTester}
+STRICT: Final = {"redis": RedisTester, "http": HttpTester, "memcached": MemcachedTester}
 SELF_CHECKING: Final = {"scan": ScanClient, "ttl": TtlClient}
 """With ``rivals``, the kinds of ``Options.testers``."""
 
@@ -184,7 +186,7 @@ class Run:
         self.clients = Clients(scheduler, self.target, options.clients, options.load, workloads)
         self._ready: set[str] = set()
         """Nodes that were ready at some time."""
-        self.strict: list[Clients | RedisTester | HttpTester] = [self.clients]
+        self.strict: list[Clients | Tester] = [self.clients]
         """Participants whose requests may not fail once the cluster has recovered."""
         self.participants: list[Participant] = [self.clients]
         self.fillers: list[Filler] = []

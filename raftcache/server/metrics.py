@@ -116,7 +116,7 @@ class Metrics(Collector):
         later."""
         self._status = status
         self._groups = groups
-        self._front_ends: list[FrontEnd] = []
+        self.front_ends: list[FrontEnd] = []
         self.resp = RespCounters()
         self.wrong_passwords = {"http": 0, "resp": 0, "memcached": 0}
         """Counters of wrong passwords, by front end."""
@@ -131,7 +131,7 @@ class Metrics(Collector):
         """The requests of all clients since the node started: how many are in each bucket of
         ``SECONDS``. Then, how many clients are connected."""
         histograms = [*self.resp.seconds.values()]
-        for front_end in self._front_ends:
+        for front_end in self.front_ends:
             histograms += (
                 each for name, each in front_end.seconds.items() if name not in ABOUT_NODES
             )
@@ -142,7 +142,7 @@ class Metrics(Collector):
     def front_end(self, name: str) -> FrontEnd:
         """Counters for a new front end, such as ``http``."""
         front_end = FrontEnd(name, self.render)
-        self._front_ends.append(front_end)
+        self.front_ends.append(front_end)
         return front_end
 
     def render(self) -> tuple[bytes, str]:
@@ -158,7 +158,7 @@ class Metrics(Collector):
         yield from _of_node(status)
         yield from _of_status(status)
         yield from _of_groups(self._groups)
-        yield from _of_front_ends(self._front_ends)
+        yield from _of_front_ends(self.front_ends)
         yield from _of_resp(self.resp)
         wrong = _Counter(
             "raftcache_wrong_passwords", "Wrong passwords that clients said.", labels=["front_end"]

@@ -1,14 +1,24 @@
-"""Clients that ask every command of the command table, and know what every reply has to be.
+"""Testers: clients that ask every command of every protocol, and know what every reply has to be.
 
-Each client has keys of its own, so a small model of Redis can tell its replies. Commands are drawn
-from the table itself: a new one is asked on the day on which it is declared.
+Each tester has keys of its own, so a small model can tell its replies. The models follow the
+documentation, and use nothing of the product's code. Commands and pages are drawn from the
+product's own tables: a new one is asked on the day on which it is declared, and a test fails until
+its model knows it.
 
-=================  ===================================================================
-``resp``           commands and replies as bytes
-``redis_model``    what Redis does, by its documentation; nothing of the product's code
-``syntax``         draws commands: the right ones, and some that have to be refused
-``redis_client``   asks over the simulated network, and compares
-``http_model``     what the HTTP API answers, by its documentation
-``http_client``    the same for the HTTP API
-=================  ===================================================================
+====================  ================================================================
+``redis_world``       a state that the keys of a tester may have, for all protocols
+``tester``            what all testers do alike: possible states, failures, complaints
+``wire``              connections that carry pipelines
+``resp``              Redis's commands and replies as bytes
+``redis_model``       what Redis does
+``syntax``            draws its commands: right ones, and some that have to be refused
+``redis_tester``      asks them over the simulated network, and compares
+``http_model``        what the HTTP API answers
+``http_tester``       draws its requests, asks and compares
+``memcached_model``   what memcached answers to classic, meta and binary commands
+``memcached_syntax``  draws them
+``memcached_tester``  asks and compares
+``rivals``            Redis clients that share a few keys
+``shared_keys``       judges their replies by the log
+====================  ================================================================
 """

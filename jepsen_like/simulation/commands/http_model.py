@@ -13,17 +13,12 @@ from jepsen_like.clients.http_connection import Response
 from jepsen_like.simulation.commands.redis_model import INT64, number
 from jepsen_like.simulation.commands.redis_world import Entry, Expiry, RefusalError, World
 
-PAGES: Final = (
-    *("/v1/cluster", "/v1/cluster/overview"),
-    *("/healthz", "/readyz", "/metrics", "/openapi.json", "/ui"),
-)
-"""Pages of which the model knows only that they are there."""
 LEFT_OUT: Final = {
     "/v1/flush": "deletes the keys of all other clients",
     "/v1/cluster/force-recovery": "gives up acknowledged writes when it is asked at a bad moment",
     "/v1/cluster/groups/{group}/transfer": "a fault of the schedule does that",
 }
-KEY_PATHS: Final = ("/v1/keys/{key}", "/v1/keys/{key}/incr", "/v1/keys/{key}/expire", "/v1/batch")
+"""Paths that are not asked, and why."""
 LIST: Final = "/v1/keys"
 
 
@@ -95,7 +90,7 @@ def _recached(w: World, request: Request, entry: Entry | None, seen: Response) -
     if told not in (None, b"you", b"another") or (told == b"another" and place not in w.turns):
         return False
     if told == b"you":
-        w.turns[place] = None
+        w.turns[place] = w.when.start
     early_ms = request.recache_ms or 0
     if entry is None or entry.expiry is None:
         return (told is None) == (entry is not None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections import deque
 from dataclasses import replace
 from functools import partial
@@ -15,13 +14,14 @@ from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import Refused, Unknown
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_S, Cluster
-from jepsen_like.simulation.commands.http_model import LIST, PAGES, Request, right
-from jepsen_like.simulation.commands.redis_world import Moment, UndecidedError, World
-from jepsen_like.simulation.process import EPOCH
+from jepsen_like.simulation.commands.http_model import LIST, Request, right
+from jepsen_like.simulation.commands.redis_world import World
+from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.target import SimTarget
+from raftcache.server.http.endpoint import ENDPOINTS
 
 PATIENCE_S: Final = REQUEST_S + 1.0
-THINK_S: Final = (0.03, 0.1, 0.3)
+KEYS: Final = ("a", "b/c", "ä +%")
 ATTEMPTS: Final = 4
 """Attempts at a write with an ``Idempotency-Key`` while its outcome is unknown."""
 MAX_FLAGS: Final = 2**32 - 2**16 - 1
@@ -33,78 +33,53 @@ Encoded = tuple[str, str, bytes, list[str]]
 """Method, target, body and header lines."""
 
 
-class HttpTester:
-    """A client with keys of its own; a ``Participant`` of a run."""
+class HttpTester(Tester):
+    """A client with keys of its own, all in one group."""
+
+    protocol = "http"
 
     def __init__(
         self, number: int, cluster: Cluster, target: SimTarget, think_s: float | None = None
     ) -> None:
-        self._name = f"http{number}"
-        self._cluster = cluster
-        self._scheduler = cluster.scheduler
-        self._target = target
-        self._draw = cluster.scheduler.generator(self._name)
-        self._think_s = think_s or self._draw.choice(THINK_S)
+        super().__init__(f"http{number}", cluster, target, think_s)
         self._connections: dict[tuple[str, bool], RequestConnection] = {}
         self._tags = (f"{{{self._name}-{tag}}}" for tag in count(1))
         self._serial = count(1)
-        self._calm_since = math.inf
-        self._hung_up = True
         self._hurried = False
         """Whether the last request had so little time that it may fail at any time."""
-        self._stopped = False
-        self._last: deque[str] = deque(maxlen=8)
         self._done: deque[tuple[Encoded, Response]] = deque(maxlen=5)
         """Requests with an ``Idempotency-Key``, and their answers."""
         self._renew()
 
-    def start(self) -> None:
-        """Ask until ``stop``."""
-        self._target.spawn(self._run())
-
-    def expect_success(self) -> None:
-        """No fault is active from now on: no request may fail."""
-        self._calm_since = self._scheduler.now
-        self._hung_up = False
-
-    def stop(self) -> None:
-        """Ask no more."""
-        self._stopped = True
-
     def _renew(self) -> None:
-        tag = next(tag for tag in self._tags if not self._target.evicts(tag))
-        self._keys = [f"{tag}{name}" for name in ("a", "b/c", "ä +%")]
+        tag = next(self._lasting((b"",))).decode()
+        self._keys = [tag + name for name in KEYS]
         self._worlds = [World()]
 
-    async def _run(self) -> None:
-        while not self._stopped:
-            await self._target.think(self._draw.expovariate(1.0 / self._think_s))
-            if not self._hung_up:  # connections may have died of faults, and nobody has noticed
-                self._hung_up = True
-                for connection in self._connections.values():
-                    connection.abort()
-                self._connections.clear()
-            sent = self._scheduler.now
-            request = self._request()
-            try:
-                if self._draw.random() < 0.03:
-                    await self._page()
-                elif self._draw.random() < 0.05:
-                    await self._list()
-                elif self._draw.random() < 0.05:
-                    await self._make()
-                elif self._done and self._draw.random() < 0.1:
-                    await self._repeat(*self._draw.choice(self._done))
-                elif self._draw.random() < 0.1 and "BATCH" not in request.method:
-                    plain = Request("GET", self._draw.choice(self._keys))
-                    await self._ask_two(request, self._draw.choice((plain, self._single())))
-                else:
-                    await self._ask(request)
-            except (Refused, Unknown) as failure:
-                if sent > self._calm_since + PATIENCE_S and not self._hurried:
-                    self._complain("a request fails", f"{request}: {failure}")
-                if isinstance(failure, Unknown):
-                    self._renew()
+    def _hang_up(self) -> None:
+        for connection in self._connections.values():
+            connection.abort()
+        self._connections.clear()
+
+    @property
+    def _calm(self) -> bool:
+        return self._sent > self._calm_since + PATIENCE_S and not self._hurried
+
+    async def _ask_something(self) -> None:
+        self._sent, request = self._scheduler.now, self._request()
+        if self._draw.random() < 0.03:
+            await self._page()
+        elif self._draw.random() < 0.05:
+            await self._list()
+        elif self._draw.random() < 0.05:
+            await self._make()
+        elif self._done and self._draw.random() < 0.1:
+            await self._repeat(*self._draw.choice(self._done))
+        elif self._draw.random() < 0.1 and "BATCH" not in request.method:
+            plain = Request("GET", self._draw.choice(self._keys))
+            await self._ask_two(request, self._draw.choice((plain, self._single())))
+        else:
+            await self._ask(request)
 
     # -- drawing
 
@@ -158,15 +133,17 @@ class HttpTester:
                 await self._ask(request)
 
     async def _page(self) -> None:
-        path = self._draw.choice(PAGES)
+        """Ask for one of the declared pages, of which is known only that they are there."""
+        pages = [each.path for each in ENDPOINTS if each.method == "GET" and not each.about_keys]
+        path = self._draw.choice(sorted(pages))
         response = await self._send("GET", path, b"", [])
         if response.status != 200 and not (path == "/readyz" and response.status == 503):
-            self._complain("a wrong answer", f"{response.status} to {path}")
+            self._complain("a wrong reply", f"{response.status} to {path}")
 
     async def _list(self) -> None:
         """Have all keys listed, each page by some node, and compare them with the model's."""
         prefix = self._draw.choice((self._keys[0], self._keys[0][:-1]))
-        start, found = self._scheduler.now, list[str]()
+        found: list[str] = []
         cursor: str | None = ""
         while cursor is not None:
             limit = self._draw.choice((1, 2, 100))
@@ -175,7 +152,7 @@ class HttpTester:
             page = json.loads(seen.body) if seen.status == 200 else {"keys": [], "cursor": None}
             found, cursor = found + page["keys"], page["cursor"]
         whole = seen._replace(body=json.dumps({"keys": found}).encode())
-        self._compare(Request("LIST", prefix), whole, start, f"all keys from {prefix!r} on")
+        self._compare(Request("LIST", prefix), whole, f"all keys from {prefix!r} on")
 
     async def _ask(self, request: Request) -> None:
         """Send a request, and compare the answer with the model's."""
@@ -187,7 +164,7 @@ class HttpTester:
             lines.append(f"Idempotency-Key: {self._name}-{next(self._serial)}")
         if self._draw.random() < 0.15:
             target += f"{'&' if '?' in target else '?'}timeout={self._draw.choice((50, 300))}ms"
-        start = self._scheduler.now
+        self._sent = self._scheduler.now
         for attempt in range(ATTEMPTS):
             try:
                 seen = await self._send(method, target, body, lines)
@@ -195,8 +172,7 @@ class HttpTester:
             except (Refused, Unknown):
                 if not repeatable or attempt == ATTEMPTS - 1:
                     raise Unknown("no complete answer") from None
-        if not self._compare(request, seen, start, f"{method} {target} {lines} {body[:200]!r}"):
-            return
+        self._compare(request, seen, f"{method} {target} {lines} {body[:200]!r}")
         if repeatable and not self._cluster.small_memory:  # which has no room for old answers
             self._done.append(((method, target, body, lines), seen))
             if self._draw.random() < 0.5:
@@ -205,7 +181,7 @@ class HttpTester:
     async def _ask_two(self, one: Request, other: Request) -> None:
         """Send two requests without waiting for the first answer."""
         requests = [replace(x, method=x.method.replace("HEAD", "GET")) for x in (one, other)]
-        node, start = self._draw.choice(self._cluster.names), self._scheduler.now
+        node = self._draw.choice(self._cluster.names)
         encoded = [_encoded(request) for request in requests]
         told = [f"{method} {target} {lines}" for method, target, _, lines in encoded]
         first, second = (self._message(node, *each) for each in encoded)
@@ -219,8 +195,7 @@ class HttpTester:
         if any(seen.status in (408, 503, 504) for seen in answers):
             raise Unknown("one of two requests failed")
         for request, seen, what in zip(requests, answers, told, strict=True):
-            if not self._compare(request, seen, start, what):
-                return
+            self._compare(request, seen, what)
 
     async def _repeat(self, request: Encoded, seen: Response) -> None:
         """Send a request again that was answered, now or long ago: the answer has to be the
@@ -234,29 +209,13 @@ class HttpTester:
         ):
             self._complain("a repeated request is done again", f"{request}: {again}, not {seen}")
 
-    def _compare(self, request: Request, seen: Response, start: float, told: str) -> bool:
-        """Whether the answer is right, and what it leaves possible is known. ``start``: when the
-        request was sent; ``told``: the request in words."""
+    def _compare(self, request: Request, seen: Response, told: str) -> None:
+        """Judge an answer. ``told``: the request in words."""
         answer = f"{seen.status} {seen.headers.get(b'etag')!r} {seen.body[:200]!r}"
         self._last.append(f"{told} -> {answer}")
         self._cluster.counts["requests compared"] += 1
-        when = Moment(EPOCH + start, EPOCH + self._scheduler.now, EPOCH + self._calm_since)
-        possible: list[World] = []
-        try:
-            for world in self._worlds:
-                compare = partial(right, request=request, seen=seen)
-                for fitting, after in world.outcomes(when, 0, compare):
-                    if fitting and after not in possible:
-                        possible.append(after)
-        except UndecidedError:
-            self._renew()
-            return False
-        if not possible:
-            self._complain("a wrong answer", f"not with {self._worlds[0].keys}")
-            self._renew()
-            return False
-        self._worlds = possible
-        return True
+        compare = partial(right, request=request, seen=seen)
+        self._judge(compare, lambda: f"not with {self._worlds[0].keys}")
 
     async def _send(self, method: str, target: str, body: bytes, lines: list[str]) -> Response:
         """The answer of a random node; ``Refused`` and ``Unknown`` also when it says so, or says so
@@ -291,9 +250,6 @@ class HttpTester:
             fields.insert(self._draw.randint(0, len(fields)), self._draw.choice(ODD_HEADERS))
         head = f"{method} {target} HTTP/1.1\r\n" + "".join(f"{line}\r\n" for line in fields)
         return head.encode() + b"\r\n" + body
-
-    def _complain(self, kind: str, what: str) -> None:
-        self._scheduler.violation(kind, f"{self._name}: {what}, after {'; '.join(self._last)}")
 
 
 def _encoded(request: Request) -> Encoded:

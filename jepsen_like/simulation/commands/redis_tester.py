@@ -4,35 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
-from itertools import count, islice
-from typing import Any, Final, cast
+from itertools import islice
+from typing import Any, Final
 
-from jepsen_like.clients.target import NoAnswer, Unknown
-from jepsen_like.simulation.cluster import MAX_VALUE_BYTES, REQUEST_S, RESP_PORT, Cluster
+from jepsen_like.clients.target import Refused, Unknown
+from jepsen_like.simulation.cluster import MAX_VALUE_BYTES, Cluster
 from jepsen_like.simulation.commands import redis_model
-from jepsen_like.simulation.commands.redis_world import OK, Moment, UndecidedError, World, fits
+from jepsen_like.simulation.commands.redis_world import OK, UndecidedError, World, fits
 from jepsen_like.simulation.commands.resp import Error, Reader, packed
 from jepsen_like.simulation.commands.syntax import Drawer
-from jepsen_like.simulation.process import EPOCH
+from jepsen_like.simulation.commands.wire import PATIENCE_S, WireTester
 from jepsen_like.simulation.target import SimTarget
 from raftcache.server.resp.commands.command import TABLE
 
 NOT_DONE: Final = (b"CLUSTERDOWN", b"MISCONF", b"TRYAGAIN", b"OOM", b"MOVED")
 """Codes of errors that say that a command was not done."""
 UNCERTAIN: Final = b"UNCERTAIN"
-PATIENCE_S: Final = REQUEST_S + 2.0
-"""Longest wait for the next reply."""
-WALL_JUMPS_S: Final = 100_000.0
-"""All jumps of wall clocks in a run together are shorter."""
-WALL_DRIFT: Final = 0.025
-"""Wall clocks begin with the right time, and run up to 2 % fast or slow."""
-THINK_S: Final = (0.03, 0.1, 0.3)
-"""Mean pauses between two pipelines, which have 6 commands on average."""
-CONNECT_S: Final = 2.0
 KEYS: Final = (b"a", b"b", b"c", b"d")
 FLUSHES: Final = (b"flushall", b"flushdb")
 ABOUT_ALL_KEYS: Final = ("flushall", "flushdb", "dbsize", "randomkey")
@@ -44,58 +33,15 @@ PAUSE_S: Final = 0.15
 TRIES: Final = 3
 TRY_S: Final = 0.02
 """A client with a short timeout tries again, and each try ends within the pause of its node."""
-TOLD: Final = 12
-"""Commands before the wrong one that a violation tells."""
 
 Args = tuple[bytes, ...]
 
 
-class WrongReplyError(Exception):
-    """A reply was wrong, and has been reported."""
+class RedisTester(WireTester):
+    """A client with keys of its own. Its pipelines have 6 commands on average."""
 
-
-class Wire(asyncio.Protocol):
-    """One connection."""
-
-    def __init__(self, node: str) -> None:
-        self.node = node
-        self._reader = Reader()
-        self._replies: deque[Any] = deque()
-        self._waiter: asyncio.Future[None] | None = None
-        self.lost = False
-        self.transport: asyncio.Transport
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._replies += self._reader.feed(data)
-        self._wake()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.lost = True
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
-
-    async def reply(self) -> Any:
-        """The next reply, or ``Unknown``."""
-        while not self._replies:
-            if self.lost:
-                raise Unknown("the connection was lost")
-            self._waiter = asyncio.get_running_loop().create_future()
-            try:
-                async with asyncio.timeout(PATIENCE_S):
-                    await self._waiter
-            except TimeoutError:
-                raise NoAnswer(PATIENCE_S, 1) from None
-        return self._replies.popleft()
-
-
-class RedisTester:
-    """A client with keys of its own; a ``Participant`` of a run."""
+    protocol = "resp"
+    reader = Reader
 
     def __init__(
         self,
@@ -108,30 +54,13 @@ class RedisTester:
         """``think_s``: mean pause between two pipelines; ``None``: the seed draws it.
         ``other_keys``: the only keys of others. ``None``: there are many, so that nothing is asked
         that is about all keys."""
+        super().__init__(f"commands{number}", cluster, target, think_s)
         self._number = number
-        self._name = f"commands{number}"
-        self._target = target
-        self._cluster = cluster
-        self._scheduler = cluster.scheduler
-        self._draw = cluster.scheduler.generator(self._name)
-        self._think_s = think_s or self._draw.choice(THINK_S)
-        self._calm_since = math.inf
-        self._sent = 0.0
-        self._stopped = False
-        self._wires: dict[int, Wire] = {}
-        self._connections = 0
-        self._tags = (
-            f"{{{self._name}-{tag}}}" if tag % 2 else f"{self._name}-{tag}." for tag in count(1)
-        )
-        """Beginnings of keys; every other one keeps its keys in one group."""
-        self._hung_up = True
         self._flushing = False
         """Whether all keys may have been deleted since these keys are in use."""
-        self._worlds = [World()]
         self._worlds[0].other_keys = dict.fromkeys(other_keys or ())
         # Number 0 is alone: it has scripts forgotten, and knows which ones there are.
         self._worlds[0].forgot_at = math.inf if number else -math.inf
-        self._last: deque[str] = deque(maxlen=TOLD)
         self._drawer = Drawer(self._draw, TABLE, self._unix)
         left_out = APART if other_keys is not None else APART + ABOUT_ALL_KEYS
         self._alone = other_keys is not None
@@ -140,69 +69,17 @@ class RedisTester:
         self._commands.remove(TABLE[b"SCRIPT"])
         self._renew()
 
-    def start(self) -> None:
-        """Ask until ``stop``."""
-        self._target.spawn(self._run())
-
-    def expect_success(self) -> None:
-        """No fault is active from now on, and the cluster has recovered: no command may fail, and
-        keys have to expire in time."""
-        self._calm_since = self._scheduler.now
-        self._hung_up = False
-
-    def stop(self) -> None:
-        """Ask no more."""
-        self._stopped = True
-
-    async def _run(self) -> None:
-        while not self._stopped:
-            await self._target.think(self._draw.expovariate(1.0 / self._think_s))
-            if not self._hung_up:  # connections may have died of faults, and nobody has noticed
-                self._hung_up = True
-                for number in list(self._wires):
-                    self._drop(number)
-            try:
-                await self._ask_something()
-            except Unknown as why:
-                self._cluster.counts["commands of unknown outcome"] += 1
-                if self._calm:
-                    self._complain("a command fails", str(why))
-                if self._flushing:
-                    await self._flush_again()
-                self._renew()
-            except (WrongReplyError, UndecidedError):
-                self._renew()
-
-    def _unix(self) -> float:
-        return EPOCH + self._scheduler.now
-
-    def _wall_error_s(self) -> float:
-        """Largest error of the nodes' wall clocks by now."""
-        return WALL_DRIFT * self._scheduler.now + WALL_JUMPS_S * self._cluster.wall_jumped
-
-    @property
-    def _calm(self) -> bool:
-        """Whether no fault was active when the last commands were sent."""
-        return self._sent > self._calm_since
-
-    # -- keys and connections
+    async def _outlast(self) -> None:
+        if self._flushing:
+            await self._flush_again()
 
     def _renew(self) -> None:
-        """Take new keys, of which everything is known: there are none."""
         old = (*self._drawer.keys, *self._drawer.others)
-        evicts = self._target.evicts
-        lasting = (
-            tag.encode()
-            for tag in self._tags
-            if not any(evicts(tag + key.decode()) for key in KEYS)
-        )
-        own, *others = islice(lasting, 3)
+        own, *others = islice(self._lasting(KEYS), 3)
         self._drawer.keys = [own + key for key in KEYS]
         self._drawer.others = [other + KEYS[0] for other in others]
         self._flushing = False
-        for wire in self._wires.values():
-            wire.transport.abort()
-        self._wires.clear()
+        self._hang_up()
         world = World()
         # A command of unknown outcome may have made the server forget them.
         world.scripts = dict.fromkeys(self._worlds[0].scripts, math.inf)
@@ -210,36 +87,6 @@ class RedisTester:
         # A command of unknown outcome may still take effect, at any time.
         world.other_keys = self._worlds[0].other_keys | dict.fromkeys(old)
         self._worlds = [world]
-
-    async def _wire(self) -> int:
-        """The number of a connection to some node: one that is there, or a new one."""
-        if self._wires and (len(self._wires) >= 3 or self._draw.random() < 0.8):
-            return self._draw.choice(list(self._wires))
-        return await self._connect()
-
-    async def _connect(self, host: str | None = None) -> int:
-        """The number of a new connection; ``host``: to this node."""
-        loop, names = asyncio.get_running_loop(), [host] if host else self._cluster.names
-        while True:
-            host = self._draw.choice(names)
-            try:
-                async with asyncio.timeout(CONNECT_S):
-                    _, protocol = await loop.create_connection(partial(Wire, host), host, RESP_PORT)
-            except (OSError, TimeoutError):
-                if self._scheduler.now > self._calm_since + CONNECT_S:
-                    self._complain("a node takes no connection", host)
-                await asyncio.sleep(0.1)
-                continue
-            self._connections += 1
-            self._wires[self._connections] = protocol
-            return self._connections
-
-    def _drop(self, number: int) -> None:
-        """End a connection on which nothing is under way."""
-        if (wire := self._wires.pop(number, None)) is not None:  # QUIT may have ended it
-            wire.transport.abort()
-        for world in self._worlds:
-            world.sessions.pop(number, None)
 
     # -- what is asked
 
@@ -396,15 +243,9 @@ class RedisTester:
 
     async def _ask(self, number: int, commands: Sequence[Args]) -> None:
         """Send a pipeline, perhaps in pieces, and compare the replies."""
-        wire, self._sent = self._wires[number], self._scheduler.now
+        wire = self._wires[number]
         self._flushing = self._flushing or any(args[0].lower() in FLUSHES for args in commands)
-        data = b"".join(map(packed, commands))
-        if self._draw.random() < 0.1:
-            cut = self._draw.randint(1, len(data) - 1)
-            wire.transport.write(data[:cut])
-            await asyncio.sleep(self._draw.choice((0.0, 0.01, 0.3)))
-            data = data[cut:]
-        wire.transport.write(data)
+        await self._send(wire, b"".join(map(packed, commands)))
         for args in commands:
             # KEYS has a time limit for each piece, and waits for transactions before each.
             in_pieces = args[0].lower() == b"keys"
@@ -428,27 +269,17 @@ class RedisTester:
                 return
         if args[0].lower().decode() not in redis_model.COMMANDS:
             raise UndecidedError  # a new one: what it has done is not known
-        when = Moment(
-            EPOCH + self._sent, self._unix(), EPOCH + self._calm_since, self._wall_error_s()
-        )
-        possible: list[World] = []
         expected: list[Any] = []
-        for world in self._worlds:
-            command = partial(redis_model.perform, args=args)
-            for reply, after in world.outcomes(when, number, command):
-                expected.append(reply)
-                if fits(reply, seen, after.session.resp3) and after not in possible:
-                    possible.append(after)
-        if not possible:
-            self._complain("a wrong reply", f"expected {expected!r:.500}")
-            raise WrongReplyError
-        self._worlds = possible
+
+        def right(world: World) -> bool:
+            expected.append(redis_model.perform(world, args))
+            return fits(expected[-1], seen, world.session.resp3)
+
+        self._judge(right, lambda: f"expected {expected!r:.500}", number)
 
     def _refused(self, number: int, args: Args) -> None:
         """A command was surely not done, so that nothing has changed."""
-        self._cluster.counts["commands refused"] += 1
-        if self._calm:
-            self._complain("a command is refused", "no fault is active")
+        self._note_failure(Refused("no fault is active"))
         if args[0].lower() in FLUSHES:
             raise Unknown("some keys may have been deleted")
         if args[0].lower() == b"watch":
@@ -456,10 +287,6 @@ class RedisTester:
         if args[0].lower() == b"exec":
             for world in self._worlds:
                 world.sessions[number].end_transaction()
-
-    def _complain(self, kind: str, what: str) -> None:
-        details = "; ".join(self._last)
-        self._scheduler.violation(kind, f"{self._name}: {what}, after {details}")
 
 
 def _told(args: Args) -> str:

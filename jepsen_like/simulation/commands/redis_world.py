@@ -122,7 +122,13 @@ class Entry(NamedTuple):
     version: int
     expiry: Expiry | None = None
     flags: int = 0
-    """The number that HTTP clients keep with a value."""
+    """The number that HTTP and memcached clients keep with a value."""
+    cas: int = 0
+    """The token that memcached clients were told for this version; 0: none yet."""
+    stale: bool = False
+    """A memcached client has marked the value as one to be replaced."""
+    placeholder: bool = False
+    """The value is empty, and stands for one that a memcached client is about to store."""
 
 
 Place = tuple[int, bytes]
@@ -167,8 +173,11 @@ class World:
         """The time of the last ``SCRIPT FLUSH``, in Unix seconds."""
         self.other_keys: dict[bytes, None] = {}
         """Keys that may be there, or not."""
-        self.turns: dict[Place, None] = {}
-        """Keys for which somebody was told to make the value anew, since they have changed last."""
+        self.turns: dict[Place, float] = {}
+        """Keys for which somebody was told to make the value anew, since they have changed last ->
+        the Unix time before which nobody else is."""
+        self.tokens: dict[Place, int] = {}
+        """The highest cas token that was told for each key, also for one that is gone."""
         self.version = 0
         """Number of changes so far."""
         self.when = Moment(0.0, 0.0)
@@ -180,7 +189,7 @@ class World:
         self._choices: list[bool] = []
 
     def __eq__(self, other: object) -> bool:
-        names = ("databases", "sessions", "scripts", "turns")
+        names = ("databases", "sessions", "scripts", "turns", "tokens")
         return isinstance(other, World) and all(
             getattr(self, name) == getattr(other, name) for name in names
         )
@@ -211,6 +220,7 @@ class World:
         world.sessions = {number: each.copy() for number, each in self.sessions.items()}
         world.other_keys, world.turns = self.other_keys, dict(self.turns)
         world.version, world._removed = self.version, dict(self._removed)
+        world.tokens = dict(self.tokens)
         return world
 
     def _at(self, when: Moment, connection: int, path: Sequence[bool]) -> World:

@@ -20,18 +20,12 @@ from typing import Any, Final
 from jepsen_like.clients.target import Unknown
 from jepsen_like.simulation.cluster import RESP_PORT, Cluster
 from jepsen_like.simulation.commands import redis_model
-from jepsen_like.simulation.commands.redis_tester import (
-    CONNECT_S,
-    KEYS,
-    NOT_DONE,
-    UNCERTAIN,
-    Args,
-    Wire,
-)
+from jepsen_like.simulation.commands.redis_tester import KEYS, NOT_DONE, UNCERTAIN, Args
 from jepsen_like.simulation.commands.redis_world import OK, Moment, Session, World, fits
 from jepsen_like.simulation.commands.resp import Error, packed
 from jepsen_like.simulation.commands.shared_keys import Call, SharedKeys
 from jepsen_like.simulation.commands.syntax import Drawer
+from jepsen_like.simulation.commands.wire import CONNECT_S, Wire
 from jepsen_like.simulation.commits import Change, Commits
 from jepsen_like.simulation.process import EPOCH
 from jepsen_like.simulation.target import SimTarget

@@ -27,7 +27,7 @@ FRAME: Final = struct.Struct("!BBHBBHIIQ")
 status, length of all that follows, opaque, cas."""
 _REQUEST: Final = b"\x80"
 """The first byte of a binary request, which no text begins with."""
-_VERBS: Final = (
+VERBS: Final = (
     *(b"get", b"set", b"add", b"replace", b"delete", b"incr", b"decr", b"quit", b"flush_all"),
     *(b"get", b"mn", b"version", b"get", b"get", b"append", b"prepend", b"stats"),
     *(b"set", b"add", b"replace", b"delete", b"incr", b"decr", b"quit", b"flush_all"),
@@ -138,7 +138,7 @@ class Parser:
             return None
         self._take(FRAME.size)
         frame = Frame(opcode, self._take(extras), self._take(name), opaque, cas)
-        words = [_VERBS[opcode] if opcode < len(_VERBS) else b""]
+        words = [VERBS[opcode] if opcode < len(VERBS) else b""]
         if too_large:
             self._drop(length)
             return Command(words, problem=TOO_LARGE, frame=frame)
