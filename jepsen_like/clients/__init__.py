@@ -13,4 +13,7 @@ They run on any event loop, and take the time from whoever starts them: real clu
 ``http_connection``     HTTP/1.1 on such a connection
 ``http_client``         raftcache's HTTP API
 ``resp_client``         Redis's protocol
+``memcached_protocol``  memcached's requests and replies as bytes
+``memcached_client``    memcached's classic and meta commands
+``protocols``           the client of each port of raftcache, and what its protocol lacks
 """

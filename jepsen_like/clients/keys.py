@@ -177,14 +177,17 @@ class Keys:
         key.closing = FINAL_READS + 1
         self._closing.append(key)
 
-    def next_final(self) -> Key | None:
+    def next_final(self, transactions: bool = True) -> Key | None:
         """A key whose next final operation can be started now. It is a read, unless ``closing`` is
-        0 afterwards: then it is the deletion."""
+        0 afterwards: then it is the deletion. ``transactions``: the worker can do them; if not, it
+        leaves their keys to another."""
         while self._closing:
             key = self._closing[0]
             if key.closing == 0:
                 self._closing.popleft()
                 continue
+            if key.kind is Kind.TRANSACTION and not transactions:
+                return None
             if key.closing == 1 and key.pending:
                 # Nothing may be concurrent with the deletion: a read would miss the value rightly.
                 self._closing.rotate(-1)

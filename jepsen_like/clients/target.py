@@ -103,7 +103,7 @@ class Target(Protocol):
     operations: frozenset[str]
     """Supported ``OPERATIONS``."""
     protocols: tuple[str, ...]
-    """The protocols of its clients (``http``, ``resp``); workers are spread over them."""
+    """The protocols of its clients (``protocols.PROTOCOLS``); workers are spread over them."""
     staleness_ms: Mapping[str, tuple[int, ...]]
     """Protocol that supports ``stale`` -> the bounds that clients can choose from."""
 

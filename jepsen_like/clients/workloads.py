@@ -59,6 +59,8 @@ SHARES: Final = {
 }
 """Relative frequency of each kind of key."""
 TTLS_MS: Final = (50, 100, 300, 1000, 3000)
+STEPS: Final = (1, 1, 1, 5, -2)
+"""Numbers that are added to counters."""
 BATCH_SHARE: Final = 0.7
 """Share of batches among the requests on ``BATCH`` keys; the others are single operations."""
 MOST_PARTS: Final = 6
@@ -138,6 +140,9 @@ class Workload:
         self._target = target
         self._protocol = protocol
         self._staleness = target.staleness_ms.get(protocol, ())
+        # memcached counts time in seconds, and no number below 0.
+        self._ttls_ms = [x for x in TTLS_MS if protocol != "memcached" or x % 1000 == 0]
+        self._steps = [x for x in STEPS if protocol != "memcached" or x > 0]
         names, able = tuple(names), self._able
         self._lease = "lease" in names and able("lease")
         self._stale = "stale" in names and able("stale")
@@ -159,10 +164,10 @@ class Workload:
         """The next request; ``None``: there is nothing to do now."""
         keys = self._keys
         if keys.ending or self._draw.random() < FINAL_SHARE:
-            closing = keys.next_final()
+            closing = keys.next_final(self._able("txn"))
             if closing is not None:
                 return self._last(closing)
-        if keys.ending:
+        if keys.ending or not self._kinds:
             return None
         (kind,) = self._draw.choices(self._kinds, cum_weights=self._weights)
         in_use = keys.in_use[kind]
@@ -230,7 +235,7 @@ class Workload:
     def _expiring(self, key: Key, draw: float) -> Request:
         """Mostly a read: a value that is overwritten before it expires shows nothing."""
         if draw < 0.2:
-            return Request(key, "ttl", (self._value(), self._draw.choice(TTLS_MS)))
+            return Request(key, "ttl", (self._value(), self._draw.choice(self._ttls_ms)))
         if draw < 0.94:
             return self._read(key)
         if draw < 0.97 and self._able("del"):
@@ -238,7 +243,7 @@ class Workload:
         return Request(key, "set", (self._value(),))
 
     def _incr(self, key: Key, once: bool = False) -> Request:
-        return Request(key, "incr", (self._draw.choice((1, 1, 1, 5, -2)),), once)
+        return Request(key, "incr", (self._draw.choice(self._steps),), once)
 
     def _read(self, key: Key) -> Request:
         draw = self._draw.random()
@@ -282,8 +287,6 @@ class Workload:
     def _last(self, key: Key) -> Request:
         """A final operation: reads, then a deletion, which frees the cluster's memory."""
         transaction = key.kind is Kind.TRANSACTION
-        if transaction and not self._able("txn"):
-            raise AssertionError("every protocol of a system with transactions has them")
         if key.closing:
             return on_all_keys(key, "get") if transaction else Request(key, "get", ())
         if transaction:

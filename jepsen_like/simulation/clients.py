@@ -1,7 +1,7 @@
 """The clients of a simulated run, and their history.
 
-They are the workers of real clusters (``jepsen_like.clients``), half over HTTP and half over
-Redis's protocol.
+They are the workers of real clusters (``jepsen_like.clients``), spread over HTTP, Redis's
+protocol and memcached's.
 """
 
 from __future__ import annotations

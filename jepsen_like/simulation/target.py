@@ -1,6 +1,6 @@
 """The simulated cluster as clients see it, and the machine on which all clients of a run are.
 
-Clients are those of real clusters (``jepsen_like.clients``). They speak HTTP and Redis's protocol
+Clients are those of real clusters (``jepsen_like.clients``). They speak all protocols
 with the front ends of the nodes, over the simulated network.
 """
 
@@ -12,12 +12,13 @@ import traceback
 from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, Final
 
-from jepsen_like.clients.http_client import HttpClient, Versions
+from jepsen_like.clients.http_client import Versions
+from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OPERATIONS, Client, NoAnswer, Refused, Unknown
 from jepsen_like.simulation.cluster import (
     CLIENTS,
-    HTTP_PORT,
+    PORTS,
     READONLY_S,
     REQUEST_S,
     RESP_PORT,
@@ -26,8 +27,6 @@ from jepsen_like.simulation.cluster import (
 from jepsen_like.simulation.process import Process
 from raftcache.cluster.slots import SlotMap
 
-LACKING: Final = {"http": ("append", "order"), "resp": ("lease", "once")}
-"""Operations that a protocol has not."""
 HANG_S: Final = REQUEST_S + 0.2
 """A node that runs normally answers sooner than this."""
 LATE_S: Final = 0.5
@@ -41,7 +40,7 @@ class SimTarget:
     """Implements ``Target``. A node that runs normally has to answer within the time limit of a
     request; otherwise that is a violation."""
 
-    protocols: tuple[str, ...] = ("http", "resp")
+    protocols: tuple[str, ...] = tuple(PROTOCOLS)
     staleness_ms: Mapping[str, tuple[int, ...]] = {
         "http": (0, 10, 100, 1000),
         "resp": (int(READONLY_S * 1000),),
@@ -132,13 +131,12 @@ class SimTarget:
 
     def supports(self, protocol: str, op: str) -> bool:
         """Implements ``Target.supports``."""
-        return op not in LACKING[protocol]
+        return op not in PROTOCOLS[protocol].lacks
 
     def connect(self, node: str, protocol: str) -> Client:
         """Implements ``Target.connect``."""
-        if protocol == "http":
-            return _Watched(HttpClient((node, HTTP_PORT), self._versions), self, node)
-        return _Watched(self.resp(node), self, node)
+        client = PROTOCOLS[protocol].client((node, PORTS[protocol]), self._versions)
+        return _Watched(client, self, node)
 
     def evicts(self, key: str) -> bool:
         """Implements ``Target.evicts``. With little memory the last group is filled until it

@@ -62,7 +62,7 @@ def test_a_short_run_with_faults_is_valid(tmp_path: Path) -> None:
     assert nodes_of(out) == []
 
 
-def test_batches_pipelines_and_stale_reads_of_both_protocols_are_valid(tmp_path: Path) -> None:
+def test_batches_pipelines_and_stale_reads_of_all_protocols_are_valid(tmp_path: Path) -> None:
     out = tmp_path / "report"
     faults = [("transfer-storm", 1.0, 2.0), ("partition-leader", 4.0, 1.0), ("kill-one", 6.0, 0.5)]
     played = write_schedule(tmp_path / "schedule.jsonl", faults)
@@ -135,7 +135,7 @@ async def system(tmp_path: Path) -> AsyncIterator[Raftcache]:
         await system.stop()
 
 
-async def test_clients_of_both_protocols_have_the_same_results(system: Raftcache) -> None:
+async def test_clients_of_all_protocols_have_the_same_results(system: Raftcache) -> None:
     for protocol in system.protocols:
         client = system.connect("n2", protocol)
 
@@ -155,6 +155,12 @@ async def test_clients_of_both_protocols_have_the_same_results(system: Raftcache
         assert await ask("del") is True
         assert await ask("del") is False
         assert await ask("incr", 5) == 5
+        if protocol == "memcached":  # it has no transactions, and no stale reads
+            assert [await ask("incr", 1) for _ in range(3)] == [6, 7, 8]
+            parts: tuple[Any, ...] = (("set", "m", ("x",)), ("incr", "m", (1,)), ("get", "m", ()))
+            assert await ask("batch", *parts) == [None, None, "x"]
+            await client.close()
+            continue
         assert await ask("incr", -7) == -2
         tag = f"t-{protocol}"
         a, n = f"{{{tag}}}a", f"{{{tag}}}n"

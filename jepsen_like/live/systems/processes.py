@@ -130,8 +130,12 @@ class ProcessSystem:
         await self._network.close()
 
     def addresses(self) -> Mapping[str, str]:
-        """Implements ``System.addresses`` for the services ``http`` and ``resp``."""
-        named = {"http": ("RAFTCACHE_URLS", "http://{}:{}"), "resp": ("RAFTCACHE_RESP", "{}:{}")}
+        """Implements ``System.addresses`` for the services of clients."""
+        named = {
+            "http": ("RAFTCACHE_URLS", "http://{}:{}"),
+            "resp": ("RAFTCACHE_RESP", "{}:{}"),
+            "memcached": ("RAFTCACHE_MEMCACHED", "{}:{}"),
+        }
         return {
             variable: ",".join(form.format(*self._network.client(x, service)) for x in self.nodes)
             for service, (variable, form) in named.items()

@@ -38,7 +38,7 @@ from raftcache.config.settings import ENV_PREFIX
 COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
 MOST_NODES: Final = 5
 """The compose file has no more."""
-PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379}
+PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}
 """Port of each service inside a container."""
 MACHINE_FAULTS: Final = frozenset({FaultKind.SLOW_DISK, FaultKind.FULL_DISK, FaultKind.CLOCK})
 """Faults that need direct access to the nodes' processes and files."""
@@ -240,7 +240,7 @@ class DockerRaftcache(Raftcache):
             networks |= {between(pair): {"aliases": [alias(node)]} for pair in own}
             ports = [
                 "{}:{}:{}".format(*self.network.client(node, service), PORTS[service])
-                for service in ("http", "resp")
+                for service in self.protocols
             ]
             lines += [
                 f"  {node}:",

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from jepsen_like.clients.http_client import HttpClient, Versions
 from jepsen_like.clients.keys import Kind
-from jepsen_like.clients.resp_client import RespClient
+from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.target import OPERATIONS, Client, Refused, Unknown
 from jepsen_like.live.system import FaultKind, Network, Options
 from jepsen_like.live.systems.machine_faults import Machine
@@ -29,8 +29,6 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.config.settings import ENV_PREFIX
 from raftcache.config.units import parse_duration_ms
 
-RESP_OPERATIONS: Final = frozenset(OPERATIONS) - {"lease", "once"}
-HTTP_OPERATIONS: Final = frozenset(OPERATIONS) - {"append", "order"}
 ASK_TIMEOUT_S: Final = 0.5
 """Time limit of requests for the state of the cluster."""
 SMALL_MEMORY: Final = {"max_memory": "48mb", "log_retention": "12mb", "keep": Kind.KEPT.prefix}
@@ -48,9 +46,9 @@ class Raftcache(ProcessSystem):
     """Implements ``system.System``."""
 
     name = "raftcache"
-    services = ("peer", "http", "resp")
+    services = ("peer", *PROTOCOLS)
     operations = frozenset(OPERATIONS)
-    protocols = ("http", "resp")
+    protocols = tuple(PROTOCOLS)
     ttl_slack_ms = 2.0
     """The nodes read their clocks in milliseconds."""
     ttl_drift = 0.05
@@ -94,9 +92,10 @@ class Raftcache(ProcessSystem):
                 "groups": self._groups,
                 "replication": self._replication,
                 "secret": secret,
-                "peer_bind": address_text(self.network.listen(node, "peer")),
-                "http_bind": address_text(self.network.listen(node, "http")),
-                "resp_bind": address_text(self.network.listen(node, "resp")),
+                **{
+                    f"{service}_bind": address_text(self.network.listen(node, service))
+                    for service in self.services
+                },
                 # No authentication: nobody else reaches the nodes, and clients should be fast.
                 "open": True,
                 "default_timeout_s": TIMEOUT,
@@ -111,9 +110,7 @@ class Raftcache(ProcessSystem):
     def _member(self, node: str, other: str) -> tuple[str, ...]:
         """The addresses at which ``node`` reaches ``other``."""
         peer = self.network.reach(node, other, "peer")
-        clients = [
-            address_text(self.network.client(other, service)) for service in ("http", "resp")
-        ]
+        clients = [address_text(self.network.client(other, service)) for service in PROTOCOLS]
         return (other, address_text(peer), *clients)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
@@ -141,16 +138,12 @@ class Raftcache(ProcessSystem):
         await super().stop()
 
     def supports(self, protocol: str, op: str) -> bool:
-        """Only HTTP has idempotency tokens and leases. Only Redis's protocol can append, and keeps
-        the order of a batch."""
-        return op in (HTTP_OPERATIONS if protocol == "http" else RESP_OPERATIONS)
+        """Implements ``System.supports``."""
+        return op not in PROTOCOLS[protocol].lacks
 
     def connect(self, node: str, protocol: str) -> Client:
         """Implements ``System.connect``."""
-        address = self.network.client(node, protocol)
-        if protocol == "http":
-            return HttpClient(address, self._versions)
-        return RespClient(address, ifeq=True)
+        return PROTOCOLS[protocol].client(self.network.client(node, protocol), self._versions)
 
     def evicts(self, key: str) -> bool:
         """Implements ``System.evicts``. With little memory the last group is filled until it
