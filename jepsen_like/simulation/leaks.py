@@ -33,6 +33,7 @@ from raftcache.native import core
 from raftcache.raft import log_trimming, membership
 from raftcache.runtime import counters
 from raftcache.server.http import origins
+from raftcache.server.memcached import connection as memcached
 from raftcache.server.resp.commands import slowlog
 from raftcache.storage import segments
 
@@ -115,6 +116,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     # Statistics, by the names of commands, endpoints and errors.
     r"FrontEnd\.(requests|seconds)|RespCounters\.seconds": lambda *_: 500,
     r"RespCounters\.errors": lambda *_: counters.MAX_ERROR_CODES + 1,
+    r"MemcachedCounters\.(calls|found)": lambda *_: len(memcached.COMMANDS) + 1,
     r"Overviews\._counted|Load\.latencies": lambda *_: len(counters.SECONDS) + 1,
     r"SlowLog\.entries": lambda *_: slowlog.MOST_ENTRIES,
     r"Slow\.arguments": lambda *_: slowlog.MAX_ARGUMENTS,
