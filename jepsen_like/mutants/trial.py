@@ -65,9 +65,12 @@ def trial(mutant: Mutant, limit_s: int, start: int) -> Trial:
         while (left_s := math.ceil(limit_s - cpu_s)) > 0:
             found = _run(["--start", str(start), "--seeds", str(MANY_SEEDS)], directory, left_s)
             cpu_s += found.cpu_s
-            again = ["--seed", found.seed, *(["--branch", found.branch] if found.branch else [])]
-            if not found.seed or not _run(again, SOURCE, limit_s).kind:
+            branch = ["--branch", found.branch] if found.branch else []
+            again = ["--seed", found.seed or str(start), *branch]
+            if not found.kind or not _run(again, SOURCE, limit_s).kind:
                 return replace(found, cpu_s=cpu_s)
+            if not found.seed:
+                raise PatchError(f"{mutant.name}: also without the mistake {found.kind}")
             start = int(found.seed) + 1
         return Trial("", "", cpu_s)
 

@@ -80,8 +80,7 @@ WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 BEATS_S: Final = (0.0, 0.0, 0.003)
 """``Links.beat``: with one, requests of several clients often share a batch."""
 STRICT: Final = {"redis": RedisTester, "http": HttpTester, "memcached": MemcachedTester}
-SELF_CHECKING: Final = {"scan": ScanClient, "ttl": TtlClient}
-"""With ``rivals``, the kinds of ``Options.testers``."""
+"""The kinds of ``Options.testers`` whose requests may not fail once the cluster has recovered."""
 
 
 @dataclass(slots=True)
@@ -201,8 +200,10 @@ class Run:
         for kind in options.testers:
             if kind in STRICT:
                 self.strict += [STRICT[kind](n, self.cluster, self.target) for n in numbers]
-            elif kind in SELF_CHECKING:
-                self.participants.append(SELF_CHECKING[kind](self.cluster, self.target))
+            elif kind == "scan":  # one comes while the index is being made for the other
+                self.participants += [ScanClient(self.cluster, self.target, x) for x in "ab"]
+            elif kind == "ttl":
+                self.participants.append(TtlClient(self.cluster, self.target))
             else:
                 self.participants.append(self.rivals)
         self.participants += self.strict[1:]

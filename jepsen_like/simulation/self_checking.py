@@ -52,14 +52,15 @@ class SelfCheckingClient:
     prefix = ""
     evicted = False
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
+    def __init__(self, cluster: Cluster, target: SimTarget, name: str = "") -> None:
+        """``name`` tells several of one kind apart."""
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._target = target
-        self._random: random.Random = cluster.scheduler.generator(self.prefix)
+        self._random: random.Random = cluster.scheduler.generator(self.prefix + name)
         self._clients: dict[str, RespClient] = {}
         self._stopped = False
-        names = (f"{self.prefix}{number}" for number in count())
+        names = (f"{self.prefix}{name}{number}" for number in count())
         self._names = (name for name in names if target.evicts(name) is self.evicted)
 
     def start(self) -> None:
@@ -99,8 +100,8 @@ class ScanClient(SelfCheckingClient):
 
     prefix = "iterations"
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        super().__init__(cluster, target)
+    def __init__(self, cluster: Cluster, target: SimTarget, name: str) -> None:
+        super().__init__(cluster, target, name)
         self._known: set[str] = set()
 
     async def _turn(self) -> None:
@@ -109,7 +110,7 @@ class ScanClient(SelfCheckingClient):
             await self._ask("SET", name, "v")
             self._known.add(name)
         known, found, cursor = set(self._known), set[str](), "0"
-        size = 1 + len(known) // self._random.randint(2, 6)
+        size = 1 + len(known) // self._random.randint(1, 6)
         while not self._stopped:
             try:
                 cursor, page = await self._ask("SCAN", cursor, "COUNT", str(size))

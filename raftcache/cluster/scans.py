@@ -61,10 +61,10 @@ class Scans:
             self._build()  # the index is about a table that was replaced in the meantime
             return
         if next(steps, self) is not self:
-            if buggify("index made slowly"):
-                self._runtime.call_later(0.05, self._slice, index, steps)
-            else:
-                self._runtime.call_soon(self._slice, index, steps)
+            self._runtime.call_soon(self._slice, index, steps)
+            return
+        if buggify("index made slowly"):
+            self._runtime.call_later(0.1, self._slice, index, steps)
             return
         self._touch()
         waiting, self._waiting = self._waiting, []
