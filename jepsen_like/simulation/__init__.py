@@ -21,7 +21,7 @@ Clients:
 ``target``          the cluster as clients see it, and the machine on which they run
 ``clients``, ``load``
                     the workers of ``jepsen_like.clients``, their rate, and their history
-``commands``        clients that try every command, and know each reply
+``commands``        clients that try every command and know each reply, alone or on shared keys
 ``self_checking``   clients that check ``SCAN`` and times to live on keys of their own
 
 Checkers that see inside the cluster:
@@ -31,6 +31,9 @@ Checkers that see inside the cluster:
 ``durability``      what is acknowledged, voted and applied is on the disks at that moment
 ``acknowledgements``
                     no replica forgets an entry that it has acknowledged
+``rehearsals``      a copy of a disk that loses power has all that is taken for durable
+``questions``       answers reach who has asked; a leader reads only with a majority
+``commits``         the changes of all groups in one order; transactions end as they were voted
 ``freshness``       every read sees enough of the log
 ``at_most_once``    no write is applied more often than clients asked for it
 ``monotonic_time``  the time that nodes tell does not go back
@@ -42,7 +45,7 @@ Faults:
 
 ``fault_context``   the cluster as faults see it, and the limits that keep a run survivable
 ``fault_atlas``     which data each node has, and whose disk may be lost
-``network_faults``, ``process_faults``, ``disk_faults``, ``raft_faults``
+``network_faults``, ``process_faults``, ``disk_faults``, ``raft_faults``, ``ambush``
                     the families of faults
 ``injector``        begins each fault of a schedule, and repairs everything at the end
 
@@ -53,6 +56,7 @@ Runs:
 ``knobs``           limits of the code that some runs make small
 ``marks``           the ``buggify`` marks of the code under test
 ``coverage``        counters that show whether faults had an effect
+``guide``           chooses runs: keeps seeds that reach rare marks, and plays branches of them
 ``shrink``          finds a smaller run that fails in the same way
 ``command``         ``python -m jepsen_like sim``
 """

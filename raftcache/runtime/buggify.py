@@ -7,7 +7,7 @@ What follows from it must keep every promise.
 
 ``mark("stale vote")`` stands in a branch that exists for a rare danger. It does nothing in
 production. The simulator counts it, and so shows which dangers no run has met (marks, as in
-TigerBeetle's simulator).
+TigerBeetle's simulator). It also plays more runs like those that have, and strikes nodes just then.
 
 Each name is a literal, and stands in one place only. Neither belongs where every operation passes:
 a call takes 50 ns.
