@@ -24,9 +24,8 @@ from raftcache.raft import group as raft_group
 from raftcache.server import writer
 from raftcache.server.resp import connection
 
-SLICES: Final = 3
-"""Slices of keys for ``SCAN`` in one callback: it may end one update of the index and begin the
-next, and apply entries in between."""
+RUNNING_OUT: Final = (0.0, 0.0, 0.02, 0.2)
+"""Probability that the time of a turn ends with a piece of work; each run draws one."""
 WRITTEN: Final = "bytes written to a client"
 NUMBER_BYTES: Final = 20
 """Writing a counter is part of ``ENTRY_WORK``."""
@@ -43,6 +42,10 @@ class Budgets:
         """What the present callback has done, by kind of work and for whom."""
         self.messages = 0
         """Number of messages that groups have got."""
+        self._update: Hashable = None
+        """Stands for the update of an index for ``SCAN`` that has gone on last."""
+        self._draw = cluster.scheduler.generator("budgets")
+        self._running_out = self._draw.choice(RUNNING_OUT)
         self._reported: set[str] = set()
 
     def spend(self, what: str, whose: Hashable, amount: int, most: float) -> None:
@@ -74,19 +77,25 @@ class Budgets:
         if work > most and (count := len([*command.operations()])) > 1:
             self._report("work", f"a log entry of {count} operations makes {work} work of {most}")
 
-    @property
-    def _out_of_time(self) -> bool:
-        """Whether the present turn has no time left (``runtime.turn``). Only ``buggify`` can bring
-        that about within a callback. To ask the turn would begin it."""
+    def _take_time(self, what: str, whose: Hashable, most: int) -> None:
+        """A piece of work for which the code has to look at the clock (``runtime.turn``): it may
+        begin ``most`` of them when the turn is over. Virtual time stands still in a callback, so
+        the turn is ended here now and then."""
         process = self._scheduler.current
-        runtime = None if process is None else self._cluster.starting.get(process.name)
-        return runtime is not None and runtime.turn._ends == -math.inf
+        if process is None or (runtime := self._cluster.starting.get(process.name)) is None:
+            return
+        turn = runtime.turn  # to ask whether it is ``over`` would begin it
+        if turn._ends == -math.inf:
+            self.spend(f"{what} after the time was over", whose, 1, most)
+        elif turn._ends is not None and self._draw.random() < self._running_out:
+            turn._ends = -math.inf
 
     @contextlib.contextmanager
     def metering(self) -> Iterator[None]:
         """Put meters on the functions that do the work, as long as this context lasts."""
         with contextlib.ExitStack() as stack:
             for owner, name, meter in (
+                (scan.KeyIndex, "steps", self._steps),
                 (scan, "place", self._place),
                 (scans, "matcher", self._matcher),
                 (snapshot, "_encoded", self._encoded),
@@ -98,10 +107,18 @@ class Budgets:
                 stack.enter_context(patch.object(owner, name, meter(getattr(owner, name))))
             yield
 
+    def _steps(self, steps: Callable[..., Iterator[None]]) -> Callable[..., Iterator[None]]:
+        def metered(index: Any) -> Iterator[None]:
+            self._update = this = object()
+            for step in steps(index):
+                yield step
+                self._update = this
+
+        return metered
+
     def _place(self, place: Callable[[bytes], int]) -> Callable[[bytes], int]:
         def metered(key: bytes) -> int:
-            most = SLICES * scan.SLICE_KEYS * self._cluster.groups
-            self.spend("keys put into the index for SCAN", None, 1, most)
+            self.spend("keys put into the index for SCAN", self._update, 1, scan.SLICE_KEYS)
             return place(key)
 
         return metered
@@ -111,8 +128,7 @@ class Budgets:
             matches = matcher(*pattern)
 
             def metered(key: bytes) -> Any:
-                if self._out_of_time:
-                    self.spend("keys compared too late", matches, 1, scans.MATCHED_AT_LEAST)
+                self._take_time("keys compared", metered, scans.MATCHED_AT_LEAST)
                 return matches(key)
 
             return metered
@@ -140,8 +156,7 @@ class Budgets:
 
     def _plan_of(self, plan_of: Callable[..., Any]) -> Callable[..., Any]:
         def metered(session: Any, args: list[bytes]) -> Any:
-            if self._out_of_time:
-                self.spend("commands of a client planned too late", session, 1, 1)
+            self._take_time("commands of a client planned", session, 1)
             return plan_of(session, args)
 
         return metered

@@ -11,6 +11,7 @@ Memory in C belongs to no node. All of it has to be back when the whole run has 
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import math
 import re
@@ -23,7 +24,16 @@ from typing import Any, Final
 import structlog
 
 from jepsen_like.simulation.census import Holding, census
-from jepsen_like.simulation.cluster import CLIENTS, REQUEST_S, Cluster, SimNode, trace_logs
+from jepsen_like.simulation.cluster import (
+    CLIENTS,
+    HTTP_PORT,
+    MEMCACHED_PORT,
+    REQUEST_S,
+    RESP_PORT,
+    Cluster,
+    SimNode,
+    trace_logs,
+)
 from jepsen_like.simulation.disk import SimDisk
 from raftcache.cache import eviction, refresh_leases, table
 from raftcache.cache.databases import DATABASES
@@ -34,7 +44,7 @@ from raftcache.raft import log_trimming, membership
 from raftcache.runtime import counters
 from raftcache.server.http import origins
 from raftcache.server.memcached import connection as memcached
-from raftcache.server.resp.commands import slowlog
+from raftcache.server.resp.commands import configuration, slowlog
 from raftcache.storage import segments
 
 PAUSES_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
@@ -42,6 +52,14 @@ PAUSES_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
 AT_ONCE: Final = 0.2
 """Share of runs that delete as ``FLUSHALL`` does. That replaces the table, and so hides what is
 wrong in its accounts."""
+UNFINISHED: Final = {
+    RESP_PORT: b"WATCH a\r\nMULTI\r\nGET a\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n$20000\r\n",
+    HTTP_PORT: b"PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 20000\r\n\r\n",
+    MEMCACHED_PORT: b"set a 0 0 20000\r\n",
+}
+"""Port -> the beginning of a long request."""
+LAST_CLIENTS_S: Final = 0.1
+"""Time for which clients wait with such requests."""
 
 Bound = Callable[[SimNode, Any], float]
 """The most that a place may hold, given the node and the object that has the place; for a
@@ -120,9 +138,14 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Overviews\._counted|Load\.latencies": lambda *_: len(counters.SECONDS) + 1,
     r"SlowLog\.entries": lambda *_: slowlog.MOST_ENTRIES,
     r"Slow\.arguments": lambda *_: slowlog.MAX_ARGUMENTS,
+    r"Clients\._reported": lambda *_: len(UNFINISHED),  # by port
     r"Hosts\.known": lambda *_: origins._MOST_KNOWN,
     # Parts of the Redis port that are made when they are first needed.
     r"Backend\.(_shared|on_gone)|Jobs\.rounds": lambda *_: 10,
+    r"Layouts\._replies": lambda *_: 6,  # three commands in two versions of the protocol
+    # What an operator has asked for: CONFIG SET, CLIENT PAUSE, ``flush_all`` with a delay.
+    r"Backend\.settings": lambda *_: len(configuration.UNUSED),
+    r"timer Pause\._go_on_in_time|Backend\._clearing|timer Backend\._clear": lambda *_: 1,
     # Nothing is held by these: figures that nodes tell each other, allowances, the last message.
     r"(Group)?Load\.bytes|Seal\._left|Engine\._answer": _any,
     # The simulator's own list of what the last entry has evicted.
@@ -177,13 +200,23 @@ class Leaks:
             scheduler.violation("a node leaks", f"{name} without keys and clients: {told}")
 
     def _hang_up(self) -> None:
-        """End the clients' process. Where a node has never heard of the end of a connection,
-        keep-alive probes would tell it, which the network does not model."""
+        """End the clients' process, with some connections in the middle of a request."""
+        clients, scheduler = self._cluster.clients, self._scheduler
+        assert clients is not None
+
+        async def begin(name: str, port: int) -> None:
+            transport = await self._cluster.network.connect(clients, name, port, asyncio.Protocol)
+            transport.write(UNFINISHED[port] + bytes(9000))
+
+        name = scheduler.generator("last clients").choice(self._cluster.names)
+        for port in UNFINISHED:
+            clients.call_soon(clients.loop.create_task, begin(name, port))
+        scheduler.run(scheduler.now + LAST_CLIENTS_S)
+        # Keep-alive probes, which the network does not model, would tell nodes of these.
         for connection in list(self._cluster.network.connections.values()):
             if connection.client.host == CLIENTS and connection.client.lost:
                 connection.kill()
-        if self._cluster.clients is not None:
-            self._cluster.clients.crash()
+        clients.crash()
 
     def _delete_keys(self, at_once: bool) -> bool:
         """Begin to delete all keys. Returns whether there are any."""
