@@ -11,8 +11,8 @@
 
 #define LEAST_SLOTS 64
 #define MOVED_AT_ONCE 16
-/* Slots of the old table that move with each new key. The new table is four times as large as the
-   number of entries then, so that the old one is empty long before the new one is full. */
+/* Slots of the old table that move with each new key. The entries fill at most a third of the new table, and
+   the keys that come until all have moved at most a quarter: the old one is empty before the new one is full. */
 
 typedef uint64_t Slot;
 #define EMPTY ((Slot)0)
@@ -121,13 +121,11 @@ static int index_reserve(Index *index)
 {
     if (index->old.slots != NULL)
         move_some(index);
-    /* Three quarters full. Never so while there is an old table, unless memory ran out before. */
+    /* Three quarters full. Never so while there is an old table. */
     if (index->now.taken * 4 < (index->now.mask + 1) * 3)
         return 1;
-    while (index->old.slots != NULL)
-        move_some(index);
     size_t size = LEAST_SLOTS;
-    while (size < index->count * 3)
+    while (size < index->count * 3 || size * MOVED_AT_ONCE < (index->now.mask + 1) * 4)
         size *= 2;
     Slot *slots = raw_calloc(size, sizeof(Slot));
     if (slots == NULL)
