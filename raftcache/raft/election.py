@@ -100,8 +100,10 @@ class Election:
 
     def _assume_promise(self) -> None:
         """Promises are not on disk. A leader may still rely on one that was given before a
-        restart."""
-        self._promised_until = self._now() + self._options.lease_s
+        restart. That was as long as the leader's lease, which this node's settings do not tell; but
+        every lease is shorter than an election timeout."""
+        options = self._options
+        self._promised_until = self._now() + max(options.lease_s, options.election_timeout_s)
 
     def promise(self, duration_s: float) -> None:
         """Vote for nobody for ``duration_s``: the leader relies on this for reads."""

@@ -6,7 +6,8 @@ import msgspec
 
 
 class RaftOptions(msgspec.Struct, frozen=True):
-    """How a group behaves. All its replicas must have the same options."""
+    """How a group behaves. Its replicas may differ, but no lease may outlast any election
+    timeout."""
 
     heartbeat_s: float = 0.05
     """The longest time for which a leader sends a follower nothing."""

@@ -164,6 +164,28 @@ def test_a_node_that_restarts_keeps_the_promise_that_it_has_forgotten(guarded: b
     assert stale(c["a"].read(lease=True), b"new") is not guarded
 
 
+def test_a_node_that_restarts_keeps_a_promise_that_was_longer_than_its_own_leases() -> None:
+    """b and c come back with another ``lease_duration`` than a has."""
+    c = cluster("abc", guarded=True, durable=True, options=RaftOptions(lease_s=0.35))
+    c.elect("a")
+    c.write("a", b"old")
+    c.converge()
+    read = c["a"].read(lease=True)
+    c.until(lambda: read.confirmed is not None)
+    c.isolate("a")
+    c.options = RaftOptions(lease_s=0.05)
+    for name in "bc":
+        c.members.pop(name).runtime.process.crash(True)
+    for name in "bc":
+        c.start(name, connect=False)
+    c.join("b", "c")
+    c.flow(0.1)
+    c["b"].group.election.campaign()
+    c.flow(0.1)
+    assert c["a"].group.reads.lease_valid()
+    assert not c["b"].leads
+
+
 @scenario("lease-transfer")
 def test_a_leader_that_hands_over_gives_up_its_lease(guarded: bool) -> None:
     """The next leader is elected at any moment, by voters who need not keep their promise then. a

@@ -164,7 +164,7 @@ def test_a_vote_of_a_dead_incarnation_does_not_count(guarded: bool) -> None:
 
     # e becomes a candidate of that term, too, with a log as long as any.
     c.held = set(c.queues)
-    c.pass_time(0.25)  # c might have promised a lease before it died
+    c.pass_time(0.41)  # c might have promised a lease before it died
     for pair in c.queues:
         c.drop(*pair)
     assert campaign(c, "e") == term
@@ -204,7 +204,7 @@ def test_a_recovered_node_never_votes_again_in_the_term_it_entered(guarded: bool
     c.crash("c", power=True)
     c.start("c")
     assert not c["c"].group.recovery.active, "nothing is missing this time"
-    c.pass_time(0.3)  # promises of leases are over
+    c.pass_time(0.41)  # promises of leases are over
     assert c["c"].term == term
     c.sent.clear()
     last = c["c"].journal.last_index
