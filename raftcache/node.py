@@ -235,7 +235,9 @@ class Node:
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
         for replica in self.replicas.values():
             replica.on_timer()
-        if self.peers.survivor and all(r.raft.has_leader for r in self.replicas.values()):
+        if self.peers.survivor and not any(
+            r.raft.recovery.survivor for r in self.replicas.values()
+        ):
             self.peers.survivor = False
         if 0 in self.replicas:
             self.peers.join_cluster(self.replicas[0].machine.settings.cluster_id)

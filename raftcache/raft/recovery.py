@@ -16,8 +16,8 @@ from nothing. So the first start of a cluster waits for all its members.
 
 At most f replicas may be down or recovering at once. When more have lost their state, the others
 wait for ever, since they cannot know whether they have everything that was acknowledged. An
-operator can then declare that one of them is to be relied on (``survive``): replicas without state
-vote for it."""
+operator can then declare that one of them is to be relied on (``survive``): until a majority has
+state again, replicas without state vote for it."""
 
 from __future__ import annotations
 
@@ -38,6 +38,10 @@ LOST_S: Final = 1.0
 CAMPAIGN_S: Final = 2.0
 """How often a survivor that an operator has declared campaigns until it leads. The others may not
 be up yet."""
+SKIPPED_TERMS: Final = 1_000_000
+"""Terms that a survivor leaves out. The others may have had leaders that it has never heard of. If
+one of those nodes comes back, its entries must not pass for the survivor's, which they would with
+the same index and term, nor make it the better candidate."""
 
 _UNBOUNDED_TERM: Final = 2**62
 _logger = structlog.get_logger()
@@ -84,9 +88,10 @@ class Recovery:
         """The index that the log has to reach before this replica votes."""
         self._followed_term = 0
         self._followed_at = 0.0
-        self._survivor = False
-        """Whether an operator has declared that this replica has all that is left."""
-        self._campaigned_at = 0.0
+        self.survivor = False
+        """Whether an operator has declared that this replica has all that is left, and no majority
+        has its state yet. To lead is not enough: it may be deposed before anybody has caught up."""
+        self._campaigned_at = -1e18
         self._had_nothing = False
         """Whether this replica began without any state of its own."""
 
@@ -101,7 +106,7 @@ class Recovery:
         blank = self._log.term == 0 and self._log.last_index <= 1
         if self.active:
             return Phase.ASKING if self._asking and blank else Phase.CATCHING_UP
-        if self._survivor:
+        if self.survivor:
             return Phase.SURVIVOR
         return Phase.PRISTINE if blank else Phase.WHOLE
 
@@ -143,18 +148,15 @@ class Recovery:
 
     def on_timer(self) -> None:
         """To be called every half heartbeat."""
-        if not (self.active or self._survivor or self._bootstrapping):
+        if not (self.active or self.survivor or self._bootstrapping):
             return
         now = self._runtime.now()
         lost = self._group.leader is None and now - self._followed_at > LOST_S
         if self.active and not self._asking and (lost or buggify("recovery begun again")):
             self._asking = True
-        if self._asking and now - self._asked_at >= ASK_INTERVAL_S:
+        if (self._asking or self.survivor) and now - self._asked_at >= ASK_INTERVAL_S:
             self._ask()
-        if self._survivor:
-            self._survivor = not self._group.is_leader
-            if self._survivor and now - self._campaigned_at >= CAMPAIGN_S:
-                self._campaign()
+        self._campaign_if_due()
         self.advance()
 
     def recover(self) -> bool:
@@ -199,16 +201,21 @@ class Recovery:
         have lost theirs. False: the group has a leader."""
         if self._group.has_leader:
             return False
-        self._survivor = True
+        self.survivor, self._campaigned_at = len(self._group.others) > 0, -1e18
         if self.active:
             self._finish(bootstrap=False)
-        self._campaign()
+        self._engine.step_down(self._log.term + SKIPPED_TERMS)
+        self._campaign_if_due()
         self._group.schedule()
         return True
 
-    def _campaign(self) -> None:
-        self._campaigned_at = self._runtime.now()
-        self._group.election.campaign()
+    def _campaign_if_due(self) -> None:
+        """Campaign as a survivor without a leader. It does not count while nobody is connected."""
+        now, term = self._runtime.now(), self._log.term
+        if self.survivor and not self._group.has_leader and now - self._campaigned_at >= CAMPAIGN_S:
+            self._group.election.campaign()
+            if self._log.term > term:
+                self._campaigned_at = now
 
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
         """Another replica is recovering: tell it the state of this one. It asks again if this one
@@ -217,6 +224,7 @@ class Recovery:
         follower.acknowledged = follower.match  # it knows that it has lost its data
         if not self._group.network.start_known:
             return
+        self._campaign_if_due()  # so that it hears of a term in which it can vote
         reply = wire.RecoveryReply(
             self._group.id,
             message.round,
@@ -229,9 +237,13 @@ class Recovery:
 
     def on_reply(self, node: str, message: wire.RecoveryReply) -> None:
         """Collect answers, and go on as soon as they suffice."""
-        if not self._asking or message.round != self._round:
+        if not (self._asking or self.survivor) or message.round != self._round:
             return
         self._replies[node] = message
+        if not self._asking:
+            others = sum(reply.phase in _ABLE for reply in self._replies.values())
+            self.survivor = others + 1 < self._group.majority
+            return
         if message.phase == Phase.SURVIVOR and self._had_nothing:
             self._follow(node, message.term, message.last_index, elect=True)
             return

@@ -31,6 +31,7 @@ CHECK_QUORUM: Final = 2.0
 """A leader steps down when no majority has answered for this many election timeouts."""
 MAX_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """A follower that still has to write more than this to its disk accepts no further entries."""
+_LEFT_BEHIND: Final = "; after a force-recovery without this node, start it without its data"
 
 
 class Replication:
@@ -329,6 +330,7 @@ class Replication:
         if previous < first:
             # These entries are covered by a snapshot here: committed, and so the same.
             skipped = min(first - previous, len(pairs))
+            self._check_covered(pairs[skipped - 1][1] if skipped else message.prev_term)
             previous, pairs = previous + skipped, pairs[skipped:]
             if previous < first:
                 self.on_verified(node, message.term, previous, message.commit)
@@ -379,7 +381,15 @@ class Replication:
         section 5.4.3), so a node that would replace one breaks the protocol."""
         if index <= max(self._group.commit_index, self._log.first_index):
             mark("committed-entries")
-            raise wire.WireError(f"append would replace the committed entry {index}")
+            raise wire.WireError(f"append would replace the committed entry {index}{_LEFT_BEHIND}")
+
+    def _check_covered(self, term: int) -> None:
+        """Raise ``WireError`` if the snapshot cannot cover an entry of ``term``, as terms only rise
+        in a log. The group has then gone on without what it had committed."""
+        if term > (self._log.term_at(self._log.first_index) or 0):
+            raise wire.WireError(
+                f"the snapshot here is not a part of the leader's log{_LEFT_BEHIND}"
+            )
 
     def _on_conflict(self, node: str, message: wire.Append) -> None:
         """Answer with the first index of the conflicting term (Raft section 5.3, end)."""

@@ -552,3 +552,25 @@ def test_a_survivor_waits_for_those_who_could_elect_it() -> None:
     c.write(c.elect().name, b"y")
     c.converge()
     assert not lost(proposals, c["c"].state)
+
+
+def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -> None:
+    """b has voted for it, and then hears nothing for a while. The operator has gone home."""
+    c = Cluster("abc")
+    c.elect("a")
+    proposals = c.write("a", b"x")
+    for name in "bc":
+        c.crash(name)
+    c.until(lambda: c["a"].group.leader is None)
+    assert c["a"].group.recovery.survive()
+    c.start("b")
+    c.until(lambda: c["a"].leads)
+    c.isolate("a")
+    c.until(lambda: not c["a"].leads)
+    assert c["b"].group.recovery.active
+    c.start("c")
+    c.heal()
+    c.until(lambda: not any(m.group.recovery.active for m in c.members.values()))
+    c.converge()
+    assert not lost(proposals, c["c"].state)
+    c.until(lambda: not c["a"].group.recovery.survivor)

@@ -1,0 +1,93 @@
+"""``force-recovery`` with a survivor that lacks acknowledged writes: they are lost, on all nodes
+alike ("When a majority has lost its data" in ``docs/operations.md``)."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache.cache.ops import Status
+from tests.cluster.conftest import Stage
+
+SURVIVOR = "n3"
+
+
+def behind(stage: Stage, writes: int, elections: int = 0) -> list[bytes]:
+    """Write a key on all nodes, and then, while the survivor is cut off, again, and others that
+    only the majority has. Returns all keys, that one first."""
+    keys = [stage.key_of(0, number) for number in range(1 + writes)]
+    stage.lead(0, "n1")
+    stage.set(keys[0], b"old")
+    stage.wait(0.3)
+    stage.isolate(SURVIVOR)
+    for number in range(elections):
+        stage.node(stage.leader(0)).replicas[0].raft.transfers.begin(("n2", "n1")[number % 2])
+        stage.wait(0.3)
+    for key in keys:
+        assert stage.set(key, b"lost").status <= Status.CREATED
+    return keys
+
+
+def force(stage: Stage) -> None:
+    stage.cluster.network.heal()
+    stage.wait(2.0)
+    assert stage.node(SURVIVOR).force_recovery() == [0]
+
+
+def states(stage: Stage, keys: list[bytes]) -> list[list[bytes | None]]:
+    """What each replica has."""
+    stage.wait(0.5)
+    replicas = stage.cluster.replicas(0)
+    return [[replica.machine.read(key).value for key in keys] for _, replica in replicas]
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("elections", [0, 3])
+def test_all_go_on_with_what_the_survivor_has(durable: bool, elections: int) -> None:
+    stage = Stage(durable=durable, groups=1)
+    keys = behind(stage, 2, elections)
+    for name in ("n1", "n2"):
+        stage.cluster.wipe(name)
+    stage.cluster.start_all()
+    force(stage)
+    stage.until(stage.ready)
+    stage.set(keys[1], b"new")
+    assert states(stage, keys) == [[b"old", b"new", None]] * 3
+
+
+def go_on_without_n2(stage: Stage, keys: list[bytes]) -> None:
+    """n2 is down with all its data while the others recover, and write. Then it comes back."""
+    stage.cluster.crash("n2", power=False)
+    stage.cluster.wipe("n1")
+    stage.cluster.start("n1")
+    force(stage)
+    stage.until(lambda: stage.node("n1").not_ready() is None)
+    assert stage.set(keys[1], b"new").status is Status.CREATED
+    stage.cluster.start("n2")
+
+
+@pytest.mark.parametrize("elections", [0, 1, 2, 5])
+def test_what_is_only_on_a_node_that_is_down_is_lost_also_when_that_comes_back(
+    elections: int,
+) -> None:
+    """It may have entries of the very term that would have been the survivor's next, or later."""
+    stage = Stage(groups=1)
+    keys = behind(stage, 2, elections)
+    go_on_without_n2(stage, keys)
+    stage.until(stage.ready)
+    assert states(stage, keys) == [[b"old", b"new", None]] * 3
+
+
+def test_a_node_with_a_snapshot_of_what_was_lost_is_not_ready_until_it_is_emptied() -> None:
+    stage = Stage(groups=1)
+    keys = behind(stage, 2)
+    while not any("snapshot-" in path for path in stage.cluster.disks["n2"].durable_paths()):
+        stage.set(keys[0], b"lost" * 1000)
+    stage.wait(0.5)
+    go_on_without_n2(stage, keys)
+    stage.wait(3.0)
+    assert stage.node("n2").not_ready() is not None
+    assert stage.read(keys[0], "n2").value != b"lost" * 1000
+    stage.cluster.wipe("n2")
+    stage.cluster.start("n2")
+    stage.until(stage.ready)
+    assert states(stage, keys) == [[b"old", b"new", None]] * 3
