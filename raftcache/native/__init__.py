@@ -12,6 +12,7 @@ compiler, or with ``RAFTCACHE_CORE=python``. ``core`` is the extension, or ``Non
 - ``entry.h``: one entry.
 - ``blocks.h``: takes and frees memory, and counts its blocks.
 - ``hashing.h``: hash functions.
+- ``knobs.h``: limits that the simulator makes small.
 - ``objects.h``: keys and entries as Python objects.
 - ``edit.h``: changes of parts of a value, where it is.
 - ``command_batch.h`` with ``msgpack.h``: operations on their way (``cache.command_batch``).

@@ -6,7 +6,6 @@
 #include "command_batch.h"
 
 #define EVICTIONS_PER_OPERATION 16
-#define CHANGES 4096
 /* As in ``state_machine.py`` and ``store.py``. */
 
 #define UNKNOWN (-1)
@@ -16,7 +15,7 @@ typedef struct {
     Results *results;
     /* ``NULL`` if nobody needs them. */
     int64_t epoch_ms;
-    uint64_t *changes;
+    uint64_t *changes, change_mask;
     /* ``Cache.note_change``. */
     int scope;
     PyObject *keep;
@@ -112,7 +111,7 @@ static int parse_number(Span text, int64_t *number)
 
 static void note_change(const Table *table, const Run *run, Span key)
 {
-    run->changes[murmur_hash(key.data, key.length) % CHANGES] = table->version;
+    run->changes[murmur_hash(key.data, key.length) & run->change_mask] = table->version;
 }
 
 /* The entry as the result of a ``Get`` at ``now_ms``. False: no memory. */
@@ -126,8 +125,7 @@ static int add_entry(Results *results, Entry *entry, int64_t now_ms, int64_t epo
         answer->ttl_ms = entry->deadline - now_ms;
         answer->number = entry->dated ? date_of(entry) : entry->deadline + epoch_ms;
     }
-    Span value = {place_of_value(entry), entry->value_bytes};
-    return give_value(results, answer, value, entry->is_object ? object_of(entry) : NULL);
+    return give_value(results, answer, bytes_of(entry), entry->is_object ? object_of(entry) : NULL);
 }
 
 /* Tell the eviction policy that an entry was read, if it depends on that. False: no memory, or a Python error. */
@@ -169,8 +167,7 @@ static int run_incr(Table *table, const Run *run, Span key, Entry *entry, int64_
 {
     char text[24];
     int64_t number = 0;
-    if (entry != NULL
-        && (entry->is_object || !parse_number((Span){place_of_value(entry), entry->value_bytes}, &number)))
+    if (entry != NULL && !parse_number(bytes_of(entry), &number))
         return add_status(run, NOT_AN_INTEGER);
     if (__builtin_add_overflow(number, by, &number))
         return add_status(run, OVERFLOWS);
@@ -209,7 +206,7 @@ static int run_command(Table *table, const CommandBatch *batch, const Record *re
             .deadline = deadline,
             .flags = record->flags,
         };
-        if (record->op != NULL && content.value.length > INLINE_BYTES
+        if (record->op != NULL && content.value.length > knobs.inline_bytes
             && (content.object = PyObject_GetAttrString(record->op, "value")) == NULL)
             return 0;
         int good = store_entry(table, run, key, &content, bare ? UNKNOWN : entry != NULL, 1, 0);
@@ -250,7 +247,9 @@ static PyObject *table_run(Table *table, PyObject *args)
     Py_buffer view;
     if (PyObject_GetBuffer(changes, &view, PyBUF_WRITABLE) < 0)
         return NULL;
-    int good = view.len == CHANGES * (Py_ssize_t)sizeof *run.changes;
+    size_t cells = (size_t)view.len / sizeof *run.changes;
+    run.change_mask = cells - 1;
+    int good = cells > 0 && (cells & run.change_mask) == 0;
     if (!good)
         PyErr_SetString(PyExc_ValueError, "no changes");
     run.changes = view.buf;

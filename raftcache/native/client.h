@@ -8,16 +8,10 @@
 enum { REDIS, HTTP, MEMCACHED };
 /* Protocols. */
 
-#define MOST_OPERATIONS 1024
-/* Largest number under way for a client at a time; the others wait for the replies. */
 #define MOST_COMMANDS (2 * MOST_OPERATIONS)
-/* Including those that are no operation, such as ``EXEC``. */
-#define MOST_IDLE 64
-/* Operations that an idle client has room for: nobody counts that memory. */
+/* Of a client at a time, including those that are no operation, such as ``EXEC``. */
 #define NOTICE_BYTES (8 * 1024)
 /* Kept bytes that count as the client's memory: ``clients.NOTICE_BYTES``. */
-#define MOST_KEPT (2 * 1024 * 1024)
-/* More goes the way of Python. Before that no more is read from the client (``MAX_BACKLOG_BYTES``). */
 
 typedef struct {
     Buffer text;
@@ -45,7 +39,7 @@ static int end_piece(Output *output)
 static int put_value(Output *to, const Results *results, const Answer *answer)
 {
     Span value = value_in(results, answer);
-    if (value.length > INLINE_BYTES)
+    if (value.length > knobs.inline_bytes && answer->object != NULL)
         return end_piece(to) && PyList_Append(to->pieces, answer->object) == 0;
     return put_bytes(&to->text, value.data, value.length);
 }
@@ -132,7 +126,7 @@ static void end_pipeline(Client *client)
     client->command_count = client->operation_count = 0;
     Py_CLEAR(client->sent);
     Py_CLEAR(client->plans);
-    if (client->operation_room > MOST_IDLE) {
+    if (client->operation_room > knobs.most_idle) {
         raw_free(client->commands);
         raw_free(client->places);
         client->commands = NULL, client->places = NULL;

@@ -7,6 +7,8 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "knobs.h"
+
 /* Let an array, whose address is at ``array``, have room for twice as many items. False: no memory. */
 static int double_room(void *array, uint32_t *room, size_t item_bytes)
 {
@@ -22,9 +24,6 @@ static int double_room(void *array, uint32_t *room, size_t item_bytes)
 
 /* Whether there is room for one more item, perhaps now. False: no memory. */
 #define HAS_ROOM(items, count, room) ((count) < (room) || double_room(&(items), &(room), sizeof *(items)))
-
-#define INLINE_BYTES 4096
-/* Longer values stay Python objects: they are neither copied in nor out. */
 
 #define NOWHERE UINT32_MAX
 
@@ -51,7 +50,8 @@ typedef struct {
     uint8_t dated : 1;
     /* A Unix time of expiry stands before the key. */
     uint8_t is_object : 1;
-    /* The value is an object, whose address stands in its place. */
+    /* The value is an object, whose address stands in its place. Values longer than ``knobs.inline_bytes``
+       are: they are neither copied in nor out. */
     uint8_t turn : 1;
     /* Which of a table's orders it is in (``table.h``). */
     uint8_t noted;
@@ -92,6 +92,13 @@ static inline PyObject *object_of(Entry *entry)
     PyObject *object;
     memcpy(&object, place_of_value(entry), sizeof object);
     return object;
+}
+
+/* The bytes of the value, wherever they are. */
+static inline Span bytes_of(Entry *entry)
+{
+    const uint8_t *data = entry->is_object ? (uint8_t *)PyBytes_AS_STRING(object_of(entry)) : place_of_value(entry);
+    return (Span){data, entry->value_bytes};
 }
 
 /* A new reference to the value. */

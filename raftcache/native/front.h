@@ -7,15 +7,6 @@
 #include "slots.h"
 
 #define MOST_GROUPS 256
-#define MOST_BYTES (64 * 1024)
-/* Largest size of a batch, which may also have ``MOST_OPERATIONS`` commands or changes, before further clients
-   get another one. With those of one more client it fits into a log entry. */
-#define MOST_SENT (128 * 1024)
-/* Bytes of a pipeline, before the rest waits for the replies. */
-#define MOST_IN_TURN (8 * MOST_OPERATIONS)
-#define SMALL_BYTES 4096
-/* Operations in a turn of the event loop, after which only small pipelines are taken: all clients
-   together have some milliseconds of it (``runtime.turn``). */
 
 static PyTypeObject FrontType, CallersType;
 
@@ -130,7 +121,7 @@ static int add_operation(const Front *front, Pipeline *pipeline, Operation *op)
 {
     const Client *client = pipeline->client;
     Span key = op->key;
-    if (pipeline->operation_count == MOST_OPERATIONS)
+    if (pipeline->operation_count >= knobs.most_operations)
         return full(pipeline);
     if (client->database && client->database < DATABASES) {
         uint8_t *to = (uint8_t *)pipeline->keys.bytes + pipeline->keys.used;

@@ -9,11 +9,6 @@
 #include "entry.h"
 #include "hashing.h"
 
-#define LEAST_SLOTS 64
-#define MOVED_AT_ONCE 16
-/* Slots of the old table that move with each new key. The entries fill at most a third of the new table, and
-   the keys that come until all have moved at most a quarter: the old one is empty before the new one is full. */
-
 typedef uint64_t Slot;
 #define EMPTY ((Slot)0)
 #define REMOVED ((Slot)1)
@@ -32,6 +27,8 @@ typedef struct {
     Slots now, old;
     size_t moved;
     /* Slots of ``old`` that were taken over. */
+    size_t at_once;
+    /* Those that move with each new key. */
     size_t count;
 } Index;
 
@@ -49,8 +46,9 @@ static int index_init(Index *index, Seed seed)
 {
     memset(index, 0, sizeof *index);
     index->seed = seed;
-    index->now.mask = LEAST_SLOTS - 1;
-    index->now.slots = raw_calloc(LEAST_SLOTS, sizeof(Slot));
+    index->at_once = knobs.moved_at_once;
+    index->now.mask = knobs.least_slots - 1;
+    index->now.slots = raw_calloc(knobs.least_slots, sizeof(Slot));
     return index->now.slots != NULL;
 }
 
@@ -98,7 +96,7 @@ static inline void put_in(Slots *slots, Slot slot, uint32_t low)
 static void move_some(Index *index)
 {
     Slots *old = &index->old;
-    size_t end = index->moved + MOVED_AT_ONCE;
+    size_t end = index->moved + index->at_once;
     if (end > old->mask + 1)
         end = old->mask + 1;
     for (size_t at = index->moved; at < end; at++)
@@ -124,8 +122,10 @@ static int index_reserve(Index *index)
     /* Three quarters full. Never so while there is an old table. */
     if (index->now.taken * 4 < (index->now.mask + 1) * 3)
         return 1;
-    size_t size = LEAST_SLOTS;
-    while (size < index->count * 3 || size * MOVED_AT_ONCE < (index->now.mask + 1) * 4)
+    /* The entries fill at most a third of the new table, and the keys that come until all have moved at most a
+       quarter: the old one is empty before the new one is full. */
+    size_t size = knobs.least_slots;
+    while (size < index->count * 3 || size * index->at_once < (index->now.mask + 1) * 4)
         size *= 2;
     Slot *slots = raw_calloc(size, sizeof(Slot));
     if (slots == NULL)

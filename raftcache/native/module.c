@@ -195,6 +195,7 @@ static PyMethodDef functions[] = {
     {"decode_commands", decode_commands, METH_O, NULL},
     {"decode_results", decode_results, METH_O, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
+    {"set_knob", set_knob, METH_VARARGS, NULL},
     {"combine", combine, METH_VARARGS, NULL},
     {"count_bits", count_bits, METH_VARARGS, NULL},
     {"crc64", crc64, METH_VARARGS, NULL},

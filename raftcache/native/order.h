@@ -11,7 +11,6 @@
 
 #include "entry.h"
 
-#define CHUNK_SLOTS 500
 #define MARK_SHIFT 48
 
 typedef struct Queue Queue;
@@ -47,6 +46,8 @@ struct FrozenChunk {
 
 typedef struct {
     Chunk **by_id;
+    uint32_t chunk_slots;
+    /* A chunk is full with so many. */
     uint32_t ids, room;
     uint32_t free_id;
     /* The free ids form a list, through ``by_id``. */
@@ -139,13 +140,13 @@ static void free_chunk(Order *order, Chunk *chunk)
 /* Make sure that the next ``push`` finds room, also if a ``take`` comes before it. False: no memory. */
 static inline int reserve_push(Order *order, Queue *queue)
 {
-    return (queue->last != NULL && queue->last->end < CHUNK_SLOTS) || new_chunk(order, queue) != NULL;
+    return (queue->last != NULL && queue->last->end < order->chunk_slots) || new_chunk(order, queue) != NULL;
 }
 
 /* Put an entry at the end of a queue. ``reserve_push`` has made room. */
 static inline void push(Order *order, Queue *queue, Entry *entry, unsigned mark)
 {
-    if (queue->last == NULL || queue->last->end == CHUNK_SLOTS)
+    if (queue->last == NULL || queue->last->end == order->chunk_slots)
         new_chunk(order, queue); /* the spare one */
     Chunk *chunk = queue->last;
     changing(chunk);
@@ -195,9 +196,9 @@ static void append_queue(Queue *queue, Queue *more)
     memset(more, 0, sizeof *more);
 }
 
-static inline int sparse(const Chunk *chunk, const Chunk *next)
+static inline int sparse(const Order *order, const Chunk *chunk, const Chunk *next)
 {
-    return next != NULL && next->next != NULL && chunk->live + next->live < CHUNK_SLOTS / 2;
+    return next != NULL && next->next != NULL && chunk->live + next->live < order->chunk_slots / 2;
 }
 
 /* Take an entry out of its queue. Returns its mark. */
@@ -212,10 +213,10 @@ static unsigned take(Order *order, Entry *entry)
     chunk->queue->live--, chunk->queue->bytes -= length_of(entry);
     if (chunk->live == 0)
         free_chunk(order, chunk);
-    else if (chunk->live < CHUNK_SLOTS / 2) {
-        if (sparse(chunk, chunk->next))
+    else if (chunk->live < order->chunk_slots / 2) {
+        if (sparse(order, chunk, chunk->next))
             merge_next(order, chunk);
-        else if (chunk->previous != NULL && sparse(chunk->previous, chunk))
+        else if (chunk->previous != NULL && sparse(order, chunk->previous, chunk))
             merge_next(order, chunk->previous);
     }
     return mark;

@@ -25,7 +25,7 @@ static int add_planned(const Front *front, Pipeline *pipeline, PyObject *plan, S
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
     uint32_t first = pipeline->operation_count;
-    if (first + (size_t)PyTuple_GET_SIZE(ops) > MOST_OPERATIONS)
+    if (first + (size_t)PyTuple_GET_SIZE(ops) > knobs.most_operations)
         return full(pipeline);
     for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(ops); at++) {
         PyObject *object = PyTuple_GET_ITEM(ops, at), *name = PyObject_GetAttrString(object, "key");

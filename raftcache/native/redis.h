@@ -179,7 +179,7 @@ static int take_bound(Pipeline *pipeline, uint8_t kind, const uint8_t *begin)
     int begins = KNOWN[kind].reply == BEGUN;
     if (begins != (first == 0))
         return DECLINED;
-    if (begins && pipeline->operation_count == MOST_OPERATIONS)
+    if (begins && pipeline->operation_count >= knobs.most_operations)
         return full(pipeline);
     if (!begins) {
         pipeline->transaction = 0;
@@ -198,7 +198,7 @@ static int take_pairs(const Front *front, Input *input, Pipeline *pipeline, size
     int taken = TAKEN;
     if (words < 2 || words % 2 || pipeline->transaction)
         return DECLINED;
-    if (first == MOST_OPERATIONS)
+    if (first >= knobs.most_operations)
         return full(pipeline);
     pipeline->operations[pipeline->operation_count++] = (Operation){.code = SET_MANY};
     for (; taken == TAKEN && words > 0; words -= 2) {

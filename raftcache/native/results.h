@@ -115,7 +115,7 @@ static int give_value(Results *results, Answer *answer, Span value, PyObject *ob
 {
     results->size += value.length;
     answer->has_value = 1;
-    if (value.length > INLINE_BYTES)
+    if (value.length > knobs.inline_bytes)
         return (answer->object = object != NULL ? Py_NewRef(object) : as_bytes(value)) != NULL;
     answer->value_at = (uint32_t)results->values.used, answer->value_bytes = (uint32_t)value.length;
     return put_bytes(&results->values, value.data, value.length);

@@ -46,7 +46,7 @@ static int parse(const Front *front, PyObject *data, Pipeline *pipeline)
             pipeline->end = input.at;
             commands = pipeline->command_count, operations = pipeline->operation_count;
         }
-        if (taken == CUT || pipeline->end - pipeline->begin > MOST_SENT) {
+        if (taken == CUT || (size_t)(pipeline->end - pipeline->begin) > knobs.most_sent) {
             pipeline->command_count = commands, pipeline->operation_count = operations;
             return CUT;
         }
@@ -95,8 +95,8 @@ static int gather(Front *front, Client *client, const Pipeline *pipeline)
         CommandBatch *batch = front->open[which].batch;
         /* All that one client asks of a group is in one batch: its reads see its writes. */
         int full = batch != NULL
-            && (batch_bytes(batch) > MOST_BYTES || batch->count > MOST_OPERATIONS
-                || batch->changes > MOST_OPERATIONS);
+            && (batch_bytes(batch) > knobs.most_bytes || batch->count > knobs.most_operations
+                || batch->changes > knobs.most_operations);
         if (full && !seen[op->group]) {
             if (!hand_over(front, which))
                 return 0;
@@ -204,7 +204,7 @@ static int resume(Front *front, Client *client)
 static PyObject *take_kept(Client *client)
 {
     Front *front = (Front *)client->front;
-    if (front->taken > MOST_IN_TURN && PyBytes_GET_SIZE(client->kept) > SMALL_BYTES)
+    if (front->taken > knobs.most_in_turn && (size_t)PyBytes_GET_SIZE(client->kept) > knobs.small_bytes)
         return count_kept(client) && resume(front, client) ? Py_NewRef(Py_None) : NULL;
     PyObject *all = client->kept;
     client->kept = NULL;
@@ -219,7 +219,7 @@ static PyObject *client_data_received(Client *client, PyObject *data)
     Py_ssize_t kept = client->kept == NULL ? 0 : PyBytes_GET_SIZE(client->kept);
     const Front *front = (Front *)client->front;
     if (!client->front_may_serve || front == NULL || Py_TYPE(front) != &FrontType || !PyBytes_CheckExact(data)
-        || (client->waiting && client->protocol == HTTP) || kept + PyBytes_GET_SIZE(data) > MOST_KEPT)
+        || (client->waiting && client->protocol == HTTP) || (size_t)(kept + PyBytes_GET_SIZE(data)) > knobs.most_kept)
         return pass_on(client, data);
     if (kept)
         PyBytes_Concat(&client->kept, data);

@@ -20,10 +20,6 @@ enum { SMALL, MAIN, KEPT = QUEUES, OLDER, WAITING, WAITING_KEPT, ALL_QUEUES };
 /* Queues: the two of S3-FIFO. Those behind the policy's: entries that may not be evicted; those that were not used
    since the policy has changed; and those that wait for their places since then, of which the latter could not be
    evicted before. */
-#define FREED_AT_ONCE 16
-#define REMOVAL_CELLS 4096
-#define RETURNED_AT_ONCE (1024 * 1024)
-/* Bytes of a large block. To return 64 MB to the system takes 30 ms. */
 #define RANDOM_PLACES 4096
 /* As in ``table.py``. */
 
@@ -210,14 +206,15 @@ static inline int64_t lfu_count(const Table *table, const Queue *queue)
 /* RANDOM: the entry at a place of the queue. ``NULL``: no memory. */
 static Entry *entry_number(Table *table, size_t place)
 {
-    while (table->chunk_count <= place / CHUNK_SLOTS) {
+    size_t slots = table->order.chunk_slots;
+    while (table->chunk_count <= place / slots) {
         if (!HAS_ROOM(table->chunks, table->chunk_count, table->chunk_room))
             return NULL;
         table->chunks[table->chunk_count] =
             table->chunk_count ? table->chunks[table->chunk_count - 1]->next : table->queues[0].first;
         table->chunk_count++;
     }
-    return entry_at(table->chunks[place / CHUNK_SLOTS]->slots[place % CHUNK_SLOTS]);
+    return entry_at(table->chunks[place / slots]->slots[place % slots]);
 }
 
 /* The queue that a new entry joins. ``hash``: of its key, as ``murmur_hash``. -1: a Python error. */
@@ -282,7 +279,8 @@ static void leave(Table *table, Entry *entry)
     take(&table->order, last);
     if (last != entry)
         take_place(&table->order, entry, last);
-    if (table->chunk_count * CHUNK_SLOTS >= queue->live + CHUNK_SLOTS)
+    size_t slots = table->order.chunk_slots;
+    if (table->chunk_count * slots >= queue->live + slots)
         table->chunk_count--; /* the last chunk is gone */
 }
 
@@ -415,7 +413,7 @@ static inline void count_entry(Table *table, Entry *entry, int number)
 
 static inline uint64_t *removal_of(Table *table, Span key)
 {
-    return &table->removals[murmur_hash(key.data, key.length) % REMOVAL_CELLS];
+    return &table->removals[murmur_hash(key.data, key.length) & (knobs.removal_cells - 1)];
 }
 
 /* A version after which a missing key never existed: ``Table.removed``. */
@@ -514,7 +512,7 @@ static Entry *block_for(Table *table, Span key, const Content *content)
 {
     size_t length = content->value.length;
     PyObject *object = NULL;
-    if (length > INLINE_BYTES) {
+    if (length > knobs.inline_bytes) {
         object = content->object != NULL
             ? Py_NewRef(content->object)
             : PyBytes_FromStringAndSize((const char *)content->value.data, (Py_ssize_t)length);
@@ -616,7 +614,7 @@ static void expires_at(Table *table, Entry *entry, int64_t deadline)
 static int store(Table *table, Span key, const Content *content, int kept, int room_made)
 {
     if (table->readings != NULL)
-        free_some(table, FREED_AT_ONCE);
+        free_some(table, (int64_t)knobs.freed_at_once);
     uint64_t hash = index_hash(&table->index, key);
     Slot *slot = index_find(&table->index, hash, key);
     Entry *old = slot == NULL ? NULL : entry_in(*slot);

@@ -29,10 +29,11 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     if (table == NULL)
         return NULL;
     table->policy = policy;
+    table->order.chunk_slots = (uint32_t)knobs.chunk_slots;
     table->ghosts = Py_NewRef(ghosts);
     table->created = Py_NewRef(Py_None), table->evicted = Py_NewRef(Py_None);
-    Seed seed;
-    if (_PyOS_URandomNonblock(&seed, sizeof seed) < 0
+    Seed seed = {0, 0};
+    if ((knobs.secret_hashes && _PyOS_URandomNonblock(&seed, sizeof seed) < 0)
         || !index_init(&table->index, seed)) {
         if (!PyErr_Occurred())
             PyErr_NoMemory();
@@ -178,8 +179,8 @@ static int retire(Table *table)
 static int return_some(Large *large)
 {
     void *rest = NULL;
-    if (large->bytes > RETURNED_AT_ONCE)
-        rest = raw_realloc(large->data, large->bytes -= RETURNED_AT_ONCE);
+    if (large->bytes > knobs.returned_at_once)
+        rest = raw_realloc(large->data, large->bytes -= knobs.returned_at_once);
     if (rest == NULL)
         raw_free(large->data);
     large->data = rest;

@@ -175,7 +175,7 @@ static Answer *evaluate(Transaction *transaction, Results *results, const Comman
     case INCR: {
         int64_t number = 0;
         char text[24];
-        if (found.exists && (content.value.length > INLINE_BYTES || !parse_number(content.value, &number)))
+        if (found.exists && !parse_number(content.value, &number))
             return add_to(answers, NOT_AN_INTEGER);
         if (__builtin_add_overflow(number, op->number, &number))
             return add_to(answers, OVERFLOWS);
