@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import mmh3
 from msgspec.structs import replace
 
-from jepsen_like.reference.sizes import entry_bytes, session_bytes
+from jepsen_like.reference.sizes import entry_bytes, most_ahead_ms, removal_cells, session_bytes
 from raftcache.cache.arguments import RedisError
 from raftcache.cache.commands import NUMBERED, Changed, encoded
 from raftcache.cache.databases import database_of, name_of
@@ -144,13 +144,17 @@ class Model:
         self.entries: dict[bytes, Entry] = {}
         self.sessions: dict[bytes, Session] = {}
         """Least recently used first."""
+        self.forgotten: dict[bytes, None] = {}
+        """Sessions that have expired, or have had to make room."""
+        self.too_late: list[bytes] = []
+        """Forgotten sessions that the last command has used: a retry is applied again then."""
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Transactions for which the group has voted yes, by the id of the vote."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
         """Transactions that were aborted or that all groups have finished: until when somebody may
         ask for them, and whether they were committed."""
         self.gone: dict[int, int] = {}
-        """Hash of a key (4096 values) -> the highest version of an entry that was removed. Whether
+        """Hash of a key (``cell_of``) -> the highest version of an entry that was removed. Whether
         a missing key has come and gone need not be known better."""
         self.cleared = 0
         """The version with which everything was removed last."""
@@ -190,6 +194,7 @@ class Model:
         """Apply a log entry; returns the results. ``victims``: the keys that the real machine has
         evicted for it, in order. ``told``: the real machine's results, for ``RandomKey``."""
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
+        self.too_late = []
         self._victims = iter(victims)
         self.time_ms = max(self.time_ms, min(command.now_ms, MAX_TIME_MS))
         epoch_ms = command.epoch_ms
@@ -294,6 +299,7 @@ class Model:
             if not expired and not too_large and len(sessions) <= settings.max_sessions:
                 break
             del sessions[oldest]
+            self.forgotten[oldest] = None
 
     # -- memory and recency
 
@@ -399,7 +405,7 @@ class Model:
                 if op.txn not in self.prepared and op.txn not in self.outcomes:
                     if op.until_ms < self.time_ms:
                         return Result(Status.NOT_FOUND)
-                    self.outcomes[op.txn] = min(op.until_ms, self.time_ms + 60_000), False
+                    self.outcomes[op.txn] = min(op.until_ms, self.time_ms + most_ahead_ms()), False
                 yes = op.txn in self.prepared or self.outcomes[op.txn][1]
                 return Result(Status.OK if yes else Status.ABORTED)
             case Decide():
@@ -449,13 +455,13 @@ class Model:
             return self.prepared[op.txn].result
         if op.txn in self.outcomes and self.outcomes[op.txn][1]:
             return Result(Status.UNKNOWN)
-        in_time = self.time_ms <= op.until_ms <= self.time_ms + 60_000
+        in_time = self.time_ms <= op.until_ms <= self.time_ms + most_ahead_ms()
         if op.txn in self.outcomes or not in_time:
             return Result(Status.ABORTED, number=self.time_ms)
         self.outcomes[op.txn] = op.until_ms, False
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.ABORTED, number=self.time_ms)
-        if op.session is not None and (last := self.sessions.get(op.session[0])) is not None:
+        if op.session is not None and (last := self._session(op.session[0])) is not None:
             if op.session[1] < last.seq:
                 return Result(Status.STALE_SEQUENCE)
             if op.session[1] == last.seq and op.part != last.op:
@@ -486,7 +492,7 @@ class Model:
         transaction = self.prepared.get(op.txn)
         if transaction is None:
             if not op.commit and op.txn not in self.outcomes and self.time_ms <= op.until_ms:
-                self.outcomes[op.txn] = min(op.until_ms, self.time_ms + 60_000), False
+                self.outcomes[op.txn] = min(op.until_ms, self.time_ms + most_ahead_ms()), False
         elif not transaction.committed and not op.commit:
             del self.prepared[op.txn]
             self.outcomes[op.txn] = transaction.op.until_ms, False
@@ -505,6 +511,12 @@ class Model:
                 size = session_bytes(name, result)
                 self._remember(name, Session(seq, transaction.op.part, result, self.time_ms, size))
 
+    def _session(self, name: bytes) -> Session | None:
+        """The session that an operation names."""
+        if name in self.forgotten and name not in self.sessions:
+            self.too_late.append(name)
+        return self.sessions.get(name)
+
     def _remember(self, name: bytes, session: Session) -> None:
         self.sessions.pop(name, None)
         self.sessions[name] = session
@@ -513,7 +525,7 @@ class Model:
     def _once(self, op: Once) -> Result:
         if not 0 <= op.seq <= INT64_MAX or type(op.op) not in _ONCE:
             return Result(Status.INVALID)
-        last = self.sessions.get(op.session)
+        last = self._session(op.session)
         if last is not None and op.seq <= last.seq:
             if op.seq < last.seq:
                 return Result(Status.STALE_SEQUENCE)
@@ -860,7 +872,7 @@ def _grows(op: Any) -> bool:
 def cell_of(key: bytes) -> int:
     """The hash by which removed entries are remembered."""
     hashed: int = mmh3.hash64(key, signed=False)[0]
-    return hashed % 4096
+    return hashed % removal_cells()
 
 
 def keys_of(op: Any) -> list[bytes]:

@@ -1,11 +1,12 @@
-"""Memory that an entry or a session counts for.
+"""Memory that an entry or a session counts for, and limits that a simulated run may make small.
 
-These are measurements, not promises, so they are the product's own. What the model checks is what
-follows from them: which writes are refused, and when entries are evicted.
+These are measurements and choices, not promises, so they are the product's own. What the model
+checks is what follows from them: which writes are refused, and when entries are evicted.
 """
 
 from __future__ import annotations
 
+from raftcache.cache import participant, table
 from raftcache.cache.ops import Result
 from raftcache.cache.sessions import Record, record_cost
 from raftcache.cache.store import ENTRY_BYTES
@@ -19,3 +20,13 @@ def entry_bytes(key: bytes, value: bytes) -> int:
 def session_bytes(name: bytes, result: Result) -> int:
     """Bytes of a session with its last result."""
     return record_cost(name, Record(0, b"", result, 0))
+
+
+def removal_cells() -> int:
+    """Number of hashes by which removed entries are remembered."""
+    return table.REMOVAL_CELLS
+
+
+def most_ahead_ms() -> int:
+    """The longest time for which a transaction may be open to votes."""
+    return participant.MAX_AHEAD_MS

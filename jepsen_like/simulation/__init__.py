@@ -47,13 +47,15 @@ Faults:
 ``fault_atlas``     which data each node has, and whose disk may be lost
 ``network_faults``, ``process_faults``, ``disk_faults``, ``raft_faults``, ``ambush``
                     the families of faults
+``setting_faults``  restarts with other settings, allowed ones and wrong ones
+``force_recovery``  a majority loses its data, and an operator has the rest go on
 ``injector``        begins each fault of a schedule, and repairs everything at the end
 
 Runs:
 
 ``options``         the options of a run, which its seed draws (swarm testing)
 ``run``             one run from the first start to the verdict
-``knobs``           limits of the code that some runs make small
+``knobs``           limits and times of the code, in Python and in C, that some runs make small
 ``marks``           the ``buggify`` marks of the code under test
 ``coverage``        counters that show whether faults had an effect
 ``guide``           chooses runs: keeps seeds that reach rare marks, and plays branches of them

@@ -180,8 +180,8 @@ class Clients:
     def history(self) -> list[Operation]:
         """All operations in the order of their starts, when the run is over."""
         self._keys.close_all()
-        self._history.sort(key=lambda operation: operation.start)
-        numbered = enumerate(self._history)
+        operations = [*self._history, *self._target.done_again()]
+        numbered = enumerate(sorted(operations, key=lambda operation: operation.start))
         return [validated(replace(operation, index=place)) for place, operation in numbered]
 
     def count(self) -> Counter[str]:

@@ -85,7 +85,11 @@ def settings_of(
     more: tuple[tuple[str, Any], ...],
 ) -> Settings:
     """The settings of a node. Cached, since creating them takes 1 ms."""
-    chosen = dict(more)
+    chosen: dict[str, Any] = {
+        "max_memory": SMALL_MEMORY if small_memory else USUAL_MEMORY,
+        "keep": (Kind.KEPT.prefix,) if small_memory else (),
+        **dict(more),
+    }
     secret = chosen.pop("secret", SECRET)
     settings = Settings(
         node=node,
@@ -105,8 +109,6 @@ def settings_of(
         open=True,
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
-        max_memory=SMALL_MEMORY if small_memory else USUAL_MEMORY,
-        keep=(Kind.KEPT.prefix,) if small_memory else (),
         readonly_staleness=READONLY_S,
         recovery_grace=RECOVERY_GRACE_S,
         max_value_bytes=MAX_VALUE_BYTES,
@@ -260,6 +262,7 @@ class SimNode(Node):
             index = append(command, term)
             if raft.is_leader:
                 self.proposed_at[group, index, term] = self.process.scheduler.now
+                self._sim.leaders[group, term] = self.settings
             return index
 
         def proposing(payload: bytes, proposed: Any, done: Done) -> None:
@@ -431,6 +434,15 @@ class Cluster:
         self.append_bytes = draw.choice((100, 1_000, 4 * 1024 * 1024))
         """Most bytes of entries in one message of a leader."""
         self._settings = settings
+        self.changed: dict[str, dict[str, Any]] = {name: {} for name in self.names}
+        """Node -> the settings that it has got since its first start."""
+        self.surviving = False
+        """Whether a majority has lost its data, and not all have got the survivor's yet."""
+        self.leaders: dict[tuple[int, int], Settings] = {}
+        """(group, term) -> the settings of its leader."""
+        self.late_retries: list[bytes] = []
+        """A session for each retry that came after its group had forgotten it, as the reference
+        model says. Such a write is applied again."""
 
     def slow_hardware(self, factor: float) -> None:
         """Let packets and syncs take ``factor`` times as long as in a good machine room."""
@@ -461,16 +473,20 @@ class Cluster:
         if process is not None:
             process.slow(seconds, entry_seconds)
 
-    def _boot(self, name: str, runtime: SimRuntime) -> None:
-        settings = settings_of(
+    def settings(self, name: str) -> Settings:
+        """The settings with which a node starts next."""
+        return settings_of(
             name,
             self.names,
             self.groups,
             self.durable_mode,
             self.small_memory,
             self.replication,
-            self._settings,
+            (*self._settings, *self.changed[name].items()),
         )
+
+    def _boot(self, name: str, runtime: SimRuntime) -> None:
+        settings = self.settings(name)
         durable.SNAPSHOT_AFTER_BYTES = self._snapshot_bytes  # type: ignore[misc]
         segments.SEGMENT_BYTES = self._segment_bytes  # type: ignore[misc]
         raft_group.APPLY_ENTRIES = self.apply_entries  # type: ignore[misc]

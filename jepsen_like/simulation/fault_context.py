@@ -2,7 +2,8 @@
 
 Faults may overlap, and ending one may end a part of another. Two limits hold for all of them: in
 memory mode never more than a minority of the nodes is without its state, and with disks never more
-than a minority of any group is without its data.
+than a minority of any group is without its data. Only ``force_recovery`` goes beyond them, and
+until the cluster has survived that, no more data are lost.
 """
 
 from __future__ import annotations
@@ -73,15 +74,19 @@ class FaultContext:
     def may_crash(self) -> bool:
         """Whether one more node may crash: with disks always, in memory mode only while the nodes
         without their state are fewer than a minority."""
-        return self.cluster.durable_mode or self.cluster.without_state < self.minority
+        cluster = self.cluster
+        return cluster.durable_mode or (
+            cluster.without_state < self.minority and not cluster.surviving
+        )
 
     def may_stop(self) -> bool:
         """Whether one more node may stop gracefully: it takes care itself that no data is lost."""
-        return self.cluster.durable_mode or self.cluster.absent < self.minority
+        cluster = self.cluster
+        return cluster.durable_mode or (cluster.absent < self.minority and not cluster.surviving)
 
     def may_damage(self, name: str) -> bool:
         """Whether the disk of ``name`` may lose data."""
-        return self.cluster.may_lose_data(name)
+        return self.cluster.may_lose_data(name) and not self.cluster.surviving
 
     def lose_data(self, name: str) -> bool:
         """Let a node lose all of its data, if the others can do without it. It is down then."""

@@ -7,7 +7,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from jepsen_like.faults.schedule import Fault
-from jepsen_like.simulation import ambush, disk_faults, network_faults, process_faults, raft_faults
+from jepsen_like.simulation import (
+    ambush,
+    disk_faults,
+    force_recovery,
+    network_faults,
+    process_faults,
+    raft_faults,
+    setting_faults,
+)
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.fault_context import Action, FaultContext
 
@@ -17,6 +25,8 @@ ACTIONS: Final[dict[str, Action]] = {
     **raft_faults.ACTIONS,
     **disk_faults.ACTIONS,
     **ambush.ACTIONS,
+    **setting_faults.ACTIONS,
+    **force_recovery.ACTIONS,
 }
 """Family of faults -> the function that carries it out."""
 

@@ -38,7 +38,7 @@ from jepsen_like.simulation.leaks import Leaks
 from jepsen_like.simulation.monotonic_time import MonotonicTime
 from jepsen_like.simulation.questions import Questions
 from jepsen_like.simulation.rehearsals import Rehearsals
-from jepsen_like.simulation.state_checker import StateChecker
+from jepsen_like.simulation.state_checker import StateChecker, in_force
 from raftcache.cache.ops import Once, Result, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import SAME_DEADLINE_S, Batch
 from raftcache.cluster.messages import Forward, ForwardReply, Kind
@@ -307,6 +307,10 @@ class InvariantChecker(Observer):
             for node, replica in self._cluster.replicas(group):
                 if not replica.machine.settings.budget_bytes:
                     problems.append(f"group {group} at {node.settings.node}: it has no settings")
+                if replica.raft.is_leader and not in_force(node.settings, replica.machine.settings):
+                    problems.append(
+                        f"group {group} has not the settings of {node.name}, its leader"
+                    )
                 if locks := replica.machine.participant.locks:
                     problems.append(f"group {group} at {node.settings.node}: locked {[*locks]}")
         return problems

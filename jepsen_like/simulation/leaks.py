@@ -111,7 +111,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"file group-N/state": _groups,
     r"file (scripts|members)|open members": lambda *_: 1,
     # State that outlives keys, each part with a limit of its own.
-    r"Sessions\.table": lambda node, _: node.settings.max_sessions,
+    r"Sessions\.table": lambda _, sessions: sessions.max_sessions,
     r"Sessions\.bytes": lambda _, sessions: sessions.max_bytes if sessions.table else 0,
     r"RefreshLeases\.table": lambda *_: refresh_leases.MAX_LEASES,
     r"Table\.removals": lambda *_: table.REMOVAL_CELLS,
@@ -131,6 +131,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Peers\._refusals": lambda node, _: _members(node, _) + 1,
     r"Load\.led|Front\.led": _groups,
     r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS,
+    # A setting, which may have changed since the first start.
+    r"BatchLimits\.in_flight": lambda node, _: node.settings.max_in_flight,
     # Statistics, by the names of commands, endpoints and errors.
     r"FrontEnd\.(requests|seconds)|RespCounters\.seconds": lambda *_: 500,
     r"RespCounters\.errors": lambda *_: counters.MAX_ERROR_CODES + 1,

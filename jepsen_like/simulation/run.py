@@ -63,6 +63,8 @@ CHECK_EVERY_S: Final = 0.05
 """Interval at which invariants are checked."""
 STOPPED_S: Final = 10.0
 """A node that was told to stop has ended after so long."""
+FORCED_S: Final = 5.0
+"""Further time for a recovery that an operator has to force."""
 DRIFT: Final = 0.05
 """A time to live may end early by this share: clocks run up to 2 % fast or slow."""
 SLACK_NS: Final = 2_000_000
@@ -241,6 +243,7 @@ class Run:
             # while it gets a snapshot.
             filler.stop()
         scheduler.run_until(lambda: not cluster.stopping, scheduler.now + STOPPED_S)
+        scheduler.run_until(lambda: not cluster.surviving, scheduler.now + FORCED_S)
         if (left := self._lose_one()) is not None:
             self._recover([name for name in cluster.names if name != left])
             cluster.network.heal()

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from jepsen_like.reference import Entry, Model, NotAllowed
 from jepsen_like.reference.drawing import Drawing
@@ -33,15 +34,17 @@ from jepsen_like.simulation.commits import Commits
 from raftcache.cache import Machine, Restoring
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (
-    Adjust,
+    RELEASE,
     Atomic,
     BitField,
     Configure,
+    Decide,
     Get,
     LogCommand,
     Move,
     Once,
     Prepare,
+    QueryVote,
     ReadUnchanged,
     Result,
     Status,
@@ -50,8 +53,10 @@ from raftcache.cache.ops import (
 from raftcache.cache.participant import all_keys
 from raftcache.cache.table import BEST, Table
 from raftcache.cluster.batches import key_of
+from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica import Replica
 from raftcache.cluster.service import Consistency
+from raftcache.config import Settings
 
 COMPARE_AFTER: Final = 50
 """The whole state is compared after so many indexes of the log."""
@@ -208,6 +213,7 @@ class _Group:
         self, cluster: Cluster, outcomes: AtMostOnce, commits: Commits, budgets: Budgets, group: int
     ) -> None:
         self._budgets = budgets
+        self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._outcomes = outcomes
         self._commits = commits
@@ -254,7 +260,7 @@ class _Group:
         if index > self.index:
             self.index = index
             try:
-                problem = self._follow(machine, data, found)
+                problem = self._follow(node, data, found)
             except NotAllowed as error:
                 problem = str(error)
         else:
@@ -264,23 +270,20 @@ class _Group:
         if problem:
             self._report(node, f"entry {index}: {problem}")
 
-    def _follow(self, machine: Machine, data: bytes | memoryview, found: Effects) -> str:
+    def _follow(self, node: SimNode, data: bytes | memoryview, found: Effects) -> str:
         """Let the model apply an entry that no other replica has applied yet. Returns how the
         machine differs from it."""
-        model, index = self._model, self.index
+        model, index, machine = self._model, self.index, node.replicas[self._group].machine
         try:
             command = decode_command(data)
         except msgspec.MsgspecError:
             self._effects[index] = found
             return ""
-        before = model.settings
-        results = model.apply(command, found.evicted, found.results)
+        results = self._apply(command, found)
         expected = Effects(results, found.evicted, model.version, len(model.entries), model.used)
         self._effects[index] = expected
-        kinds = {*map(type, command.ops)}
-        configured = before.budget_bytes and Configure in kinds and Adjust not in kinds
-        if configured and limits(before) != limits(model.settings):
-            return f"a leader has replaced the settings {before} by {model.settings}"
+        if problem := self._settings_difference(node, command):
+            return problem
         self._note(command, results)
         self._budgets.on_entry(command, model)
         if problem := effects_difference(found, expected) or changed_entry_difference(
@@ -307,6 +310,32 @@ class _Group:
             )
             return problem
         return ""
+
+    def _apply(self, command: LogCommand, found: Effects) -> list[Result]:
+        """Let the model apply a command, and count what has grown old."""
+        model, counts = self._model, self._cluster.counts
+        sessions, vote = len(model.forgotten), next(iter(model.outcomes), None)
+        results = model.apply(command, found.evicted, found.results)
+        self._cluster.late_retries += model.too_late
+        counts["sessions forgotten"] += len(model.forgotten) - sessions
+        counts["retries after their session"] += len(model.too_late)
+        counts["votes forgotten"] += vote is not None and vote not in model.outcomes
+        for op in command.ops:
+            if isinstance(op, (Prepare, QueryVote, Decide)) and op.until_ms < model.time_ms:
+                counts["steps of void transactions"] += 1
+        return results
+
+    def _settings_difference(self, node: SimNode, command: LogCommand) -> str:
+        """How the settings in the entry that ``node`` has applied last differ from those of the
+        leader that wrote it, or the machine's from the model's, in words."""
+        for op in command.ops:
+            if type(op) is Configure:
+                term = node.journals[self._group].term_at(self.index) or 0
+                leader = self._cluster.leaders[self._group, term]
+                if replace(op, cluster_id="") != configure_of(leader):
+                    return f"{leader.node} has written {op} instead of {configure_of(leader)}"
+        found, expected = node.replicas[self._group].machine.settings, self._model.settings
+        return "" if found == expected else f"the settings are {found} instead of {expected}"
 
     def _state(self, machine: Machine) -> State:
         """The state of the model, with the order of eviction of ``machine``."""
@@ -445,9 +474,28 @@ def effects_of(machine: Machine, results: Sequence[Result]) -> Effects:
     return Effects(results, table.evicted or (), table.version, len(table), table.used)
 
 
-def limits(settings: Configure) -> tuple[int, str]:
-    """Settings that are the same for all leaders, since their nodes have the same configuration."""
-    return settings.budget_bytes, settings.policy
+def configure_of(settings: Settings) -> Configure:
+    """What a leader with these settings writes into the log. The groups of the fullest node share
+    the memory that the log leaves, which is half at least."""
+    placement = place_groups(settings.groups, settings.member_ids, settings.replication)
+    hosted = max(sum(name in nodes for nodes in placement) for name in settings.member_ids)
+    available = settings.max_memory - min(settings.log_retention, settings.max_memory // 2)
+    return Configure(
+        budget_bytes=available // hosted,
+        policy=settings.policy,
+        session_ttl_ms=round(settings.session_ttl * 1000),
+        max_sessions=settings.max_sessions,
+        keep=tuple(sorted(prefix.encode() for prefix in settings.keep)),
+        release=RELEASE,
+    )
+
+
+def in_force(settings: Settings, found: Configure) -> bool:
+    """Whether a machine has the settings of a node, but for what an operator has adjusted."""
+    budget, policy = found.given_budget_bytes or found.budget_bytes, found.given_policy
+    given = replace(found, budget_bytes=budget, policy=policy or found.policy)
+    given = replace(given, cluster_id="", given_budget_bytes=0, given_policy="")
+    return given == configure_of(settings)
 
 
 def changed_entry_difference(machine: Machine, model: Model) -> str:

@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import traceback
 from collections.abc import Coroutine, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
+from jepsen_like.checkers.history import Operation
 from jepsen_like.clients.http_client import Versions
 from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.resp_client import RespClient
@@ -34,6 +36,8 @@ LATE_S: Final = 0.5
 then wait for the others."""
 SETTLED_S: Final = 3.0
 """Time after which the last packets that were lost or stalled have arrived."""
+AGAIN: Final = -1000
+"""The first of the processes of ``done_again``, which count down."""
 
 
 class SimTarget:
@@ -60,6 +64,8 @@ class SimTarget:
         """Clients begin no requests before this time."""
         self._calm_since = dict.fromkeys(cluster.names, 0.0)
         self._processes: dict[str, Process | None] = {}
+        self.by_token: dict[bytes, Operation] = {}
+        """Writes with an idempotency token, as operations of unknown outcome."""
         self.nodes = cluster.names
         self.process = cluster.clients = Process(cluster.scheduler, CLIENTS)
         cluster.network.attach(self.process)
@@ -119,6 +125,12 @@ class SimTarget:
                 self._scheduler.violation("a request hangs", f"{what} at {node} since {since:.6f}")
             raise
 
+    def done_again(self) -> list[Operation]:
+        """A further operation for each time that a write was retried after its session had gone.
+        Each is of a process of its own."""
+        late = [self.by_token[each] for each in self._cluster.late_retries if each in self.by_token]
+        return [replace(each, process=AGAIN - number) for number, each in enumerate(late)]
+
     def resp(self, node: str) -> RespClient:
         """A client for any commands of Redis's protocol."""
         return RespClient((node, RESP_PORT), ifeq=True)
@@ -159,6 +171,9 @@ class _Watched:
     ) -> Any:
         """Implements ``Client.invoke``."""
         what = f"{op} {key}"
+        if once is not None:
+            unknown = Operation(AGAIN, op, key, args, None, self._target.now(), None, None)
+            self._target.by_token.setdefault(once.encode(), unknown)
         try:
             with self._target.watching(self._node, what):
                 result = await self._client.invoke(op, key, args, timeout_s, once)

@@ -119,10 +119,10 @@ class LockTable:
             else:
                 self.waiting.append((batch, holders))
 
-    def give_back(self, longer_than_s: float = WAIT_S) -> None:
+    def give_back(self, *, all_of_them: bool = False) -> None:
         """End batches that have waited too long as not applied."""
         if self.waiting:
-            since = self._runtime.now() - longer_than_s
+            since = self._runtime.now() - (0.0 if all_of_them else WAIT_S)
             late = [batch for batch, _ in self.waiting if batch.waiting_since <= since]
             self.waiting = [each for each in self.waiting if each[0].waiting_since > since]
             for batch in late:

@@ -439,7 +439,7 @@ class Replica:
         if not self.raft.is_leader:
             self._recency.forget()
             self._refuse_waiting()
-            self._locks.give_back(longer_than_s=0.0)
+            self._locks.give_back(all_of_them=True)
         self._schedule()
         self._host.on_group_change(self.id)
         self._check_transfers()

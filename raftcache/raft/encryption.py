@@ -26,8 +26,8 @@ class Seal:
     with its position in the stream as the nonce, so that they can be neither read nor forged,
     replayed, dropped or reordered."""
 
-    def __init__(self, key: bytes, key_bytes: int = KEY_BYTES) -> None:
-        self._key_bytes = key_bytes
+    def __init__(self, key: bytes, key_bytes: int | None = None) -> None:
+        self._key_bytes = key_bytes or KEY_BYTES
         self._position = 0
         self._use(key)
 

@@ -15,7 +15,7 @@ from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import Refused, Unknown
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_S, Cluster
 from jepsen_like.simulation.commands.http_model import LIST, Request, right
-from jepsen_like.simulation.commands.redis_world import World
+from jepsen_like.simulation.commands.redis_world import UndecidedError, World
 from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.target import SimTarget
 from raftcache.server.http.endpoint import ENDPOINTS
@@ -49,6 +49,8 @@ class HttpTester(Tester):
         """Whether the last request had so little time that it may fail at any time."""
         self._done: deque[tuple[Encoded, Response]] = deque(maxlen=5)
         """Requests with an ``Idempotency-Key``, and their answers."""
+        self._late_retries = 0
+        """Number of the cluster's that were looked at."""
         self._renew()
 
     def _renew(self) -> None:
@@ -173,7 +175,7 @@ class HttpTester(Tester):
                 if not repeatable or attempt == ATTEMPTS - 1:
                     raise Unknown("no complete answer") from None
         self._compare(request, seen, f"{method} {target} {lines} {body[:200]!r}")
-        if repeatable and not self._cluster.small_memory:  # which has no room for old answers
+        if repeatable:
             self._done.append(((method, target, body, lines), seen))
             if self._draw.random() < 0.5:
                 await self._repeat(*self._done[-1])
@@ -192,6 +194,7 @@ class HttpTester(Tester):
                 answers = await connection.exchange(first, 2 * PATIENCE_S, 2, second, pause_s)
         finally:
             connection.abort()
+        self._check_sessions()
         if any(seen.status in (408, 503, 504) for seen in answers):
             raise Unknown("one of two requests failed")
         for request, seen, what in zip(requests, answers, told, strict=True):
@@ -199,7 +202,7 @@ class HttpTester(Tester):
 
     async def _repeat(self, request: Encoded, seen: Response) -> None:
         """Send a request again that was answered, now or long ago: the answer has to be the
-        same."""
+        same as long as its session lasts."""
         again = await self._send(*request)
         etag = b"etag"
         if (again.status, again.headers.get(etag), again.body) != (
@@ -231,6 +234,7 @@ class HttpTester(Tester):
             seen: Response = await connection.exchange(message, PATIENCE_S)
         if seen.headers.get(b"connection", b"").lower() == b"close":
             connection.abort()
+        self._check_sessions()
         if seen.status in (408, 503) and not target.startswith("/readyz"):
             raise Refused(seen.body.decode())
         if seen.status == 504:
@@ -240,6 +244,15 @@ class HttpTester(Tester):
         ):
             raise Unknown("a part of a batch failed")
         return seen
+
+    def _check_sessions(self) -> None:
+        """Raise ``UndecidedError`` if, since the last call, a write of this client was retried
+        after its session had gone, and so applied again."""
+        late = self._cluster.late_retries[self._late_retries :]
+        self._late_retries += len(late)
+        if any(session.startswith(f"{self._name}-".encode()) for session in late):
+            self._done.clear()  # its session has another answer now
+            raise UndecidedError
 
     def _message(self, node: str, method: str, target: str, body: bytes, lines: list[str]) -> bytes:
         """The bytes of a request."""
