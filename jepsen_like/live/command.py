@@ -52,8 +52,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         dest="program",
         metavar="CMD",
         help="run this shell command while the cluster is broken, such as 'pytest my_app'. It ends"
-        " the run, or is asked to stop after --seconds. RAFTCACHE_URLS and RAFTCACHE_RESP"
-        " (host:port) name all nodes. Exit status: the command's if it fails",
+        " the run, or is asked to stop after --seconds. RAFTCACHE_URLS, RAFTCACHE_RESP"
+        " and RAFTCACHE_MEMCACHED (host:port) name all nodes. Exit status: the command's if it"
+        " fails",
     )
     parser.add_argument("--nodes", type=int, default=3, choices=NODES)
     parser.add_argument(

@@ -44,6 +44,7 @@ class HttpTester(Tester):
         super().__init__(f"http{number}", cluster, target, think_s)
         self._connections: dict[tuple[str, bool], RequestConnection] = {}
         self._tags = (f"{{{self._name}-{tag}}}" for tag in count(1))
+        """Only hash tags, so that a key is evicted only if its tag would be."""
         self._serial = count(1)
         self._hurried = False
         """Whether the last request had so little time that it may fail at any time."""
