@@ -22,7 +22,7 @@ that are cut off."""
 AVOIDED_S: Final = (0.0, 0.0, 1.0)
 RATES: Final = (10.0, 20.0, 20.0, 50.0, 50.0, 140.0)
 SHARES: Final = (0.1, 0.25, 0.5)
-RUSHES_S: Final = (0.0, 0.0, 0.0, 0.03)
+RUSHES_S: Final = (0.0, 0.0, 0.0, 0.01)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from jepsen_like.simulation.load import Load, drawn_load
 
 SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
 """Lengths of runs. Many short runs see more different clusters, a few long ones grow old."""
-MOST_OPERATIONS: Final = 800.0
+MOST_OPERATIONS: Final = 600.0
 """Faults end after about so many operations at the latest. Clients take nearly all CPU time: a
 second of an idle cluster costs as much as 6 of their operations."""
 TESTERS: Final = {
@@ -34,8 +34,8 @@ TESTERS: Final = {
     "ttl": 0.5,
 }
 """Clients beside the workers, and the share of runs in which each kind takes part."""
-TESTER_RATE: Final = 30.0
-"""A kind of testers costs about as much as so many operations in a second."""
+TESTER_RATE: Final = 40.0
+"""A kind of testers, or the rushes of the workers, cost about as much as so many operations in a second."""
 ALONE: Final = 0.06
 """Share of runs with no other client than the one that asks every command. It also deletes all keys
 and counts them there."""
@@ -178,7 +178,8 @@ def options_of(seed: int, given: Mapping[str, Any]) -> Options:
     draw = random.Random(f"{seed}/testers")
     alone = draw.random() < ALONE
     kinds = tuple(name for name, share in TESTERS.items() if draw.random() < share)
-    longest_s = round(MOST_OPERATIONS / (load.rate + TESTER_RATE * len(kinds)), 1)
+    rate = load.rate + TESTER_RATE * (len(set(kinds) - {"ttl"}) + bool(load.rush_s))
+    longest_s = round(MOST_OPERATIONS / rate, 1)
     options = Options(
         nodes=nodes,
         replication=choice("replication", REPLICATION[nodes]),

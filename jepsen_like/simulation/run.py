@@ -75,6 +75,8 @@ TESTERS: Final = (1, 2, 4)
 """Number of clients of a protocol that try all of its commands."""
 RESTING: Final = 0.8
 """Share of runs whose clients rest while the cluster recovers, which took a third of all time."""
+CALM_S: Final = (0.2, 0.2, 1.0)
+"""Times for which clients go on when the cluster has recovered."""
 BUSY_S: Final = 0.3
 """They go on for so long after the last fault, or after a node was lost."""
 WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
@@ -252,7 +254,7 @@ class Run:
         # On the slowest hardware, transactions that wait for each other may take too long.
         for client in self.strict if self.options.slowness < max(SLOWNESS) else ():
             client.expect_success()
-        scheduler.run(scheduler.now + PROBE_S)
+        scheduler.run(scheduler.now + scheduler.generator("calm").choice(CALM_S))
         for participant in self.participants:
             participant.stop()
         scheduler.run_until(lambda: not self.target.running, scheduler.now + 5.0)

@@ -388,7 +388,7 @@ class _Group:
             if problem := effects_difference(found, expected):
                 return f"a copy with {command.ops}: {problem}"
             command = drawing.command()
-        return ""
+        return eviction_difference(machine)
 
     # -- what clients are told
 
@@ -496,6 +496,25 @@ def in_force(settings: Settings, found: Configure) -> bool:
     given = replace(found, budget_bytes=budget, policy=policy or found.policy)
     given = replace(given, cluster_id="", given_budget_bytes=0, given_policy="")
     return given == configure_of(settings)
+
+
+def eviction_difference(machine: Machine) -> str:
+    """Make a machine that is not needed any more evict most of its entries, and a copy of it: in
+    Python if it is in C, and the other way round. Returns how they differ, in words. The model
+    leaves the choice to most policies, and few runs fill the memory."""
+    restoring = Restoring(Table if machine.native else BEST)
+    for piece in machine.snapshot():
+        restoring.add(piece)
+    copy = restoring.finish()
+    for share in (2, 8):
+        smaller = replace(machine.settings, budget_bytes=1 + machine.cache.table.used // share)
+        command, effects = LogCommand(machine.time_ms, (), (smaller,)), []
+        for each in (machine, copy):
+            each.cache.table.evicted = []
+            effects.append(effects_of(each, each.apply(command)))
+        if problem := effects_difference(*effects):
+            return f"a copy with {smaller} evicts otherwise: {problem}"
+    return ""
 
 
 def changed_entry_difference(machine: Machine, model: Model) -> str:

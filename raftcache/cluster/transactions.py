@@ -301,6 +301,8 @@ class Coordinator:
     def _voted(self, txn: bytes, voters: Voters, in_turn: bool, votes: Sequence[Result]) -> None:
         """Commit or abort. When somebody has said no in turn, the next have not voted."""
         owner = self._owner
+        if buggify("answer to a vote lost"):
+            votes = [*votes[:-1], Result(Status.UNKNOWN)]
         for (group, _), vote in zip(voters, votes, strict=False):
             if vote.status is Status.ABORTED:
                 owner.note_time(group, vote.number)

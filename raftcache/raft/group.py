@@ -320,12 +320,15 @@ class RaftGroup:
         else:
             self.follower_reads.remind()
         trim(self)
+        self._store_snapshot_if_due()
+        if self._due:
+            self.schedule()
+
+    def _store_snapshot_if_due(self) -> None:
         if self.log.snapshot_due:
             if self.applied_index < self.commit_index:
                 mark("snapshot stored while committed entries wait")
             self.runtime.spawn(self.snapshots.store(), f"store snapshot {self.id}")
-        if self._due:
-            self.schedule()
 
     # -- the end of a turn of the event loop
 
@@ -374,6 +377,7 @@ class RaftGroup:
     def _apply(self) -> None:
         log, now, most = self.log, self.runtime.now, APPLY_ENTRIES
         if buggify("entries applied later"):
+            self._store_snapshot_if_due()  # as the timer may, meanwhile
             self.runtime.call_later(0.02, self.schedule)
             return
         if buggify("one entry applied in a turn"):

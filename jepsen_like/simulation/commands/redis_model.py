@@ -910,11 +910,12 @@ def _endless(w: World, keys: tuple[bytes, ...], argv: tuple[bytes, ...]) -> Any:
     raise RefusalError("ERR")
 
 
+ANY_COMMAND: Final = b"return redis.pcall(unpack(ARGV))"
 ENDLESS: Final = b"""redis.setresp(3)
 redis.call('SET', KEYS[1], ARGV[1])
 while true do end"""
 SCRIPTS: Final[dict[bytes, tuple[int, tuple[str, ...], Script]]] = {
-    b"return redis.pcall(unpack(ARGV))": (1, (), _any_command),
+    ANY_COMMAND: (1, (), _any_command),
     b"""local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
 return count""": (1, ("ms",), _rate),

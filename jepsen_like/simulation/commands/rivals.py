@@ -134,11 +134,14 @@ class _Rival:
         if self._wire is None or self._wire.lost or draw.random() < 0.05:
             await self._connect()
         way = draw.random()
-        if way < 0.1 or not keys.now:
+        if way < 0.15 or not keys.now:
             pairs = [part for key in keys.names for part in (key, b"%d" % draw.randrange(1000))]
             await self._call(keys, [(b"mset", *pairs)])
-        elif way < 0.3:
-            await self._call(keys, [(b"mget", *keys.names)])
+        elif way < 0.4:
+            mget = (b"mget", *keys.names)
+            script = (b"eval", redis_model.ANY_COMMAND, b"4", *keys.names, *mget)
+            transaction = [(b"multi",), mget, (b"exec",)]
+            await self._call(keys, draw.choice(([mget], [mget], [script], transaction)))
         elif way < 0.7:
             args = self._command()
             await self._call(keys, [args[:2] if args[0].lower() in SPLIT else args])
