@@ -49,18 +49,18 @@ def _ambush(context: FaultContext, draw: random.Random, seconds: float) -> None:
     """Strike nodes that reach a mark: the less often it was reached in this run, the likelier."""
     cluster, struck = context.cluster, Counter[str]()
 
-    def on_mark(mark: str, times: int) -> None:
+    def on_mark(mark: str) -> None:
         node = context.scheduler.current
         if context.over or node is None or node.name not in cluster.names or struck[mark]:
             return
-        if draw.random() * times < 1.0:
+        if draw.random() * context.marks.counts[mark] < 1.0:
             struck[mark] += 1
             cluster.counts["ambushes"] += 1
             context.log(f"{node.name} has reached {mark!r}")
             strike(context, draw, node.name, draw.choice(context.others(node.name) or [node.name]))
 
-    cluster.on_mark = on_mark
-    context.after(seconds, lambda: setattr(cluster, "on_mark", None))
+    context.marks.on_mark = on_mark
+    context.after(seconds, lambda: setattr(context.marks, "on_mark", None))
 
 
 ACTIONS: Final[dict[str, Action]] = {"ambush": _ambush}

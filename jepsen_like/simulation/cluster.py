@@ -398,8 +398,6 @@ class Cluster:
         """Probability that a group's message is delivered again."""
         self.on_snapshot_chunk: Callable[[SimNode, str], None] | None = None
         """Called for every chunk of a snapshot with its receiver and its sender."""
-        self.on_mark: Callable[[str, int], None] | None = None
-        """Called with each mark that the code reaches, and how often it has in this run."""
         self._damaged = dict.fromkeys(self.names, False)
         """Nodes whose disks have lost data that they have not got back yet, or never had any, and
         whether bits were flipped: only then may they refuse to start."""

@@ -148,7 +148,8 @@ class SimDisk:
         self.tear_next = False
         """The next power failure hits in the middle of a blocking call."""
         self.flaky = 0.0
-        """Probability that the sync of a file fails, unless its last one has."""
+        """Probability that a sync fails, unless the last one of that file has; much less for the file
+        that was synced just before. So it hits new files, and those that are seldom written."""
         self.failures = 0
         """Number of system calls that have failed with EIO."""
         self.before_change: Callable[[], None] = lambda: None
@@ -473,6 +474,7 @@ class SimSystemCalls:
         self._disk = disk
         self._process = process
         self._open: dict[int, tuple[str, _Node]] = {}
+        self._last_synced = 0
 
     def open_paths(self) -> list[str]:
         """For each open descriptor the path by which it was opened."""
@@ -550,8 +552,11 @@ class SimSystemCalls:
 
     def fdatasync(self, descriptor: int, /) -> None:
         file, disk = self._file(descriptor), self._disk
-        if disk.flaky and not file.failed and disk.random.random() < disk.flaky:
-            disk.errors["fdatasync"] = 1
+        if disk.flaky and not file.failed:
+            usual = self._last_synced == descriptor
+            if disk.random.random() < disk.flaky * (0.05 if usual else 1.0):
+                disk.errors["fdatasync"] = 1
+        self._last_synced = descriptor
         try:
             if self._changes("fdatasync"):
                 self._disk.sync(file)

@@ -46,22 +46,23 @@ def _full(context: FaultContext, draw: random.Random, seconds: float) -> None:
 def _error(context: FaultContext, draw: random.Random, seconds: float) -> None:
     victim = context.victim(draw)
     disk = context.cluster.disks[victim]
-    if draw.random() < 0.5:
+    if draw.random() < 0.4:
         call = draw.choice(FAILING)
         disk.errors[call] = draw.randint(1, 3)
         context.log(f"disk of {victim}: the next {disk.errors[call]} calls of {call} fail")
         context.after(seconds, disk.errors.clear)
+        if draw.random() < 0.5:  # the next process has to find what was written after the error
+            crash = context.crash_of(victim, draw.random() < 0.5, 0.05)
+            context.after(draw.uniform(0.01, 0.2), crash)
     else:  # this reaches files that are seldom written, too, as when another node restarts
-        disk.flaky = draw.choice((0.1, 0.5))
-        context.log(f"disk of {victim}: {disk.flaky:g} of all syncs fail")
+        disk.flaky, context.marks.eager = draw.choice((0.2, 0.5)), "storage"
+        context.after(seconds, lambda: setattr(context.marks, "eager", ""))
+        context.log(f"disk of {victim}: syncs fail now and then")
         context.after(seconds, lambda: setattr(disk, "flaky", 0.0))
-        if others := context.others(victim):
+        if (others := context.others(victim)) and draw.random() < 0.5:
             context.after(
                 draw.uniform(0.0, seconds), context.crash_of(draw.choice(others), False, 0)
             )
-    if draw.random() < 0.5:  # the next process has to find what was written after the error
-        crash = context.crash_of(victim, draw.random() < 0.5, 0.05)
-        context.after(draw.uniform(0.01, 0.2), crash)
 
 
 def _torn(context: FaultContext, draw: random.Random, seconds: float) -> None:

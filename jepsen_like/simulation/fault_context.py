@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.marks import Marks
 from raftcache.cache.ops import Delete
 
 POLL_S: Final = 0.005
@@ -22,8 +23,9 @@ POLL_S: Final = 0.005
 class FaultContext:
     """The cluster as the faults of one run see it."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, marks: Marks) -> None:
         self.cluster = cluster
+        self.marks = marks
         self.scheduler = cluster.scheduler
         self.deposing = False
         """Whether the leaders of some group are cut off one after the other."""

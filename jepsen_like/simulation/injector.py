@@ -18,6 +18,7 @@ from jepsen_like.simulation import (
 )
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.fault_context import Action, FaultContext
+from jepsen_like.simulation.marks import Marks
 
 ACTIONS: Final[dict[str, Action]] = {
     **network_faults.ACTIONS,
@@ -34,8 +35,8 @@ ACTIONS: Final[dict[str, Action]] = {
 class Injector:
     """Schedules the faults of a run; ``end`` repairs everything."""
 
-    def __init__(self, cluster: Cluster, faults: Sequence[Fault]) -> None:
-        self._context = FaultContext(cluster)
+    def __init__(self, cluster: Cluster, faults: Sequence[Fault], marks: Marks) -> None:
+        self._context = FaultContext(cluster, marks)
         self.begun = False
         """Whether there was a fault already."""
         for fault in faults:

@@ -6,6 +6,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,7 @@ import raftcache
 
 CHANCES: Final = (0.01, 0.1, 0.5)
 """Probabilities that a mark fires; each mark that takes part draws one."""
+EAGER_CHANCE: Final = 0.2
 MOST_PER_S: Final = 10
 """Largest number of times that a mark fires in one virtual second. Some are asked at every entry or
 block; without a limit, runs with these took ten times as long."""
@@ -22,17 +24,9 @@ _CALL: Final = re.compile(r'\b(buggify|mark)\(\s*"([^"]+)"')
 class Marks:
     """Decides which rare things happen, and counts them. A ``share`` of all marks takes part. Each
     mark draws from a generator of its own, so that a new one changes nothing for the others.
-    ``now()`` is the time in seconds. ``on_mark`` is called with each branch that is reached, and
-    how often it was."""
+    ``now()`` is the time in seconds."""
 
-    def __init__(
-        self,
-        seed: int,
-        share: float,
-        now: Callable[[], float],
-        on_mark: Callable[[str, int], None] = lambda name, times: None,
-    ) -> None:
-        self._on_mark = on_mark
+    def __init__(self, seed: int, share: float, now: Callable[[], float]) -> None:
         self._seed = seed
         self._share = share
         self._now = now
@@ -44,6 +38,10 @@ class Marks:
         """Mark -> how often it has fired or was reached."""
         self.reached_at: dict[str, float] = {}
         """Branch -> the time at which it was reached first."""
+        self.on_mark: Callable[[str], None] | None = None
+        """Called with each branch that is reached."""
+        self.eager = ""
+        """A folder of raftcache all of whose marks take part just now, since a fault aims at it."""
         self.over = False
         """Whether nothing rare may happen now: the cluster has to start or recover."""
 
@@ -56,6 +54,8 @@ class Marks:
             takes_part = draw.random() < self._share
             self._drawn[name] = draw, draw.choice(CHANCES) if takes_part else 0.0
         draw, chance = self._drawn[name]
+        if self.eager and _places()[name][1] == self.eager:
+            chance = chance or EAGER_CHANCE
         if not chance or draw.random() >= chance:
             return False
         second = int(self._now())
@@ -72,11 +72,22 @@ class Marks:
         """Count a branch."""
         self.counts[name] += 1
         self.reached_at.setdefault(name, self._now())
-        self._on_mark(name, self.counts[name])
+        if self.on_mark is not None:
+            self.on_mark(name)
 
 
 def all_marks() -> dict[str, str]:
     """All names in the source code, each with ``buggify`` or ``mark``."""
+    return {name: kind for name, (kind, _) in _places().items()}
+
+
+@cache
+def _places() -> dict[str, tuple[str, str]]:
+    """All names in the source code, each with its kind and its folder."""
     sources = sorted(Path(raftcache.__path__[0]).rglob("*.py"))
-    texts = [path.read_text(encoding="utf-8") for path in sources if path.name != "buggify.py"]
-    return {name: kind for text in texts for kind, name in _CALL.findall(text)}
+    return {
+        name: (kind, path.parent.name)
+        for path in sources
+        if path.name != "buggify.py"
+        for kind, name in _CALL.findall(path.read_text(encoding="utf-8"))
+    }

@@ -27,11 +27,11 @@ from raftcache.storage.data_directory import DataDirectory, StorageError
 
 CHANCE: Final = 0.002
 """Of a rehearsal before any system call that changes something."""
-AFTER_ERROR: Final = 0.15
-"""The same for ``SUSPECT_S`` after an error. A file that has failed itself is always rehearsed."""
-SUSPECT_S: Final = 0.1
-MOST: Final = 40
-"""Rehearsals in a run; each takes as long as a start."""
+AFTER_ERROR: Final = 0.4
+SUSPECT_CALLS: Final = 12
+"""The same for so many calls after an error. A file that has failed itself is always rehearsed."""
+MOST_PER_S: Final = 10
+"""Rehearsals in each second of a run so far; each takes as long as a start."""
 
 
 class Rehearsals:
@@ -41,7 +41,7 @@ class Rehearsals:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._draw = cluster.scheduler.generator("rehearsals")
-        self._failed_at: dict[str, float] = {}
+        self._suspect: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
         for name, disk in cluster.disks.items():
             disk.before_change = partial(self._before_change, name, disk)
@@ -49,10 +49,12 @@ class Rehearsals:
     def _before_change(self, name: str, disk: SimDisk) -> None:
         cluster, now = self._cluster, self._scheduler.now
         if self._failures[name] != disk.failures:
-            self._failures[name], self._failed_at[name] = disk.failures, now
-        suspect = now < self._failed_at.get(name, -SUSPECT_S) + SUSPECT_S
+            self._failures[name], self._suspect[name] = disk.failures, SUSPECT_CALLS
+        self._suspect[name] -= 1
+        suspect = self._suspect[name] >= 0
         chance = 1.0 if disk.rewrites_lost else AFTER_ERROR if suspect else CHANCE
-        if self._draw.random() >= chance or cluster.counts["power failures rehearsed"] >= MOST:
+        enough = cluster.counts["power failures rehearsed"] >= MOST_PER_S * now
+        if self._draw.random() >= chance or enough:
             return
         node = cluster.nodes.get(name)
         if node is None or not node.process.alive or name in cluster.damaged():

@@ -162,7 +162,7 @@ class Run:
     ) -> None:
         self.options = options
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
-        self.marks = Marks(seed, options.buggify, lambda: scheduler.now, self._on_mark)
+        self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
         scheduler.trace = trace
         self.cluster = Cluster(
             scheduler,
@@ -215,14 +215,10 @@ class Run:
             self.fillers = [Filler(self.cluster, self.target)]
             self.participants += self.fillers
 
-    def _on_mark(self, name: str, times: int) -> None:
-        if self.cluster.on_mark is not None:
-            self.cluster.on_mark(name, times)
-
     def play(self) -> None:
         """Run everything, but do not judge the history."""
         scheduler, cluster = self.scheduler, self.cluster
-        injector = Injector(cluster, self.faults)
+        injector = Injector(cluster, self.faults, self.marks)
         cluster.start_all()
         self._check()
         if not scheduler.run_until(self._all_ready, START_S) and not injector.begun:

@@ -31,7 +31,7 @@ def test_a_leader_that_asks_nobody_is_convicted_without_a_partition(
 def test_a_write_without_a_sync_is_convicted_without_a_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rehearsals, "CHANCE", 0.1)
+    monkeypatch.setattr(rehearsals, "CHANCE", 0.02)
     assert kinds(QUIET) == set()
     monkeypatch.setattr(DataFile, "write_durably", DataFile.write)
     assert "a power failure would lose data" in kinds(QUIET)

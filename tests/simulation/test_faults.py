@@ -13,6 +13,7 @@ from jepsen_like.simulation.disk_faults import flip_bit
 from jepsen_like.simulation.fault_atlas import CLUSTER_ID, FaultAtlas
 from jepsen_like.simulation.injector import Injector
 from jepsen_like.simulation.load import Load
+from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from jepsen_like.simulation.scheduler import Scheduler
@@ -127,7 +128,7 @@ def test_never_more_than_a_minority_of_the_disks_is_damaged() -> None:
     """Even if many faults damage disks at the same time."""
     cluster = Old(2)
     faults = [Fault(cluster.scheduler.now, 1.0, "disk-wipe", seed) for seed in range(20)]
-    Injector(cluster, faults)
+    Injector(cluster, faults, Marks(0, 0.0, lambda: 0.0))
     cluster.scheduler.run(cluster.scheduler.now)
     assert len(cluster.damaged()) == 1
 
