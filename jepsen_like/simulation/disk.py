@@ -148,8 +148,8 @@ class SimDisk:
         self.tear_next = False
         """The next power failure hits in the middle of a blocking call."""
         self.flaky = 0.0
-        """Probability that a sync fails, unless the last one of that file has; much less for the file
-        that was synced just before. So it hits new files, and those that are seldom written."""
+        """Probability that a sync fails, unless the last one of that file has; much less for the
+        file that was synced just before. So it hits new files, and those seldom written."""
         self.failures = 0
         """Number of system calls that have failed with EIO."""
         self.before_change: Callable[[], None] = lambda: None

@@ -35,7 +35,7 @@ TESTERS: Final = {
 }
 """Clients beside the workers, and the share of runs in which each kind takes part."""
 TESTER_RATE: Final = 40.0
-"""A kind of testers, or the rushes of the workers, cost about as much as so many operations in a second."""
+"""A kind of testers, or the rushes of the workers, cost about so many operations in a second."""
 ALONE: Final = 0.06
 """Share of runs with no other client than the one that asks every command. It also deletes all keys
 and counts them there."""

@@ -6,10 +6,13 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation import rehearsals
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.invariants import InvariantChecker
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+from jepsen_like.simulation.scheduler import Scheduler
+from raftcache.cache.ops import Set
 from raftcache.cluster.forwarder import Forwarder
 from raftcache.raft.read_index import LeaderReads
 from raftcache.runtime.disk import DataFile
@@ -17,8 +20,8 @@ from raftcache.runtime.disk import DataFile
 QUIET = Options(seconds=1.0, groups=1, families=(), testers=())
 
 
-def kinds(options: Options, faults: list[Fault] | None = None) -> set[str]:
-    return {violation.kind for violation in run(1, options, faults=faults).violations}
+def kinds(options: Options) -> set[str]:
+    return {violation.kind for violation in run(1, options).violations}
 
 
 def test_a_leader_that_asks_nobody_is_convicted_without_a_partition(
@@ -32,6 +35,7 @@ def test_a_write_without_a_sync_is_convicted_without_a_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rehearsals, "CHANCE", 0.02)
+    monkeypatch.setattr("jepsen_like.simulation.run.MOST_VIOLATIONS", None)
     assert kinds(QUIET) == set()
     monkeypatch.setattr(DataFile, "write_durably", DataFile.write)
     assert "a power failure would lose data" in kinds(QUIET)
@@ -46,6 +50,17 @@ def test_an_answer_to_an_earlier_process_is_convicted_though_nobody_takes_it(
         answer(self, node, self._peers.incarnation_of(node), *rest)
 
     monkeypatch.setattr(Forwarder, "_answer", to_whoever_is_there)
-    faults = [Fault(0.5, 2.5, x, n) for n in range(3) for x in ("disk-slow", "crash-loop")]
-    options = Options(seconds=3.0, clients=24, testers=())
-    assert "an answer reaches a process that has not asked" in kinds(options, faults)
+    cluster = Cluster(scheduler := Scheduler(1), 3, 1, durable_mode=True)
+    InvariantChecker(cluster)
+    cluster.start_all()
+    scheduler.run(2.0)
+    asker = next(node for name, node in cluster.nodes.items() if name != cluster.leader(0))
+    for name in cluster.nodes.keys() - {asker.name}:
+        cluster.disks[name].sync_seconds = 0.5, 0.5
+    asker.process.call_soon(asker.write, Set(b"k", b"v"), asker.now() + 5.0)
+    scheduler.run(2.01)
+    cluster.crash(asker.name, power=False)
+    cluster.start(asker.name)
+    scheduler.run(4.0)
+    found = [violation.kind for violation in scheduler.violations]
+    assert found == ["an answer reaches a process that has not asked"]
