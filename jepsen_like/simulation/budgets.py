@@ -109,10 +109,13 @@ class Budgets:
 
     def _steps(self, steps: Callable[..., Iterator[None]]) -> Callable[..., Iterator[None]]:
         def metered(index: Any) -> Iterator[None]:
-            self._update = this = object()
-            for step in steps(index):
-                yield step
+            this, update = object(), steps(index)
+            while True:
                 self._update = this
+                self.spend("slices of the index for SCAN", this, 1, 1)
+                if next(update, this) is this:
+                    return
+                yield
 
         return metered
 
