@@ -130,7 +130,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Peers\._all|Thrifty\._asked|SyncObj\._SyncObj__(raft\w+Index|lastResponseTime)": _members,
     r"Peers\._refusals": lambda node, _: _members(node, _) + 1,
     r"Load\.led|Front\.led": _groups,
-    r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS,
+    r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS + 1,
     # A setting, which may have changed since the first start.
     r"BatchLimits\.in_flight": lambda node, _: node.settings.max_in_flight,
     # Statistics, by the names of commands, endpoints and errors.

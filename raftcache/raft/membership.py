@@ -27,7 +27,7 @@ MAX_INCARNATION: Final = 2**63
 MAX_STEP: Final = 2**30
 """By how much one incarnation may follow another if the clock is behind, in its units of 1 µs."""
 MAX_STARTS: Final = 100
-"""How many of its own starts a node remembers."""
+"""How many of its earlier starts a node remembers."""
 
 _logger = structlog.get_logger()
 

@@ -54,11 +54,12 @@ def test_an_answer_to_an_earlier_process_is_convicted_though_nobody_takes_it(
     InvariantChecker(cluster)
     cluster.start_all()
     scheduler.run(2.0)
-    asker = next(node for name, node in cluster.nodes.items() if name != cluster.leader(0))
-    for name in cluster.nodes.keys() - {asker.name}:
-        cluster.disks[name].sync_seconds = 0.5, 0.5
+    leader = cluster.nodes[cluster.leader(0) or ""]
+    asker, third = (node for node in cluster.nodes.values() if node is not leader)
+    third.process.pause()  # so the write waits until the asker is back
+    log, before = leader.journals[0], leader.journals[0].last_index
     asker.process.call_soon(asker.write, Set(b"k", b"v"), asker.now() + 5.0)
-    scheduler.run(2.01)
+    scheduler.run_until(lambda: log.last_index > before, 3.0)
     cluster.crash(asker.name, power=False)
     cluster.start(asker.name)
     scheduler.run(4.0)
