@@ -151,7 +151,9 @@ class Recovery:
         if not (self.active or self.survivor or self._bootstrapping):
             return
         now = self._runtime.now()
-        lost = self._group.leader is None and now - self._followed_at > LOST_S
+        # A leader that has stepped down says nothing, and its successor may need this vote.
+        silent = self._group.leader is None or self._group.no_leader_expected
+        lost = silent and now - self._followed_at > LOST_S
         if self.active and not self._asking and (lost or buggify("recovery begun again")):
             self._asking = True
         if (self._asking or self.survivor) and now - self._asked_at >= ASK_INTERVAL_S:

@@ -574,3 +574,22 @@ def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -
     c.converge()
     assert not lost(proposals, c["c"].state)
     c.until(lambda: not c["a"].group.recovery.survivor)
+
+
+def test_replicas_that_have_heard_a_survivor_lead_notice_that_it_does_so_no_more() -> None:
+    """Their connections stay, and they take no part in elections while they recover."""
+    c = Cluster("abc")
+    c.elect("a")
+    proposals = c.write("a", b"x")
+    for name in "bc":
+        c.crash(name)
+    c.until(lambda: c["a"].group.leader is None)
+    assert c["a"].group.recovery.survive()
+    c.start("b")
+    c.until(lambda: c["b"].group.leader == "a")
+    assert c["b"].group.recovery.active
+    c["a"].group.election.on_higher_term(c["a"].term + 1)
+    c.drop("b", "a")
+    c.drop("a", "b")
+    c.until(lambda: not c["b"].group.recovery.active)
+    c.until(lambda: not lost(proposals, c["b"].state))
