@@ -90,6 +90,7 @@ LEAST_S: Final = {
 """Shortest duration of families that need some time to have their effect."""
 WEIGHTS: Final = {
     **dict.fromkeys(("partition-leaders", "ambush", "disk-error"), 4),
+    **dict.fromkeys(("force-recovery", "reconfigure"), 2),
     **dict.fromkeys(("delay", "slow", "crash-loop", "stop", "amnesia", "disk-restore"), 2),
 }
 """Families that are drawn so many times as often as others, since more mistakes need them."""
