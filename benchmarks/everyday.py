@@ -94,11 +94,11 @@ class Load:
             yield itertools.cycle([b"".join(made[at : at + self.pipeline]) for at in ends])
 
 
-def several(*words: bytes, value: Sequence[bytes] = ()) -> Requests:
-    """A command with ten random keys, each followed by ``value``."""
+def several(*words: bytes, value: Sequence[bytes] = (), among: int = KEYS) -> Requests:
+    """A command with ten random keys of the first ``among``, each followed by ``value``."""
 
     def made(_: bytes) -> list[bytes]:
-        keys = [b"k:%d" % random.randrange(KEYS) for _ in range(10)]
+        keys = [b"k:%d" % random.randrange(among) for _ in range(10)]
         return [command(*words, *(word for key in keys for word in (key, *value)))]
 
     return made
@@ -130,6 +130,13 @@ LOADS = [
     Load("EXPIRE", lambda key: [command(b"EXPIRE", key, b"1000")]),
     Load("TTL", lambda key: [command(b"TTL", key)]),
     Load("MGET of 10", several(b"MGET")),
+    Load("MGET of 10, half missing", several(b"MGET", among=2 * KEYS)),
+    Load(
+        "nine MGET to a SET",
+        lambda key: (
+            several(b"MGET")(key) if random.random() < 0.9 else [command(b"SET", key, VALUE)]
+        ),
+    ),
     Load("MSET of 10", several(b"MSET", value=[VALUE])),
     Load(
         "nine GET to a SET",

@@ -372,6 +372,9 @@ class Node:
     def atomically(self, op: Atomic | Once, deadline: float, finish: Finish) -> None:
         self.transactions.begin(op, deadline, finish)
 
+    def known_versions(self) -> list[int]:
+        return [self.transactions.version_of(group) for group in range(self.topology.groups)]
+
     def note_hung_up(self, finish: Finish) -> None:
         self.router.note_hung_up(finish)
 

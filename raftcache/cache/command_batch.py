@@ -23,6 +23,7 @@ from raftcache.cache.ops import (
     LogCommand,
     Op,
     Read,
+    ReadUnchanged,
     Result,
     Set,
     Status,
@@ -43,6 +44,7 @@ if core is not None:
     core.set_operations(
         _encode,
         Get,
+        ReadUnchanged,
         LIGHT,
         msgspec.msgpack.Decoder(Op).decode,
         msgspec.msgpack.Decoder(Read | Write).decode,
@@ -73,8 +75,8 @@ class CommandBatch(list[Any]):
 
     @property
     def writes(self) -> int:
-        """Number of operations that are no ``Get``."""
-        return sum(type(op) is not Get for op in self)
+        """Number of operations that are neither ``Get`` nor ``ReadUnchanged``."""
+        return sum(type(op) not in (Get, ReadUnchanged) for op in self)
 
     def encode(self) -> bytes:
         """The operations as MessagePack, for ``decode_commands``: a list of records, each with the

@@ -364,10 +364,19 @@ class Machine:
         was ``DUE``; its result here is ``NOT_FOUND``. ``uses`` gets the keys that were found."""
         results, due, at, count = Results(), False, 0, len(ops)
         generation, most = (0, 0) if uses is None else (uses.generation, uses.room)
-        table, noted = self.cache.table, list[bytes]()
+        cache, noted = self.cache, list[bytes]()
         while at < count:
-            at, late = table.read(
-                ops, at, results, now_ms, self.cache.epoch_ms, generation, most, noted
+            at, late = cache.table.read(
+                ops,
+                at,
+                results,
+                now_ms,
+                cache.epoch_ms,
+                cache.changes,
+                cache.changes_known_from,
+                generation,
+                most,
+                noted,
             )
             due = due or late
             if at < count:

@@ -73,7 +73,7 @@ class Cache:
         self.refresh_leases = RefreshLeases()
         self.release = RELEASE
         """``Configure.release``."""
-        self._changed = array("Q", bytes(8 * _CHANGES))
+        self.changes = array("Q", bytes(8 * _CHANGES))
         """``note_change``: the last version for all keys of a hash."""
         self.changes_known_from = 0
         """Earlier changes are not noted."""
@@ -173,7 +173,7 @@ class Cache:
         Returns the place of the first one that it does not, or ``stop``."""
         context = (
             self.epoch_ms,
-            self._changed,
+            self.changes,
             self.scope.value,
             self.rule[1],
             self.refresh_leases.table,
@@ -182,7 +182,7 @@ class Cache:
 
     def note_change(self, key: bytes) -> None:
         """Note a change of ``key`` just now that its entry does not show."""
-        self._changed[hash_of(key) % _CHANGES] = self.table.version
+        self.changes[hash_of(key) % _CHANGES] = self.table.version
 
     def changed_since(self, version: int, keys: Iterable[bytes]) -> bool:
         """Whether one of ``keys`` may have changed since the group had this ``version``, other than
@@ -192,7 +192,7 @@ class Cache:
         for key in keys:
             entry = self.table.find(key)
             written = 0 if entry is None else entry.version
-            if max(written, self._changed[hash_of(key) % _CHANGES]) > version:
+            if max(written, self.changes[hash_of(key) % _CHANGES]) > version:
                 return True
         return False
 

@@ -280,6 +280,11 @@ class Service(Protocol):
         gets its only result."""
         ...
 
+    def known_versions(self) -> list[int]:
+        """For each group a version that it had, as lately as this node knows: for
+        ``ReadUnchanged``."""
+        ...
+
     def status(self) -> ClusterStatus:
         """Members, groups and slots, for ``GET /v1/cluster``."""
         ...

@@ -23,6 +23,7 @@ compiler, or with ``RAFTCACHE_CORE=python``. ``core`` is the extension, or ``Non
 - ``front.h``: the batches of a port's clients.
 - ``redis.h``, ``memcached.h``: the usual commands of their clients; ``http.h``: ``GET`` and ``PUT``
   of one key. ``planned.h``: Redis's commands that Python plans among them.
+- ``one_moment.h``: Redis's commands that read keys of several groups.
 - ``serving.h``: from the bytes of clients to batches, and from results to the bytes of replies.
 - ``slots.h``: the group of a key (``cluster.slots``); ``databases.h``: which of Redis's databases
   it is in (``cache.databases``).

@@ -114,10 +114,10 @@ static void note_change(const Table *table, const Run *run, Span key)
     run->changes[murmur_hash(key.data, key.length) & run->change_mask] = table->version;
 }
 
-/* The entry as the result of a ``Get`` at ``now_ms``. False: no memory. */
-static int add_entry(Results *results, Entry *entry, int64_t now_ms, int64_t epoch_ms)
+/* The entry as the result of a ``Get`` at ``now_ms``, added to ``answers``. False: no memory. */
+static int add_entry(Results *results, Answers *answers, Entry *entry, int64_t now_ms, int64_t epoch_ms)
 {
-    Answer *answer = add_answer(results, OK);
+    Answer *answer = add_to(answers, OK);
     if (answer == NULL)
         return 0;
     answer->version = entry->version, answer->flags = entry->flags;
@@ -144,7 +144,7 @@ static int run_get(Table *table, const Run *run, Entry *entry)
         return add_status(run, NOT_FOUND);
     }
     table->hits++;
-    return (run->results == NULL || add_entry(run->results, entry, table->time_ms, run->epoch_ms))
+    return (run->results == NULL || add_entry(run->results, &run->results->all, entry, table->time_ms, run->epoch_ms))
         && note_read(table, entry);
 }
 
@@ -255,7 +255,7 @@ static PyObject *table_run(Table *table, PyObject *args)
     run.changes = view.buf;
     for (; good && at < stop; at++) {
         const Record *record = &batch->records[at];
-        if (record->code == OTHER || record->bytes == 0
+        if (record->code == OTHER || record->code == READ_UNCHANGED || record->bytes == 0
             || (run.refresh_leases && (record->code == DELETE || record->code == EXPIRE)))
             break;
         int done = record->code <= EXPIRE ? run_command(table, batch, record, &run)
@@ -272,8 +272,8 @@ static PyObject *table_run(Table *table, PyObject *args)
 
 /* -- reads of the present state */
 
-/* The key of a ``Get``, which stays there as long as the batch. ``data`` is ``NULL`` after a Python error. */
-static Span key_of_get(const CommandBatch *batch, const Record *record)
+/* The key of a read, which stays there as long as the batch. ``data`` is ``NULL`` after a Python error. */
+static Span key_of_read(const CommandBatch *batch, const Record *record)
 {
     Span key = {NULL, 0};
     if (record->bytes)
@@ -285,32 +285,66 @@ static Span key_of_get(const CommandBatch *batch, const Record *record)
     return key;
 }
 
-/* ``Table.read(commands, at, results, now_ms, epoch_ms, generation, most, noted)``: answer reads from ``at``
-   on, up to the first one that C does not know. Returns its place, and whether a key has expired by
-   ``now_ms``, but not yet by machine time. ``noted`` gets the keys whose use was noted now, in
-   ``generation`` (0: none is), ``most`` at most. */
+/* ``Cache.changed_since`` for one key. ``entry``: its entry, expired or not. */
+static int changed_since(uint64_t version, Span key, const Entry *entry, const Py_buffer *changes, uint64_t known_from)
+{
+    const uint64_t *cells = changes->buf;
+    size_t mask = (size_t)changes->len / sizeof *cells - 1;
+    return version < known_from || (entry != NULL && entry->version > version)
+        || cells[murmur_hash(key.data, key.length) & mask] > version;
+}
+
+/* The result of a ``ReadUnchanged``, whose part is added next. False: no memory. */
+static int add_unchanged(const Table *table, Results *results, int changed)
+{
+    Answer *answer = add_answer(results, changed ? PRECONDITION_FAILED : OK);
+    if (answer == NULL)
+        return 0;
+    answer->version = table->version;
+    answer->has_parts = 1, answer->parts_at = results->parts.count, answer->part_count = 1;
+    return 1;
+}
+
+/* ``Table.read(commands, at, results, now_ms, epoch_ms, changes, known_from, generation, most, noted)``: answer
+   reads from ``at`` on, up to the first one that C does not know. Returns its place, and whether a key has expired
+   by ``now_ms``, but not yet by machine time. ``changes``, ``known_from``: those of ``Cache.changed_since``.
+   ``noted`` gets the keys whose use was noted now, in ``generation`` (0: none is), ``most`` at most. */
 static PyObject *table_read(Table *table, PyObject *args)
 {
     PyObject *commands, *answers, *noted;
     Py_ssize_t at, most;
     long long now_ms, epoch_ms;
+    unsigned long long known_from;
     long generation;
-    if (!PyArg_ParseTuple(args, "O!nO!LLlnO!", &CommandBatchType, &commands, &at, &ResultsType, &answers, &now_ms,
-                          &epoch_ms, &generation, &most, &PyList_Type, &noted))
+    Py_buffer changes;
+    if (!PyArg_ParseTuple(args, "O!nO!LLy*KlnO!", &CommandBatchType, &commands, &at, &ResultsType, &answers, &now_ms,
+                          &epoch_ms, &changes, &known_from, &generation, &most, &PyList_Type, &noted))
         return NULL;
     const CommandBatch *batch = (CommandBatch *)commands;
     Results *results = (Results *)answers;
-    int due = 0, good = at >= 0;
+    int due = 0, good = at >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
+    if (!good)
+        PyErr_SetString(PyExc_ValueError, "no such commands, or no changes");
     if (now_ms < table->time_ms)
         now_ms = table->time_ms;
-    for (; good && at < (Py_ssize_t)batch->count && batch->records[at].code == GET; at++) {
-        Span key = key_of_get(batch, &batch->records[at]);
-        if (key.data == NULL)
-            return NULL;
-        Entry *entry = live(table, key);
+    for (; good && at < (Py_ssize_t)batch->count && reads_keys(batch->records[at].code); at++) {
+        const Record *record = &batch->records[at];
+        Span key = key_of_read(batch, record);
+        if (!(good = key.data != NULL))
+            break;
+        Entry *entry = find(table, key);
+        Answers *to = &results->all;
+        if (record->code == READ_UNCHANGED) {
+            int changed = changed_since(record->version, key, entry, &changes, known_from);
+            if (!(good = add_unchanged(table, results, changed)))
+                break;
+            to = &results->parts;
+        }
+        if (entry != NULL && has_expired(table, entry))
+            entry = NULL;
         int late = entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms;
         if (entry == NULL || late) {
-            Answer *answer = add_answer(results, NOT_FOUND);
+            Answer *answer = add_to(to, NOT_FOUND);
             good = answer != NULL;
             if (good && !late)
                 answer->number = (int64_t)removed_version(table, key);
@@ -318,10 +352,11 @@ static PyObject *table_read(Table *table, PyObject *args)
             continue;
         }
         table->hits++;
-        good = add_entry(results, entry, now_ms, epoch_ms)
+        good = add_entry(results, to, entry, now_ms, epoch_ms)
             && (!generation || PyList_GET_SIZE(noted) >= most || !is_news(entry, generation)
                 || append(noted, key_as_bytes(entry)));
     }
+    PyBuffer_Release(&changes);
     if (!good)
         return PyErr_Occurred() ? NULL : PyErr_NoMemory();
     return Py_BuildValue("nO", at, due ? Py_True : Py_False);

@@ -77,6 +77,8 @@ typedef struct {
     uint8_t protocol, database, last;
     /* ``database``: of Redis clients, the one that ``SELECT`` has chosen. ``last``: the last command's
        place in the table. */
+    uint8_t one_moment, attempts;
+    /* ``one_moment``: as in ``Pipeline``. ``attempts``: how often in a row such a pipeline has met a write. */
     PyObject *sent, *plans;
     /* The bytes with the pipeline under way, and a list of its ``plan``s; or ``NULL``. */
     Command *commands;
@@ -93,7 +95,7 @@ typedef struct {
     double kept_since;
 } Client;
 
-static inline const Answer *answer_at(const ResultAt *place)
+static inline Answer *answer_at(const ResultAt *place)
 {
     return place->part ? &place->results->parts.answers[place->at] : &place->results->all.answers[place->at];
 }
@@ -183,7 +185,7 @@ static PyObject *results_of(const Client *client, const Command *command)
     PyObject *results = PyList_New(0);
     const ResultAt *place = &client->places[command->first], *end = place + command->count;
     for (; results != NULL && place < end; place++)
-        if (!append(results, results_item(place->results, place->at)))
+        if (!append(results, Py_XNewRef(whole_answer(place->results, answer_at(place)))))
             Py_CLEAR(results);
     return results;
 }
@@ -194,6 +196,8 @@ typedef struct {
     uint32_t command_count, operation_count;
     uint32_t transaction;
     /* The place of the ``Atomic`` to which operations are added, from 1 on; 0: there is none. */
+    int one_moment;
+    /* A command reads keys of several groups, and all others only read (``one_moment.h``). */
     Command commands[MOST_COMMANDS];
     Operation operations[MOST_OPERATIONS];
     PyObject *plans;

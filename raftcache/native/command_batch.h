@@ -5,14 +5,14 @@
    as ``cache.ops`` defines it. The front of a port writes records; what Python has planned is an
    operation, and becomes a record when it leaves. C knows the usual forms of ``Get``, ``Set``, ``Delete``,
    ``Incr`` and ``Expire``, which are nearly all commands of a cache: with no comparison but that of a
-   version, without a Unix time; and ``Atomic`` and ``SetMany`` of these. Python carries out the others, at
-   their places (``carry_out.h``). */
+   version, without a Unix time; ``Atomic`` and ``SetMany`` of these; and ``ReadUnchanged`` of one key. Python
+   carries out the others, at their places (``carry_out.h``). */
 
 #pragma once
 
 #include "results.h"
 
-enum { GET, SET, DELETE, INCR, EXPIRE, ATOMIC = 6, SET_MANY = 14, OTHER = 255 };
+enum { GET, SET, DELETE, INCR, EXPIRE, ATOMIC = 6, SET_MANY = 14, READ_UNCHANGED = 22, OTHER = 255 };
 /* The numbers of the operations. */
 #define MOST_PARTS 1024
 /* Most parts (operations or pairs) of one operation that C carries out. */
@@ -32,7 +32,7 @@ typedef struct {
     int64_t number;
     /* A time to live in milliseconds, or what is added. */
     uint64_t version;
-    /* That of ``IF_VERSION``. */
+    /* That of ``IF_VERSION``, or of a ``ReadUnchanged``. */
     PyObject *op;
     /* The operation as Python has it, or ``NULL`` if nobody has needed that yet. */
 } Record;
@@ -54,9 +54,14 @@ typedef struct {
 
 static PyTypeObject CommandBatchType;
 
-static PyObject *get_type, *light_types, *decode_op, *decode_asked;
-/* ``ops.Get``; the five that C knows; from a record to its operation. ``decode_asked`` refuses what only a
-   leader may write. */
+static PyObject *get_type, *read_unchanged_type, *light_types, *decode_op, *decode_asked;
+/* ``ops.Get`` and ``ops.ReadUnchanged``; the five that C carries out; from a record to its operation.
+   ``decode_asked`` refuses what only a leader may write. */
+
+static inline int reads_keys(uint64_t code)
+{
+    return code == GET || code == READ_UNCHANGED;
+}
 
 static CommandBatch *new_batch(void)
 {
@@ -161,7 +166,11 @@ static int put_operation(CommandBatch *batch, const Operation *op)
     int good;
     if (op->code <= EXPIRE)
         good = put_single(to, op, record);
-    else {
+    else if (op->code == READ_UNCHANGED) {
+        good = put_array(to, 3) && put_integer(to, op->code) && put_array(to, 1) && put_binary(to, op->key);
+        record->key_at = (uint32_t)(to->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
+        good = good && put_integer(to, op->version);
+    } else {
         good = put_array(to, op->code == ATOMIC ? 3 : 2) && put_integer(to, op->code) && put_array(to, op->parts);
         for (uint16_t at = 1; good && at <= op->parts; at++)
             good = op->code == ATOMIC ? put_single(to, &op[at], NULL)
@@ -170,7 +179,7 @@ static int put_operation(CommandBatch *batch, const Operation *op)
         good = good && (op->code != ATOMIC || put_bytes(to, "\xc3", 1));
     }
     record->bytes = (uint32_t)(to->used - record->at);
-    batch->writes += op->code != GET, batch->changes += op->parts ? op->parts : 1;
+    batch->writes += !reads_keys(op->code), batch->changes += op->parts ? op->parts : 1;
     return good;
 }
 
@@ -189,7 +198,8 @@ static int put_object(CommandBatch *batch, PyObject *op, size_t bytes)
     if (light < 0)
         return 0;
     record->code = type == get_type ? GET : OTHER, record->op = Py_NewRef(op);
-    batch->writes += type != get_type, batch->heavy += !light, batch->changes += (uint32_t)light;
+    batch->writes += type != get_type && type != read_unchanged_type;
+    batch->heavy += !light, batch->changes += (uint32_t)light;
     batch->unwritten++, batch->unwritten_bytes += bytes;
     return 1;
 }
@@ -376,6 +386,21 @@ static int take_single(Input *input, Record *record, const uint8_t *begin)
     return take_arguments(input, record, fields - 2, begin);
 }
 
+/* A ``ReadUnchanged`` of one key. False: it is another operation, and nothing is taken. */
+static int take_read_unchanged(Input *input, Record *record, const uint8_t *begin)
+{
+    Input rest = *input;
+    uint64_t fields, keys, version;
+    Span key;
+    if (!take_array(&rest, &fields) || fields != 3 || !take_byte(&rest, READ_UNCHANGED) || !take_array(&rest, &keys)
+        || keys != 1 || !take_binary(&rest, &key) || !take_integer(&rest, &version))
+        return 0;
+    record->code = READ_UNCHANGED, record->version = version;
+    record->key_at = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
+    *input = rest;
+    return 1;
+}
+
 /* The keys that an ``Atomic`` watches, each with its mark. */
 static int take_watched(Input *input, Record *record, const uint8_t *begin)
 {
@@ -441,7 +466,7 @@ static int take_record(CommandBatch *batch, Input *input, PyObject *op, PyObject
     if (!take_single(input, record, begin)) {
         uint32_t parts = batch->part_count;
         input->at = start, *record = empty;
-        if (!take_several(batch, input, record, begin)) {
+        if (!take_read_unchanged(input, record, begin) && !take_several(batch, input, record, begin)) {
             input->at = start, *record = empty, batch->part_count = parts;
             if (!skip_value(input, 0))
                 return 0;
@@ -451,7 +476,7 @@ static int take_record(CommandBatch *batch, Input *input, PyObject *op, PyObject
         }
     }
     record->bytes = (uint32_t)(input->at - start);
-    batch->writes += record->code != GET && code != GET;
+    batch->writes += !reads_keys(record->code) && !reads_keys(code);
     if (record->code != OTHER || code <= EXPIRE)
         batch->changes += record->part_count ? record->part_count : 1;
     else

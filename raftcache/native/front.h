@@ -37,6 +37,9 @@ typedef struct {
             PyObject *plan, *render;
             /* Of Redis, for commands that C does not know: ``plan(client, arguments)`` is something with
                their operations, or ``None``; ``render(plan, results)`` the reply. */
+            PyObject *known_versions, *read_again;
+            /* Of Redis, for ``one_moment.h``: ``known_versions()`` is a list with a version of each group;
+               ``read_again(client, text)`` leaves commands to Python that were taken here. */
             PyObject *at_end_of_turn, *now;
             PyObject *group_of_slot;
             /* The group of each slot as bytes; ``None`` if there is one group. */
@@ -48,10 +51,12 @@ typedef struct {
             PyObject *led;
             /* A bytearray: whether this node leads each group. */
         };
-        PyObject *objects[12];
+        PyObject *objects[14];
     };
     PyObject *resumed;
     /* Clients whose bytes are taken in the next turn: they had to wait for their replies, or for others. */
+    PyObject *versions;
+    /* What ``known_versions`` has returned in this turn, or ``NULL``. */
     uint32_t taken;
     /* Operations in this turn. */
     uint32_t groups;

@@ -127,6 +127,7 @@ static int front_clear(Front *front)
     for (int at = 0; at < FRONT_OBJECTS; at++)
         Py_CLEAR(front->objects[at]);
     Py_CLEAR(front->resumed);
+    Py_CLEAR(front->versions);
     return 0;
 }
 
@@ -156,6 +157,8 @@ static PyMemberDef front_members[] = {
     {"errors", T_OBJECT, offsetof(Front, errors), 0, NULL},
     {"plan", T_OBJECT, offsetof(Front, plan), 0, NULL},
     {"render", T_OBJECT, offsetof(Front, render), 0, NULL},
+    {"known_versions", T_OBJECT, offsetof(Front, known_versions), 0, NULL},
+    {"read_again", T_OBJECT, offsetof(Front, read_again), 0, NULL},
     {"received_bytes", T_ULONGLONG, offsetof(Front, received_bytes), 0, NULL},
     {"sent_bytes", T_ULONGLONG, offsetof(Front, sent_bytes), 0, NULL},
     {NULL, 0, 0, 0, NULL},
@@ -176,11 +179,11 @@ static PyTypeObject FrontType = {
 
 static PyObject *set_operations(PyObject *module, PyObject *args)
 {
-    PyObject **places[] = {&encode, &get_type, &light_types, &decode_op, &decode_asked,
+    PyObject **places[] = {&encode, &get_type, &read_unchanged_type, &light_types, &decode_op, &decode_asked,
                            &result_type, &statuses, &decode_result};
     enum { COUNT = sizeof places / sizeof *places };
-    if (PyTuple_GET_SIZE(args) != COUNT || !PyFrozenSet_Check(PyTuple_GET_ITEM(args, 2))
-        || !PyTuple_Check(PyTuple_GET_ITEM(args, 6)))
+    if (PyTuple_GET_SIZE(args) != COUNT || !PyFrozenSet_Check(PyTuple_GET_ITEM(args, 3))
+        || !PyTuple_Check(PyTuple_GET_ITEM(args, 7)))
         return PyErr_Format(PyExc_TypeError, "takes %d types and functions", COUNT);
     for (int at = 0; at < COUNT; at++)
         Py_XSETREF(*places[at], Py_NewRef(PyTuple_GET_ITEM(args, at)));

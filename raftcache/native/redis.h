@@ -210,6 +210,15 @@ static int take_pairs(const Front *front, Input *input, Pipeline *pipeline, size
     return taken == TAKEN ? add_parts(pipeline, first) : taken;
 }
 
+/* Whether there is nothing but ``Get`` in the pipeline, and no command of Python's. */
+static int only_reads(const Pipeline *pipeline)
+{
+    for (uint32_t at = 0; at < pipeline->operation_count; at++)
+        if (pipeline->operations[at].code != GET)
+            return 0;
+    return pipeline->plans == NULL;
+}
+
 static int take_redis(const Front *front, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->at;
@@ -224,9 +233,11 @@ static int take_redis(const Front *front, Input *input, Pipeline *pipeline)
         kind++;
     if (kind == KNOWN_COMMANDS || (words == 1) != (KNOWN[kind].arguments == NO_KEY))
         return DECLINED;
+    if (pipeline->one_moment && KNOWN[kind].code != GET)
+        return CUT;
     if (words == 1)
         return take_bound(pipeline, (uint8_t)kind, begin);
-    int many = KNOWN[kind].arguments == MORE_KEYS;
+    int many = KNOWN[kind].arguments == MORE_KEYS, over_groups = 0;
     size_t keys = many ? words - 1 : 1;
     if (KNOWN[kind].arguments == PAIRS) {
         keys = 0;
@@ -241,11 +252,13 @@ static int take_redis(const Front *front, Input *input, Pipeline *pipeline)
             || (taken = many ? TAKEN : take_rest(front, input, KNOWN[kind].arguments, words - 2, &op)) != TAKEN
             || (taken = add_operation(front, pipeline, &op)) != TAKEN)
             return taken;
-        /* What is read of several groups has to be of one moment: ``Coordinator`` sees to that. */
-        if (op.code == GET && op.group != pipeline->operations[first].group)
-            return DECLINED;
+        over_groups |= op.code == GET && op.group != pipeline->operations[first].group;
     }
-    return add_command(pipeline, (uint8_t)kind, begin, first);
+    if (over_groups && !pipeline->one_moment && !only_reads(pipeline))
+        return pipeline->transaction ? DECLINED : CUT;
+    if ((taken = add_command(pipeline, (uint8_t)kind, begin, first)) == TAKEN)
+        pipeline->one_moment |= over_groups;
+    return taken;
 }
 
 /* -- for ``SLOWLOG`` */

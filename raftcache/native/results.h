@@ -176,14 +176,14 @@ static size_t size_within(PyObject *result)
     return size;
 }
 
-/* Add a ``Result`` that Python has made. False: a Python error. */
-static int add_whole(Results *results, PyObject *result)
+/* Add a ``Result`` that Python has made to ``answers``. False: a Python error. */
+static int add_fields(Answers *answers, PyObject *result)
 {
     if ((PyObject *)Py_TYPE(result) != result_type) {
         PyErr_SetString(PyExc_TypeError, "not a result");
         return 0;
     }
-    Answer *answer = add_answer(results, (int)number_of(result, "status"));
+    Answer *answer = add_to(answers, (int)number_of(result, "status"));
     if (answer == NULL) {
         PyErr_NoMemory();
         return 0;
@@ -198,7 +198,21 @@ static int add_whole(Results *results, PyObject *result)
         answer->object = value, answer->has_value = 1; /* no copy, whatever its length */
     else
         Py_XDECREF(value);
-    results->size += size_within(result);
+    return !PyErr_Occurred();
+}
+
+/* The same as the next result, with its part if it has just one, as that of a ``ReadUnchanged`` of one key. */
+static int add_whole(Results *results, PyObject *result)
+{
+    if (!add_fields(&results->all, result))
+        return 0;
+    Answer *answer = &results->all.answers[results->all.count - 1];
+    results->locked += answer->status == LOCKED, results->size += size_within(result);
+    PyObject *parts = PyObject_GetAttrString(result, "parts");
+    if (parts != NULL && PyTuple_Check(parts) && PyTuple_GET_SIZE(parts) == 1
+        && add_fields(&results->parts, PyTuple_GET_ITEM(parts, 0)))
+        answer->parts_at = results->parts.count - 1, answer->part_count = 1;
+    Py_XDECREF(parts);
     return !PyErr_Occurred();
 }
 

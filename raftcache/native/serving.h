@@ -5,6 +5,7 @@
 
 #include "http.h"
 #include "memcached.h"
+#include "one_moment.h"
 #include "planned.h"
 
 #define MOST_COUNTS 64
@@ -30,6 +31,8 @@ static int parse(const Front *front, PyObject *data, Pipeline *pipeline)
         int taken = client->protocol == HTTP ? take_http(front, &input, pipeline)
             : client->protocol == MEMCACHED ? take_memcached(front, &input, pipeline)
                                             : take_redis(front, &input, pipeline);
+        if (taken == DECLINED && pipeline->one_moment)
+            taken = CUT;
         if (taken == DECLINED && front->plan != Py_None && !pipeline->transaction) {
             input.at = begin;
             pipeline->command_count = commands, pipeline->operation_count = operations;
@@ -87,7 +90,7 @@ static int gather(Front *front, Client *client, const Pipeline *pipeline)
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     front->taken += pipeline->operation_count;
     for (; op < end; op += 1 + op->parts) {
-        writes[op->group] |= op->code != GET;
+        writes[op->group] |= !reads_keys(op->code);
         client->waiting++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
@@ -144,7 +147,7 @@ static int take_sent(Client *client, PyObject *data)
     Front *front = (Front *)client->front;
     Pipeline pipeline;
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
-    pipeline.keys = (Buffer){0}, pipeline.plans = NULL;
+    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.one_moment = 0;
     int good = parse(front, data, &pipeline) != DECLINED;
     Py_ssize_t whole = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - whole;
     if (good && whole == 0 && rest >= NOTICE_BYTES)
@@ -160,11 +163,12 @@ static int take_sent(Client *client, PyObject *data)
             client->sent = rest ? PyBytes_FromStringAndSize((const char *)pipeline.begin, whole) : Py_NewRef(data);
             client->heard = 1, client->last = client->commands[client->command_count - 1].kind;
             client->plans = pipeline.plans, pipeline.plans = NULL;
+            client->one_moment = (uint8_t)pipeline.one_moment;
             front->received_bytes += (uint64_t)whole;
         } else
             PyErr_NoMemory();
         good = made && client->sent != NULL && (rest == 0 || note_kept(client)) && schedule(front)
-            && gather(front, client, &pipeline) ? 1 : -1;
+            && (!pipeline.one_moment || ask_unchanged(front, &pipeline)) && gather(front, client, &pipeline) ? 1 : -1;
     }
     free_buffer(&pipeline.keys);
     Py_XDECREF(pipeline.plans);
@@ -261,6 +265,7 @@ static PyObject *front_end_turn(Front *front, PyObject *unused)
             report((PyObject *)client);
     }
     Py_XDECREF(resumed);
+    Py_CLEAR(front->versions);
     for (uint32_t which = 0; which < 2 * front->groups; which++)
         if (front->open[which].batch != NULL && !hand_over(front, which))
             return NULL;
@@ -345,11 +350,12 @@ static int put_error(const Front *front, const Command *command, const ResultAt 
 
 /* Reply to a pipeline that has all its results. ``counted``: how many commands of each kind were answered, then
    how many failed, by status. False: a Python error, or no memory. */
-static int reply(Front *front, Client *client, int late, uint32_t *counted)
+static int reply(Front *front, Client *client, int quick, int late, uint32_t *counted)
 {
     Output output = {0};
     int good = 1;
-    for (uint16_t at = 0; good && at < client->command_count; at++) {
+    uint16_t answered = client->one_moment ? unchanged_commands(client) : client->command_count;
+    for (uint16_t at = 0; good && at < answered; at++) {
         Command *command = &client->commands[at];
         const ResultAt *places = &client->places[command->first];
         if (command->plan != NULL) {
@@ -369,20 +375,24 @@ static int reply(Front *front, Client *client, int late, uint32_t *counted)
         /* Of HTTP and memcached, ``reply_of`` counts the others. */
         counted[command->kind] += ordinary != 0 || client->protocol == REDIS;
     }
+    if (answered < client->command_count)
+        good = good && read_again(front, client, answered, quick);
+    else
+        client->attempts = 0;
     end_pipeline(client);
-    good = good && write_output(front, client, &output) && go_on(front, client, late);
+    good = good && (answered == 0 || write_output(front, client, &output)) && go_on(front, client, late);
     free_output(&output);
     return good;
 }
 
-/* ``finish(callers, results, late)``: write the replies to all clients that have all their results now.
+/* ``finish(callers, results, quick, late)``: write the replies to all clients that have all their results now.
    Returns how many commands of each kind were answered, and how many failed (``reply``). */
 static PyObject *front_finish(Front *front, PyObject *args)
 {
     PyObject *them, *given;
     uint32_t counted[MOST_COUNTS] = {0};
-    int late;
-    if (!PyArg_ParseTuple(args, "O!Op", &CallersType, &them, &given, &late))
+    int quick, late;
+    if (!PyArg_ParseTuple(args, "O!Opp", &CallersType, &them, &given, &quick, &late))
         return NULL;
     const Callers *callers = (Callers *)them;
     Results *results = (Results *)PyObject_CallOneArg((PyObject *)&ResultsType, given);
@@ -395,7 +405,7 @@ static PyObject *front_finish(Front *front, PyObject *args)
     for (uint32_t at = 0; at < callers->count; at++) {
         Client *client = callers->callers[at].client;
         client->places[callers->callers[at].operation] = (ResultAt){(Results *)Py_NewRef(results), at, 0};
-        if (--client->waiting == 0 && !reply(front, client, late, counted))
+        if (--client->waiting == 0 && !reply(front, client, quick, late, counted))
             report((PyObject *)client);
     }
     Py_DECREF(results);

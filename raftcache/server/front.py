@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
@@ -21,6 +21,9 @@ from raftcache.server.context import ServerContext
 
 REDIS, HTTP, MEMCACHED = range(3)
 """Protocols of clients (``Client.protocol``)."""
+QUICK_S: Final = 0.05
+"""Reads that have met a write after less than this begin again with their whole timeout
+(``native/one_moment.h``)."""
 
 
 class Client:
@@ -122,8 +125,9 @@ class Front:
     def _finish(self, callers: Any, started: float, results: Sequence[Result]) -> None:
         self.seconds = seconds = self._service.now() - started
         self.before_replies(callers)
-        counts = self.native.finish(callers, results, seconds > self._timeout_s - SAME_DEADLINE_S)
-        for kind, count in counts:
+        late = seconds > self._timeout_s - SAME_DEADLINE_S
+        quick = seconds < QUICK_S and not late
+        for kind, count in self.native.finish(callers, results, quick, late):
             self.count(kind, count, seconds)
 
     def before_replies(self, callers: Any) -> None:

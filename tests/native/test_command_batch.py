@@ -16,6 +16,7 @@ from raftcache.cache.ops import (
     Incr,
     LogCommand,
     Op,
+    ReadUnchanged,
     Result,
     Set,
     Status,
@@ -23,14 +24,17 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.state_machine import Machine
 from raftcache.native import core
-from tests.cache.machine_strategies import operations
+from tests.cache.machine_strategies import keys, operations
 from tests.native import EXAMPLES
 from tests.native.twin import in_python
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 twin = in_python()
-asked = st.lists(operations.filter(lambda op: type(op) is not Configure), max_size=8)
+unchanged = st.builds(
+    ReadUnchanged, st.lists(keys, min_size=1, max_size=2).map(tuple), st.integers(0, 2**63 - 1)
+)
+asked = st.lists((operations | unchanged).filter(lambda op: type(op) is not Configure), max_size=8)
 short = st.builds(
     Result,
     st.sampled_from(Status),
@@ -41,7 +45,7 @@ short = st.builds(
     st.integers(-(2**63), 2**63 - 1),
 )
 results = st.lists(
-    st.one_of(short, st.builds(Result, st.just(Status.OK), parts=st.tuples(short, short))),
+    short | st.builds(Result, st.just(Status.OK), parts=st.tuples(short) | st.tuples(short, short)),
     max_size=8,
 )
 

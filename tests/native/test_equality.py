@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
-from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.command_batch import CommandBatch, decode_commands, decode_results
 from raftcache.cache.eviction import RULES
-from raftcache.cache.ops import RELEASE, Configure, LogCommand, Set, encode_command
+from raftcache.cache.ops import RELEASE, Configure, LogCommand, ReadUnchanged, Set, encode_command
 from raftcache.cache.table import Table
 from raftcache.native import core
 from tests.cache.machine_strategies import (
@@ -82,6 +82,22 @@ def compare(
         assert python.cache.table.databases() == native.cache.table.databases()
         for key in python.cache.table.entries:
             assert python.read(key) == native.read(key)
+
+
+@settings(deadline=None, max_examples=EXAMPLES)
+@given(logs(st.one_of(operations, usual_transactions)), st.lists(keys, max_size=4), ttls)
+def test_both_tables_tell_the_same_changes(
+    log: list[LogCommand], asked: list[bytes], later_ms: int
+) -> None:
+    python, native = Machine(table_type=Table), Machine(table_type=core.Table)
+    for command in log:
+        python.apply(command)
+        native.apply_payload(encode_command(command), None)
+    versions, now_ms = range(python.cache.table.version + 1), python.time_ms + later_ms
+    ops = CommandBatch([ReadUnchanged((key,), each) for key in asked for each in versions[-30:]])
+    expected, due = python.query(ops, now_ms)
+    results, native_due = native.query(decode_commands(ops.encode()), now_ms)
+    assert ([*decode_results(results.encode())], native_due) == ([*expected], due)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

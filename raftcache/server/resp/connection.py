@@ -161,6 +161,11 @@ class Connection(ClientConnection):
     def feed(self, data: bytes) -> None:
         self._parser.feed(data)
 
+    def put_back(self, commands: list[list[bytes]], since: float) -> None:
+        """Commands that the front has taken ``since`` then, and has not answered, are the next."""
+        self._commands[:0], self.front_may_serve = commands, False
+        self.arrival.note(since)
+
     @property
     def backlog(self) -> int:
         return self._parser.held + len(self._commands)

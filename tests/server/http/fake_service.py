@@ -143,6 +143,9 @@ class FakeService:
         else:
             answer.add_done_callback(lambda done: finish((done.result(),)))
 
+    def known_versions(self) -> list[int]:
+        return [0] * self.topology.groups
+
     def leaderless(self, group: int) -> bool:
         return False
 
