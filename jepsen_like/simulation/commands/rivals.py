@@ -14,7 +14,7 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import accumulate, count
 from typing import Any, Final
 
 from jepsen_like.clients.target import Unknown
@@ -36,6 +36,10 @@ ROUND_S: Final = (0.05, 0.15)
 """Times from one moment at which all begin to the next."""
 APART: Final = (0.0, 2.0, 10.0)
 """How far apart they begin at most, in travels of a packet."""
+RACE_EVERY: Final = 4
+RACE_PIPELINES: Final = 4
+"""Every so many rounds are a race: one rival writes keys while the others read all of them, each
+with so many pipelines. Read skew needs two writes between the reads of two groups."""
 MOST_UNKNOWN: Final = 3
 """After so many commands of unknown outcome they take other keys: each may explain any change."""
 MOST_CALLS: Final = 100
@@ -70,7 +74,7 @@ class Rivals:
         """Ask until ``stop``."""
         for number in range(self._draw.choice(RIVALS)):
             draw = self.cluster.scheduler.generator(f"rival/{number}")
-            self.target.spawn(self._run(_Rival(self.cluster, self.target, draw), draw))
+            self.target.spawn(self._run(_Rival(self.cluster, self.target, draw), number, draw))
 
     def stop(self) -> None:
         """Ask no more."""
@@ -99,15 +103,18 @@ class Rivals:
             self._all.append(SharedKeys([name.encode() for name in names]))
         return self._all[-1]
 
-    async def _run(self, rival: _Rival, draw: random.Random) -> None:
+    async def _run(self, rival: _Rival, number: int, draw: random.Random) -> None:
         scheduler = self.cluster.scheduler
         while not self._stopped:
-            begins = (math.floor(scheduler.now / self._round_s + 1e-6) + 1) * self._round_s
+            round_ = math.floor(scheduler.now / self._round_s + 1e-6) + 1
             late_s = draw.uniform(0.0, self._apart * self.cluster.network.latency)
-            await self.target.think(begins + late_s - scheduler.now)
+            await self.target.think(round_ * self._round_s + late_s - scheduler.now)
             with suppress(Unknown, OSError):
-                for _ in range(draw.choice((1, 1, 3))):
-                    await rival.ask(self._keys())
+                if round_ % RACE_EVERY:
+                    for _ in range(draw.choice((1, 1, 3))):
+                        await rival.ask(self._keys())
+                else:
+                    await rival.race(self._keys(), writes=number == 0)
         rival.hang_up()
 
 
@@ -150,6 +157,26 @@ class _Rival:
             commands = [self._command() for _ in range(draw.randint(0, 3))]
             await self._call(keys, [(b"multi",), *commands, (b"exec",)], watching)
 
+    async def race(self, keys: SharedKeys, *, writes: bool) -> None:
+        """Send pipelines that write two keys, or read all. Fails as ``ask`` does."""
+        draw, names = self._draw, keys.names
+        await self._connect()
+        for _ in range(RACE_PIPELINES):
+            if self._wire is None:
+                return
+            commands: list[Args]
+            if writes:
+                value = b"%d" % draw.randrange(1000)
+                commands = [
+                    (b"set", key, value) if draw.random() < 0.7 else (b"del", key)
+                    for key in draw.sample(names, 2)
+                ]
+            else:
+                commands = [
+                    (b"mget", *draw.sample(names, len(names))) for _ in range(draw.randint(1, 2))
+                ]
+            await self._pipeline(keys, [[args] for args in commands])
+
     async def _connect(self) -> None:
         self.hang_up()
         node = self._draw.choice(self._cluster.names)
@@ -182,22 +209,32 @@ class _Rival:
         self, keys: SharedKeys, commands: Sequence[Args], sessions: Sequence[Session] = (Session(),)
     ) -> None:
         """Send commands of which only the last one does anything to the keys."""
+        await self._pipeline(keys, [commands], sessions)
+
+    async def _pipeline(
+        self,
+        keys: SharedKeys,
+        calls: Sequence[Sequence[Args]],
+        sessions: Sequence[Session] = (Session(),),
+    ) -> None:
+        """Send the commands of several ``_call`` at once."""
         assert self._wire is not None
         scheduler = self._cluster.scheduler
         node, first, sent = self._wire.node, keys.now, scheduler.now
-        try:
-            seen = (await self._exchange(commands))[-1]
-        except Unknown:
-            seen = None
-        code = seen.code if isinstance(seen, Error) else b""
-        if code in NOT_DONE:
-            return
-        known = seen is not None and code != UNCERTAIN
-        told = " / ".join(b" ".join(args).decode(errors="replace")[-200:] for args in commands)
-        told = f"{told!r} at {node} -> {seen!r:.200} at {scheduler.now:.6f}"
-        outcomes = partial(_outcomes, sessions, commands, seen if known else None)
-        last, done = (keys.now, scheduler.now) if known else (None, math.inf)
-        keys.calls.append(Call(told, node, outcomes, first, last, (sent, done)))
+        replies: list[Any] = []
+        with suppress(Unknown):
+            replies = await self._exchange([args for commands in calls for args in commands])
+        for commands, end in zip(calls, accumulate(map(len, calls)), strict=True):
+            seen = replies[end - 1] if replies else None
+            code = seen.code if isinstance(seen, Error) else b""
+            if code in NOT_DONE:
+                continue
+            known = seen is not None and code != UNCERTAIN
+            told = " / ".join(b" ".join(args).decode(errors="replace")[-200:] for args in commands)
+            told = f"{told!r} at {node} -> {seen!r:.200} at {scheduler.now:.6f}"
+            outcomes = partial(_outcomes, sessions, commands, seen if known else None)
+            last, done = (keys.now, scheduler.now) if known else (None, math.inf)
+            keys.calls.append(Call(told, node, outcomes, first, last, (sent, done)))
 
     async def _exchange(self, commands: Sequence[Args]) -> list[Any]:
         wire = self._wire
