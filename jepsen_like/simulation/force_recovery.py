@@ -61,7 +61,9 @@ class Disaster:
         if cluster.surviving or cluster.without_state or cluster.damaged():
             return False
         for group, own in cluster.nodes[self._survivor].replicas.items():
-            log = own.raft.log
+            log, rafts = own.raft.log, [replica.raft for _, replica in cluster.replicas(group)]
+            if not any(raft.leader_ready and raft.log.term == log.term for raft in rafts):
+                return False  # only such a leader knows what was committed before any restarts
             for node, replica in cluster.replicas(group):
                 other, commit = replica.raft.log, replica.raft.commit_index
                 if node.name not in self._victims:

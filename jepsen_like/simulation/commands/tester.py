@@ -110,8 +110,8 @@ class Tester(ABC):
     @property
     def _calm(self) -> bool:
         """Whether the requests under way have to succeed: no fault was active when they were
-        sent."""
-        return self._sent > self._calm_since
+        sent, nor when their connections were opened."""
+        return self._sent > self._calm_since and self._hung_up
 
     def _note_failure(self, why: Refused | Unknown) -> None:
         """Count a request that has failed, which it may only because of faults."""
