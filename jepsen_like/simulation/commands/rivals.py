@@ -37,9 +37,11 @@ ROUND_S: Final = (0.05, 0.15)
 APART: Final = (0.0, 2.0, 10.0)
 """How far apart they begin at most, in travels of a packet."""
 RACE_EVERY: Final = 4
-RACE_PIPELINES: Final = 4
-"""Every so many rounds are a race: one rival writes keys while the others read all of them, each
-with so many pipelines. Read skew needs two writes between the reads of two groups."""
+"""Every so many rounds are a race: one rival writes keys while the others read all of them. Read
+skew needs a write between the reads of two groups."""
+RACE_WRITES: Final = 4
+RACE_READS: Final = 12
+"""Pipelines of a rival in a race: reads are quicker."""
 MOST_UNKNOWN: Final = 3
 """After so many commands of unknown outcome they take other keys: each may explain any change."""
 MOST_CALLS: Final = 100
@@ -158,24 +160,23 @@ class _Rival:
             await self._call(keys, [(b"multi",), *commands, (b"exec",)], watching)
 
     async def race(self, keys: SharedKeys, *, writes: bool) -> None:
-        """Send pipelines that write two keys, or read all. Fails as ``ask`` does."""
+        """Write keys, or read all of them, again and again. Fails as ``ask`` does."""
         draw, names = self._draw, keys.names
         await self._connect()
-        for _ in range(RACE_PIPELINES):
+        for _ in range(RACE_WRITES if writes else RACE_READS):
             if self._wire is None:
                 return
-            commands: list[Args]
-            if writes:
-                value = b"%d" % draw.randrange(1000)
-                commands = [
-                    (b"set", key, value) if draw.random() < 0.7 else (b"del", key)
-                    for key in draw.sample(names, 2)
-                ]
+            order, value = draw.sample(names, len(names)), b"%d" % draw.randrange(1000)
+            calls: list[list[Args]]
+            if not writes:
+                calls = [[(b"mget", *order)]] * draw.choice((1, 1, 2))
+            elif (way := draw.random()) < 0.5:
+                calls = [[(b"mset", *(part for key in order for part in (key, value)))]]
+            elif way < 0.75:
+                calls = [[(b"multi",), (b"del", *order), (b"exec",)]]
             else:
-                commands = [
-                    (b"mget", *draw.sample(names, len(names))) for _ in range(draw.randint(1, 2))
-                ]
-            await self._pipeline(keys, [[args] for args in commands])
+                calls = [[(b"set", order[0], value)], [(b"del", order[1])]]
+            await self._pipeline(keys, calls)
 
     async def _connect(self) -> None:
         self.hang_up()
