@@ -19,6 +19,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from itertools import starmap
 from typing import Any, Final
 
 import structlog
@@ -38,6 +39,7 @@ from jepsen_like.simulation.disk import SimDisk
 from raftcache.cache import eviction, refresh_leases, table
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.ops import Clear, Delete
+from raftcache.cache.sessions import record_cost
 from raftcache.cluster import scans, script_cache, service_names
 from raftcache.native import core
 from raftcache.raft import log_trimming, membership
@@ -110,9 +112,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"file group-N/snapshot-N": _snapshot_files,
     r"file group-N/state": _groups,
     r"file (scripts|members)|open members": lambda *_: 1,
+    r"file .*\.tmp": lambda *_: 1,  # of a process that was killed; the next write takes its name
     # State that outlives keys, each part with a limit of its own.
     r"Sessions\.table": lambda _, sessions: sessions.max_sessions,
-    r"Sessions\.bytes": lambda _, sessions: sessions.max_bytes if sessions.table else 0,
+    r"Sessions\.bytes": lambda _, all_: sum(starmap(record_cost, all_.table.items())),
     r"RefreshLeases\.table": lambda *_: refresh_leases.MAX_LEASES,
     r"Table\.removals": lambda *_: table.REMOVAL_CELLS,
     r"Table\._(databases|expiring)": lambda *_: DATABASES,

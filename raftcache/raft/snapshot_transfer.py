@@ -8,6 +8,7 @@ are not acknowledged yet. The follower installs it only if it is newer than its 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -185,8 +186,10 @@ class SnapshotTransfer:
             self._log.compact(0)
             return
         header = SnapshotHeader(index, entry[2], previous_term, entry[0])
-        if await self._log.store(header, self._machine.snapshot()):
-            self._log.compact(index)
+        # Until it is closed, a snapshot keeps all that is replaced; an error's traceback holds it.
+        with closing(chunk for chunk in self._machine.snapshot()) as chunks:
+            if await self._log.store(header, chunks):
+                self._log.compact(index)
 
     def stop_all(self) -> None:
         """End all transfers: this node no longer leads."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
+from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache import scan
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.ops import Get
+from raftcache.cache.ops import Get, Set
 from raftcache.cache.work import ENTRY_WORK, Work
 from raftcache.cluster import replica
 from raftcache.cluster.router import Router
@@ -107,3 +110,23 @@ def test_an_index_that_is_built_at_once_is_found(monkeypatch: pytest.MonkeyPatch
     steps = scan.KeyIndex.steps
     monkeypatch.setattr(scan.KeyIndex, "steps", lambda index: iter([*steps(index)][:0]))
     assert "keys put into the index" in found("too much work at once")
+
+
+@pytest.mark.skipif(core is None, reason="there was no C compiler")
+def test_a_snapshot_that_could_not_be_stored_keeps_nothing_until_a_collection() -> None:
+    cluster = Cluster(scheduler := Scheduler(1), 1, 1, durable_mode=True)
+    cluster.in_python.clear()
+    cluster.start_all()
+    scheduler.run(1.0)
+    node = cluster.nodes["n1"]
+    node.process.call_soon(node.write, Set(b"k", b"v"), node.now() + 1.0)
+    scheduler.run(1.1)
+    cluster.disks["n1"].errors["pwrite"] = 1
+    gc.disable()
+    try:
+        node.runtime.spawn(node.replicas[0].raft.snapshots.store(), "snapshot")
+        scheduler.run(2.0)
+        table: Any = node.replicas[0].machine.cache.table
+        assert (cluster.disks["n1"].failures, table.held_for_snapshots) == (1, 0)
+    finally:
+        gc.enable()
