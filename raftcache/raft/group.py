@@ -319,6 +319,7 @@ class RaftGroup:
                 self.transfers.begin(None)
         else:
             self.follower_reads.remind()
+        self.snapshots.drop_outdated()
         trim(self)
         self._store_snapshot_if_due()
         if self._due:

@@ -250,6 +250,16 @@ class SnapshotTransfer:
         else:
             self._reply(node, message, incoming.received, done=False)
 
+    def drop_outdated(self) -> None:
+        """Drop a snapshot that was received in part, if its rest will not come: its term is over,
+        or this replica has caught up otherwise. To be called every half heartbeat."""
+        incoming = self._incoming
+        if incoming is None or incoming.preparing:
+            return
+        if incoming.first.term < self._log.term or self._known(incoming.first):
+            mark("half a snapshot dropped")
+            self._incoming = None
+
     def _expects(self, node: str, message: wire.SnapshotChunk) -> bool:
         """Whether this is the next chunk of the snapshot under way."""
         incoming = self._incoming

@@ -6,6 +6,7 @@ puts older state over newer.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 
 import pytest
@@ -115,6 +116,20 @@ def test_a_last_chunk_that_nobody_heard_is_sent_again() -> None:
     assert [chunk.last for chunk in c.drop(leader.name, "a")] == [True]
     c.converge()
     assert leader.group.snapshots.sent == 1
+
+
+def test_half_a_snapshot_is_not_kept_when_its_term_is_over() -> None:
+    """It takes as much memory as half of the cache. (Found by the simulator.)"""
+    c = Cluster(options=TINY_LOG)
+    leader, _ = far_behind(c)
+    hold_whole_snapshot(c, leader)
+    gc.collect()
+    before = sum(isinstance(each, ListRestoring) for each in gc.get_objects())
+    c.deliver(leader.name, "a", len(c.pending(leader.name, "a")) - 1)
+    assert sum(isinstance(each, ListRestoring) for each in gc.get_objects()) == before + 1
+    c["a"].group.on_message(leader.name, wire.TermNotice(GROUP, leader.term + 1))
+    c["a"].group.on_timer()
+    assert sum(isinstance(each, ListRestoring) for each in gc.get_objects()) == before
 
 
 def test_a_transfer_under_way_is_not_begun_anew() -> None:
