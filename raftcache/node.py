@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import structlog
@@ -21,6 +22,7 @@ from raftcache.cache.ops import (
     Get,
     Once,
     Read,
+    ReadUnchanged,
     Result,
     Status,
     Write,
@@ -367,7 +369,14 @@ class Node:
     def submit_batch(
         self, group: int, ops: CommandBatch, hung_up: HungUp, deadline: float, finish: Finish
     ) -> None:
+        if group not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
+            finish = partial(self._note_version, group, finish)
         self.router.submit_batch(group, ops, hung_up, deadline, finish)
+
+    def _note_version(self, group: int, finish: Finish, results: Sequence[Result]) -> None:
+        """Without a replica, only answers tell the version of a group (``known_versions``)."""
+        self.transactions.note_version(group, results[len(results) - 1].version)
+        finish(results)
 
     def atomically(self, op: Atomic | Once, deadline: float, finish: Finish) -> None:
         self.transactions.begin(op, deadline, finish)

@@ -43,6 +43,7 @@ COUNTERS: Final = (
     "commands on shared keys",
     "unknown outcomes",
     "failed attempts",
+    "runs freed",
     "operations",
     "succeeded",
 )

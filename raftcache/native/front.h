@@ -37,9 +37,9 @@ typedef struct {
             PyObject *plan, *render;
             /* Of Redis, for commands that C does not know: ``plan(client, arguments)`` is something with
                their operations, or ``None``; ``render(plan, results)`` the reply. */
-            PyObject *known_versions, *read_again;
+            PyObject *known_versions, *leave_to_python;
             /* Of Redis, for ``one_moment.h``: ``known_versions()`` is a list with a version of each group;
-               ``read_again(client, text)`` leaves commands to Python that were taken here. */
+               ``leave_to_python(client, text)`` leaves commands to Python that were taken here. */
             PyObject *at_end_of_turn, *now;
             PyObject *group_of_slot;
             /* The group of each slot as bytes; ``None`` if there is one group. */

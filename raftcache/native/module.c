@@ -158,7 +158,7 @@ static PyMemberDef front_members[] = {
     {"plan", T_OBJECT, offsetof(Front, plan), 0, NULL},
     {"render", T_OBJECT, offsetof(Front, render), 0, NULL},
     {"known_versions", T_OBJECT, offsetof(Front, known_versions), 0, NULL},
-    {"read_again", T_OBJECT, offsetof(Front, read_again), 0, NULL},
+    {"leave_to_python", T_OBJECT, offsetof(Front, leave_to_python), 0, NULL},
     {"received_bytes", T_ULONGLONG, offsetof(Front, received_bytes), 0, NULL},
     {"sent_bytes", T_ULONGLONG, offsetof(Front, sent_bytes), 0, NULL},
     {NULL, 0, 0, 0, NULL},

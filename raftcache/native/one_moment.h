@@ -9,8 +9,8 @@
 
 #include "front.h"
 
-#define READ_ATTEMPTS 3
-/* Before Python has its own. */
+#define ATTEMPTS_IN_C 3
+/* Attempts to read before Python takes over. */
 
 /* Make a ``ReadUnchanged`` of each ``Get``. Versions from earlier in the turn will do: older ones only make more keys
    count as changed. False: a Python error. */
@@ -28,8 +28,8 @@ static int ask_unchanged(Front *front, Pipeline *pipeline)
     return !PyErr_Occurred();
 }
 
-/* The number of commands before the first one with a key that has changed. Their places then are those of the
-   results of a ``Get``, or of the failure to read. */
+/* The number of commands before the first one with a key that has changed. It also points the place of each
+   unchanged key at the result of its ``Get``, within that of the ``ReadUnchanged``. */
 static uint16_t unchanged_commands(Client *client)
 {
     for (uint16_t number = 0; number < client->command_count; number++) {
@@ -46,23 +46,23 @@ static uint16_t unchanged_commands(Client *client)
     return client->command_count;
 }
 
-/* Have the commands from ``first`` on read again, before all that has come since. ``quick``: the attempt took so
+/* Have the commands from ``first`` on read again, before all that has come since. ``may_retry``: the attempt took so
    little of their time that the next one may have a timeout of its own. False: a Python error. */
-static int read_again(Front *front, Client *client, uint16_t first, int quick)
+static int read_again(Front *front, Client *client, uint16_t first, int may_retry)
 {
     Py_ssize_t at = client->commands[first].at, size = PyBytes_GET_SIZE(client->sent) - at;
     PyObject *text = PyBytes_FromStringAndSize(PyBytes_AS_STRING(client->sent) + at, size);
     if (text == NULL)
         return 0;
     /* Unless the front may serve, Python has what has come since. */
-    if (quick && client->front_may_serve && ++client->attempts < READ_ATTEMPTS) {
+    if (may_retry && client->front_may_serve && ++client->attempts < ATTEMPTS_IN_C) {
         front->received_bytes -= (uint64_t)size; /* they are taken once more */
         if (client->kept != NULL)
             PyBytes_ConcatAndDel(&text, client->kept);
         return (client->kept = text) != NULL;
     }
     client->attempts = 0, client->more = 1;
-    PyObject *done = PyObject_CallFunction(front->read_again, "ON", client, text);
+    PyObject *done = PyObject_CallFunction(front->leave_to_python, "ON", client, text);
     Py_XDECREF(done);
     return done != NULL;
 }

@@ -350,7 +350,7 @@ static int put_error(const Front *front, const Command *command, const ResultAt 
 
 /* Reply to a pipeline that has all its results. ``counted``: how many commands of each kind were answered, then
    how many failed, by status. False: a Python error, or no memory. */
-static int reply(Front *front, Client *client, int quick, int late, uint32_t *counted)
+static int reply(Front *front, Client *client, int may_retry, int late, uint32_t *counted)
 {
     Output output = {0};
     int good = 1;
@@ -376,7 +376,7 @@ static int reply(Front *front, Client *client, int quick, int late, uint32_t *co
         counted[command->kind] += ordinary != 0 || client->protocol == REDIS;
     }
     if (answered < client->command_count)
-        good = good && read_again(front, client, answered, quick);
+        good = good && read_again(front, client, answered, may_retry);
     else
         client->attempts = 0;
     end_pipeline(client);
@@ -385,14 +385,14 @@ static int reply(Front *front, Client *client, int quick, int late, uint32_t *co
     return good;
 }
 
-/* ``finish(callers, results, quick, late)``: write the replies to all clients that have all their results now.
+/* ``finish(callers, results, may_retry, late)``: write the replies to all clients that have all their results now.
    Returns how many commands of each kind were answered, and how many failed (``reply``). */
 static PyObject *front_finish(Front *front, PyObject *args)
 {
     PyObject *them, *given;
     uint32_t counted[MOST_COUNTS] = {0};
-    int quick, late;
-    if (!PyArg_ParseTuple(args, "O!Opp", &CallersType, &them, &given, &quick, &late))
+    int may_retry, late;
+    if (!PyArg_ParseTuple(args, "O!Opp", &CallersType, &them, &given, &may_retry, &late))
         return NULL;
     const Callers *callers = (Callers *)them;
     Results *results = (Results *)PyObject_CallOneArg((PyObject *)&ResultsType, given);
@@ -405,7 +405,7 @@ static PyObject *front_finish(Front *front, PyObject *args)
     for (uint32_t at = 0; at < callers->count; at++) {
         Client *client = callers->callers[at].client;
         client->places[callers->callers[at].operation] = (ResultAt){(Results *)Py_NewRef(results), at, 0};
-        if (--client->waiting == 0 && !reply(front, client, quick, late, counted))
+        if (--client->waiting == 0 && !reply(front, client, may_retry, late, counted))
             report((PyObject *)client);
     }
     Py_DECREF(results);

@@ -36,12 +36,12 @@ ASK_INTERVAL_S: Final = 0.1
 LOST_S: Final = 1.0
 """A replica that is catching up starts again after so long without a leader."""
 CAMPAIGN_S: Final = 2.0
-"""How often a survivor that an operator has declared campaigns until it leads. The others may not
-be up yet."""
+"""How often a survivor that an operator has declared campaigns while there is no leader. The
+others may not be up yet."""
 SKIPPED_TERMS: Final = 1_000_000
-"""Terms that a survivor leaves out. The others may have had leaders that it has never heard of. If
-one of those nodes comes back, its entries must not pass for the survivor's, which they would with
-the same index and term, nor make it the better candidate."""
+"""A survivor leaves out between so many terms and twice as many. The others may have had leaders
+that it has never heard of, an earlier survivor among them. If one of those nodes comes back, its
+entries must not pass for the survivor's, which they would with the same index and term."""
 
 _UNBOUNDED_TERM: Final = 2**62
 _logger = structlog.get_logger()
@@ -206,13 +206,14 @@ class Recovery:
         self.survivor, self._campaigned_at = len(self._group.others) > 0, -1e18
         if self.active:
             self._finish(bootstrap=False)
-        self._engine.step_down(self._log.term + SKIPPED_TERMS)
+        skipped = self._runtime.random.randrange(SKIPPED_TERMS, 2 * SKIPPED_TERMS)
+        self._engine.step_down(self._log.term + skipped)
         self._campaign_if_due()
         self._group.schedule()
         return True
 
     def _campaign_if_due(self) -> None:
-        """Campaign as a survivor without a leader. It does not count while nobody is connected."""
+        """Campaign as a survivor without a leader. The interval begins only if a campaign has."""
         now, term = self._runtime.now(), self._log.term
         if self.survivor and not self._group.has_leader and now - self._campaigned_at >= CAMPAIGN_S:
             self._group.election.campaign()
@@ -220,8 +221,8 @@ class Recovery:
                 self._campaigned_at = now
 
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
-        """Another replica is recovering: tell it the state of this one. It asks again if this one
-        cannot know yet whether it has lost some itself."""
+        """Another replica is recovering, or a survivor: tell it the state of this one. It asks
+        again if this one cannot know yet whether it has lost some itself."""
         follower = self._group.followers[node]
         follower.acknowledged = follower.match  # it knows that it has lost its data
         if not self._group.network.start_known:

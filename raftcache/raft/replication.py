@@ -330,7 +330,7 @@ class Replication:
         if previous < first:
             # These entries are covered by a snapshot here: committed, and so the same.
             skipped = min(first - previous, len(pairs))
-            self._check_covered(pairs[skipped - 1][1] if skipped else message.prev_term)
+            self.check_covered(pairs[skipped - 1][1] if skipped else message.prev_term, first)
             previous, pairs = previous + skipped, pairs[skipped:]
             if previous < first:
                 self.on_verified(node, message.term, previous, message.commit)
@@ -383,13 +383,11 @@ class Replication:
             mark("committed-entries")
             raise wire.WireError(f"append would replace the committed entry {index}{_LEFT_BEHIND}")
 
-    def _check_covered(self, term: int) -> None:
-        """Raise ``WireError`` if the snapshot cannot cover an entry of ``term``, as terms only rise
-        in a log. The group has then gone on without what it had committed."""
-        if term > (self._log.term_at(self._log.first_index) or 0):
-            raise wire.WireError(
-                f"the snapshot here is not a part of the leader's log{_LEFT_BEHIND}"
-            )
+    def check_covered(self, term: int, committed: int) -> None:
+        """Raise ``WireError`` if the log up to the index ``committed`` cannot have an entry of
+        ``term``, as terms only rise in a log. The group has then gone on without it."""
+        if term > (self._log.term_at(committed) or 0):
+            raise wire.WireError(f"what is committed here is not in the leader's log{_LEFT_BEHIND}")
 
     def _on_conflict(self, node: str, message: wire.Append) -> None:
         """Answer with the first index of the conflicting term (Raft section 5.3, end)."""

@@ -213,6 +213,8 @@ class SnapshotTransfer:
         if message.term < self._log.term:
             self._send(node, wire.TermNotice(self._id, self._log.term))
             return
+        if message.index <= self._group.commit_index:
+            self._replication.check_covered(message.last_term, self._group.commit_index)
         self._group.election.restart_timeout()
         self._replication.follow(node, message.term)
         if self._log.last_index > self._group.commit_index:

@@ -21,7 +21,7 @@ from raftcache.server.context import ServerContext
 
 REDIS, HTTP, MEMCACHED = range(3)
 """Protocols of clients (``Client.protocol``)."""
-QUICK_S: Final = 0.05
+RETRY_WITHIN_S: Final = 0.05
 """Reads that have met a write after less than this begin again with their whole timeout
 (``native/one_moment.h``)."""
 
@@ -126,8 +126,8 @@ class Front:
         self.seconds = seconds = self._service.now() - started
         self.before_replies(callers)
         late = seconds > self._timeout_s - SAME_DEADLINE_S
-        quick = seconds < QUICK_S and not late
-        for kind, count in self.native.finish(callers, results, quick, late):
+        may_retry = seconds < RETRY_WITHIN_S and not late
+        for kind, count in self.native.finish(callers, results, may_retry, late):
             self.count(kind, count, seconds)
 
     def before_replies(self, callers: Any) -> None:

@@ -113,3 +113,15 @@ def test_who_always_meets_writes_is_answered_in_the_end(stage: Stage) -> None:
         writer.ask(("SET", B, "new"))
         assert stage.scheduler.now < started + 1
     assert reader.replies(1) == [b":2\r\n"]
+
+
+def test_a_node_without_a_replica_learns_versions_without_python(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise each read after a write would fail three times in C."""
+    stage = Stage(durable=False, native=True, replication=1)
+    name = next(name for name in stage.cluster.names if len(stage.node(name).replicas) < 2)
+    monkeypatch.setattr(stage.node(name), "atomically", None)
+    client = Client(stage, name)
+    client.ask(("SET", A, "new"), ("SET", B, "new"))
+    assert client.ask(("MGET", A, B)) == [both(NEW)]

@@ -6,6 +6,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Status
+from raftcache.raft import messages as wire
+from raftcache.raft.recovery import SKIPPED_TERMS
 from tests.cluster.conftest import Stage
 
 SURVIVOR = "n3"
@@ -91,3 +93,13 @@ def test_a_node_with_a_snapshot_of_what_was_lost_is_not_ready_until_it_is_emptie
     stage.cluster.start("n2")
     stage.until(stage.ready)
     assert states(stage, keys) == [[b"old", b"new", None]] * 3
+
+
+def test_a_node_that_is_further_does_not_take_the_survivors_snapshot_for_its_own_state() -> None:
+    stage = Stage(groups=1)
+    behind(stage, 2)
+    raft = stage.node("n2").replicas[0].raft
+    term = raft.log.term + SKIPPED_TERMS
+    chunk = wire.SnapshotChunk(0, term, raft.commit_index - 1, term, term, b"", 0, b"", False)
+    with pytest.raises(wire.WireError, match="start it without its data"):
+        raft.on_message(SURVIVOR, chunk)

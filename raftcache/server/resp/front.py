@@ -25,7 +25,7 @@ class RedisFront(Front):
         self.native.errors = FAILURES
         self.native.plan, self.native.render = Connection.plan, self._render
         self.native.known_versions = self._service.known_versions
-        self.native.read_again = self._read_again
+        self.native.leave_to_python = self._leave_to_python
 
     def before_replies(self, callers: Any) -> None:
         self._backend.counters.routed += callers.routed
@@ -59,11 +59,13 @@ class RedisFront(Front):
         counters.observe(name, self.seconds)
         return Answer(ask, results, counters).made()
 
-    def _read_again(self, client: Connection, text: bytes) -> None:
+    def _leave_to_python(self, client: Connection, text: bytes) -> None:
         """Leave reads of several groups that have met writes to Python."""
         client.put_back(self._parsed(text), self._service.now() - self.seconds)
 
     def _parsed(self, sent: bytes) -> list[list[bytes]]:
         parser = Parser(self._backend.longest_value, self._backend.max_command_bytes)
         parser.feed(sent)
-        return parser.commands()
+        commands = parser.commands()
+        assert not parser.waiting, "C takes fewer commands at once than the parser returns"
+        return commands
