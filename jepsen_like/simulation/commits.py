@@ -28,6 +28,8 @@ Change = Mapping[bytes, Entry | None]
 class _Transaction:
     votes: set[tuple[int, bytes]] = field(default_factory=set)
     """Group and id of each yes."""
+    committed: set[tuple[int, bytes]] = field(default_factory=set)
+    """Those that were carried out."""
     change: dict[bytes, Entry | None] = field(default_factory=dict)
     unanimous: bool = False
     aborted: bool = False
@@ -71,7 +73,10 @@ class Commits:
         transaction = self._transaction(op.txn)
         if op.commit and not transaction.unanimous:
             self._report(group, op.txn, "is committed, although not all groups have voted yes")
-        transaction.aborted |= not op.commit
+        if op.commit:
+            transaction.committed.add((group, op.txn))
+        # Who asks when all have committed and forgotten it hears no yes, and aborts in vain.
+        transaction.aborted |= (group, op.txn) not in transaction.committed
         self._check(group, op.txn, transaction)
 
     def _check(self, group: int, vote_id: bytes, transaction: _Transaction) -> None:

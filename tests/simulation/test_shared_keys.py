@@ -112,6 +112,7 @@ def test_a_transaction_is_one_change_at_its_last_vote() -> None:
     assert heard == []
     vote(commits, 1, b"b")
     commits.on_operation(0, Decide(bytes(16), 9, commit=True), {b"a": None})
+    commits.on_operation(0, Decide(bytes(16), 9, commit=False), {})  # too late to matter
     assert heard == [{b"a": None, b"b": None}]
     assert scheduler.violations == []
 
