@@ -55,8 +55,8 @@ def _error(context: FaultContext, draw: random.Random, seconds: float) -> None:
             crash = context.crash_of(victim, draw.random() < 0.5, 0.05)
             context.after(draw.uniform(0.01, 0.2), crash)
     else:  # this reaches files that are seldom written, too, as when another node restarts
-        disk.flaky, context.marks.eager = draw.choice((0.2, 0.5)), "storage"
-        context.after(seconds, lambda: setattr(context.marks, "eager", ""))
+        disk.flaky = draw.choice((0.2, 0.5))
+        context.aim_at("storage", 0.2, seconds)
         context.log(f"disk of {victim}: syncs fail now and then")
         context.after(seconds, lambda: setattr(disk, "flaky", 0.0))
         if (others := context.others(victim)) and draw.random() < 0.5:

@@ -41,6 +41,12 @@ class FaultContext:
         injector repairs everything at its end."""
         self.scheduler.call_later(seconds, lambda: None if self.over else action())
 
+    def aim_at(self, marks: str, chance: float, seconds: float) -> None:
+        """Let a mark ``buggify``, or all in a folder of raftcache, fire for a while with this
+        probability, in runs that have any."""
+        self.marks.eager[marks] = chance
+        self.after(seconds, lambda: self.marks.eager.pop(marks, None))
+
     def victim(self, draw: random.Random) -> str:
         """A random node; in 60 % of the cases a leader."""
         leader = self.leader(draw)

@@ -285,6 +285,8 @@ class NativeMemory:
         self._cluster: Cluster | None = None
 
     def __enter__(self) -> NativeMemory:
+        if _blocks():
+            gc.collect()  # older garbage that is freed later would make up for a leak
         self._collecting, self._before = gc.isenabled(), _blocks()
         gc.disable()
         return self

@@ -14,7 +14,6 @@ import raftcache
 
 CHANCES: Final = (0.01, 0.1, 0.5)
 """Probabilities that a mark fires; each mark that takes part draws one."""
-EAGER_CHANCE: Final = 0.2
 MOST_PER_S: Final = 10
 """Largest number of times that a mark fires in one virtual second. Some are asked at every entry or
 block; without a limit, runs with these took ten times as long."""
@@ -40,8 +39,9 @@ class Marks:
         """Branch -> the time at which it was reached first."""
         self.on_mark: Callable[[str], None] | None = None
         """Called with each branch that is reached."""
-        self.eager = ""
-        """A folder of raftcache all of whose marks take part just now, since a fault aims at it."""
+        self.eager: dict[str, float] = {}
+        """Marks, or folders of raftcache for all of theirs, that faults aim at just now -> the
+        least probability that they fire."""
         self.over = False
         """Whether nothing rare may happen now: the cluster has to start or recover."""
 
@@ -54,8 +54,8 @@ class Marks:
             takes_part = draw.random() < self._share
             self._drawn[name] = draw, draw.choice(CHANCES) if takes_part else 0.0
         draw, chance = self._drawn[name]
-        if self.eager and _places()[name][1] == self.eager:
-            chance = chance or EAGER_CHANCE
+        if self.eager:
+            chance = max(chance, self.eager.get(name, 0.0), self.eager.get(_places()[name][1], 0.0))
         if not chance or draw.random() >= chance:
             return False
         second = int(self._now())

@@ -11,7 +11,7 @@ import random
 from functools import partial
 from typing import Final
 
-from jepsen_like.faults.partitions import Pair, both_ways
+from jepsen_like.faults.partitions import Cut, Pair, both_ways
 from jepsen_like.simulation.ambush import strike
 from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.fault_context import POLL_S, Action, FaultContext
@@ -61,6 +61,7 @@ def _depose(context: FaultContext, draw: random.Random, seconds: float) -> None:
     if context.deposing:
         return
     context.deposing = True
+    context.aim_at("probe without entries", 0.5, seconds)  # so such a tail meets a heartbeat
 
     def poll() -> None:
         leader = cluster.leader(group)
@@ -79,7 +80,7 @@ def _depose(context: FaultContext, draw: random.Random, seconds: float) -> None:
         others, left = context.others(leader), draw.randint(0, max(0, context.minority - 1))
         pairs, last = both_ways([leader], draw.sample(others, len(others) - left)), leader
         context.log(f"{leader} leads group {group} and is cut off")
-        cluster.network.block_all(pairs)
+        cluster.network.block_all(pairs, draw.choice((Cut.STALL, Cut.REFUSE)))
         context.write_at(leader, draw)
         poll()
 

@@ -279,7 +279,9 @@ class Run:
         able = able and len(self._ready) == len(cluster.names)
         if not cluster.durable_mode:
             able = able and cluster.without_state <= (name not in cluster.nodes)
-        if draw.random() < 0.6 or not able or not self.faults:
+        # Nodes without a replica have to find the new leader by themselves.
+        chance = 0.9 if cluster.replication < len(cluster.names) else 0.45
+        if draw.random() >= chance or not able or not self.faults:
             return None
         handing_over = draw.choice(("", "", "before", "after"))
         if handing_over == "before":

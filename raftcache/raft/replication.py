@@ -166,7 +166,8 @@ class Replication:
             previous, previous_term = log.last_index, log.last_term
         pairs: list[tuple[bytes, int]] = []
         size, limit = 0, 1 if buggify("append of one entry") else self._max_append_bytes
-        entries = [] if probing and follower.sent_at != NEVER else log.after(previous)
+        empty = probing and (follower.sent_at != NEVER or buggify("probe without entries"))
+        entries = [] if empty else log.after(previous)
         for command, index, entry_term in entries:
             if pairs and size + len(command) > limit:
                 if probing:

@@ -102,7 +102,11 @@ class RedisTester(WireTester):
             await self._hush()
         elif way < 0.33:
             await self._give_up()
-        elif way < 0.37 and self._alone:
+        elif way < 0.35:  # seldom among all commands, and it concerns every entry
+            policy = self._draw.choice((b"lru", b"lfu", b"s3fifo", b"random"))
+            config = (b"config", b"SET", b"maxmemory-policy", b"allkeys-" + policy)
+            await self._ask(await self._wire(), [config])
+        elif way < 0.39 and self._alone:
             await self._flush_meanwhile()
         else:
             size = self._draw.choice((1, 1, 1, 2, 5, 30))

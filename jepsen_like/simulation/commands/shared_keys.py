@@ -142,10 +142,10 @@ class SharedKeys:
         return f"{states}; under way: {'; '.join(call.told for call in calls)}"
 
 
-def _visible(world: World) -> dict[Place, tuple[bytes, int | None]]:
-    """The value of each key, and its ``Expiry.date_ms`` if it has a time to live."""
+def _visible(world: World) -> dict[Place, tuple[bytes, bool]]:
+    """The value of each key, and whether it has a time to live."""
     return {
-        (number, key): (entry.value, entry.expiry and entry.expiry.date_ms)
+        (number, key): (entry.value, entry.expiry is not None)
         for number, keys in world.databases.items()
         for key, entry in keys.items()
     }
