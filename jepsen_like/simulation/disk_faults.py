@@ -59,7 +59,7 @@ def _error(context: FaultContext, draw: random.Random, seconds: float) -> None:
         context.aim_at("storage", 0.2, seconds)
         context.log(f"disk of {victim}: syncs fail now and then")
         context.after(seconds, lambda: setattr(disk, "flaky", 0.0))
-        if (others := context.others(victim)) and draw.random() < 0.5:
+        if others := context.others(victim):
             context.after(
                 draw.uniform(0.0, seconds), context.crash_of(draw.choice(others), False, 0)
             )

@@ -5,7 +5,8 @@ which entries of the log were applied anywhere. A linearizable read has to see a
 were applied before the replica got it, and one of bounded staleness all that were so long before.
 
 Replicas are also asked by the simulator itself when a mistake would show: a new leader at once, a
-leader that was deposed and does not know it yet, and now and then any replica.
+leader that was deposed and does not know it yet or whose lease has just ended, and now and then any
+replica.
 """
 
 from __future__ import annotations
@@ -59,6 +60,16 @@ class Freshness:
         take(Kind.LEASE_READ)
         # After an answer from the leader, a replica may answer stale reads without another one.
         take(Kind.READ, lambda *_: take(Kind.STALE_READ))
+
+    def on_promise(self, leader: str, group: int, seconds: float) -> None:
+        """A replica has promised ``leader`` to elect nobody else for so long."""
+
+        def ask() -> None:
+            if (node := self._cluster.nodes.get(leader)) is not None and group in node.replicas:
+                self.ask(node, group)
+
+        if self._draw.random() < 0.3:
+            self._scheduler.call_later(seconds + 1e-6, ask)
 
     def on_applied(self, node: SimNode, group: int, index: int) -> None:
         """``node`` is the first that has applied the entry at ``index``."""

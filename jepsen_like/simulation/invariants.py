@@ -95,6 +95,8 @@ class InvariantChecker(Observer):
         self.budgets.messages += 1
         self._acknowledgements.on_message(node, sender, message)
         self._questions.on_message(node, sender, message)
+        if type(message) is wire.LeaderCheck and message.lease_ms:
+            self.freshness.on_promise(sender, message.group, message.lease_ms / 1000)
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
 

@@ -63,11 +63,14 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "server.resp.parser": {"MAX_BATCH_COMMANDS": 2, "MAX_PIECE_BYTES": 50},
     "server.writer": {"PIECE_BYTES": 20, "TURN_BYTES": 50, "UNCOPIED_BYTES": 10},
     "storage.group_log": {"SNAPSHOT_APART_S": 0.5, "STORE_RETRY_S": 0.3},
+    "storage.member_file": {"RETRY_S": 0.05},
     "storage.segments": {"MAX_REUSABLE": 1},
     "storage.snapshot_files": {"SYNC_BYTES": 1_000},
 }
 """Modules of raftcache -> their limits, and how small each may be. HTTP batches, which have 5
 operations at most here, are never so long that they are done in slices."""
+CHEAP: Final = ("cache.scan", "cluster.script_cache", "server.http.batch", "storage.member_file")
+"""Modules that only some clients or faults reach, so that their limits are small ``OFTEN``."""
 TRANSACTION_TIMES: Final = {
     "cache.participant": ("MAX_AHEAD_MS",),
     "cluster.lock_table": ("WAIT_S",),
@@ -128,7 +131,7 @@ def small_knobs(seed: int, share: float) -> Iterator[None]:
 
         for name, limits in KNOBS.items():
             for limit, small in limits.items():
-                if draw(f"{name}.{limit}").random() < share:
+                if draw(f"{name}.{limit}").random() < (OFTEN if name in CHEAP else share):
                     turn(name, limit, small)
         if draw("transactions").random() < OFTEN:
             for name, times in TRANSACTION_TIMES.items():

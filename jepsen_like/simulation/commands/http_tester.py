@@ -37,6 +37,7 @@ class HttpTester(Tester):
     """A client with keys of its own, all in one group."""
 
     protocol = "http"
+    haste = 5.0  # others send whole pipelines
 
     def __init__(
         self, number: int, cluster: Cluster, target: SimTarget, think_s: float | None = None
@@ -88,7 +89,7 @@ class HttpTester(Tester):
 
     def _request(self) -> Request:
         draw = self._draw
-        if draw.random() < 0.15:
+        if draw.random() < 0.25:
             singles = [self._single() for _ in range(draw.randint(1, 5))]
             singles = [
                 replace(each, headers=_in_batch(each), recache_ms=None, in_batch=True)
@@ -104,7 +105,7 @@ class HttpTester(Tester):
         key = draw.choice(self._keys)
         headers: dict[str, str] = {}
         entry = self._worlds[0].keys.get(key.encode())
-        if draw.random() < 0.3:
+        if draw.random() < 0.4:
             tag = f'"{entry.version if entry is not None else 99999}"'
             headers[draw.choice(("If-Match", "If-None-Match"))] = draw.choice(
                 ("*", tag, tag, '"1"', f"W/{tag}")

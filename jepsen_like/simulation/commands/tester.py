@@ -39,6 +39,8 @@ class Tester(ABC):
 
     protocol: ClassVar[str]
     """The name of its port in ``cluster.PORTS``."""
+    haste: ClassVar[float] = 1.0
+    """Factor by which its pauses are shorter than ``THINK_S``."""
 
     def __init__(
         self, name: str, cluster: Cluster, target: SimTarget, think_s: float | None
@@ -49,7 +51,7 @@ class Tester(ABC):
         self._target = target
         self._scheduler = cluster.scheduler
         self._draw = cluster.scheduler.generator(name)
-        self._think_s = think_s or self._draw.choice(THINK_S)
+        self._think_s = think_s or self._draw.choice(THINK_S) / self.haste
         self._worlds = [World()]
         self._tags = (f"{{{name}-{tag}}}" if tag % 2 else f"{name}-{tag}." for tag in count(1))
         """Beginnings of keys; every other one keeps its keys in one group."""
