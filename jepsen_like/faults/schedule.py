@@ -131,14 +131,15 @@ class Fault:
 def schedule(draw: random.Random, seconds: float, families: Sequence[str]) -> list[Fault]:
     """Draw a schedule: often two or three of the allowed families, sometimes most, and anything
     from few to very many faults. Some begin while the nodes start for the first time. Half of all
-    schedules have crashes, and half partitions, since most defects need one of them."""
+    schedules have crashes, and half partitions, since most defects need one of them; most of those
+    with disks have a fault of these."""
     if not families:
         return []
     weights = [WEIGHTS.get(family, 1) for family in families]
     chosen = draw.choices(families, weights, k=draw.choice((1, 2, 2, 3, 3, 5, 8, len(families))))
-    for kind in ("crash-", "partition-"):
+    for kind, share in (("crash-", 0.4), ("partition-", 0.4), ("disk-", 0.7)):
         among = [family for family in families if family.startswith(kind)]
-        if among and draw.random() < 0.4:
+        if among and draw.random() < share:
             chosen.append(draw.choice(among))
     mean_gap = draw.choice((0.1, 0.2, 0.5, 1.0))
     longest = draw.choice((0.5, 2.0, 6.0))

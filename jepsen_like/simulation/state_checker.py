@@ -172,6 +172,9 @@ class StateChecker:
         )
         reads = all(type(op) is Get for op in asked) and not stale
         known = [group.index for group in self.groups]
+        for op in asked:
+            if type(op) is ReadUnchanged:
+                self.groups[node.topology.slots.group_of(op.key)].on_known_version(node, op.version)
 
         def finished(results: Sequence[Result]) -> None:
             self._outcomes.told(asked, results)
@@ -391,6 +394,12 @@ class _Group:
         return eviction_difference(machine)
 
     # -- what clients are told
+
+    def on_known_version(self, node: SimNode, version: int) -> None:
+        """A node takes ``version`` for one that the group has had. If it is later, the node misses
+        changes, but only a read that meets one would show that."""
+        problem = f"the version {version} is still to come"
+        self._judge(node, lambda: problem if version > self._model.version else "")
 
     def on_value(self, node: SimNode, key: bytes, result: Result, index: int) -> None:
         """A client is told the value of a key, or that it does not exist, by a linearizable read
