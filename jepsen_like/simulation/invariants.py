@@ -105,6 +105,7 @@ class InvariantChecker(Observer):
 
     def on_node(self, node: SimNode) -> None:
         self._questions.on_node(node)
+        self._acknowledgements.on_node(node)
         self._last[node.settings.node] = node
         for group, journal in node.journals.items():
             self._found[group, node.settings.node] = journal.last_index

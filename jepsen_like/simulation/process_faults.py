@@ -46,6 +46,7 @@ def _loop(context: FaultContext, draw: random.Random, seconds: float) -> None:
     """Kill a process again and again, soon after it has started. What was meant for one reaches the
     next."""
     victim, at, gap = context.victim(draw), 0.0, draw.choice((0.05, 0.2, 0.6))
+    context.aim_at("read index answered late", 0.2, seconds)
     while at < seconds:
         context.after(at, context.crash_of(victim, False, draw.choice((0.0, 0.003, 0.03))))
         at += gap * draw.uniform(0.5, 1.5)

@@ -155,6 +155,9 @@ class FollowerReads:
         connection = self._connection.get(node, 0)
 
         def answer(ok: bool) -> None:
+            if buggify("read index answered late"):
+                self._runtime.call_later(0.2, answer, ok)
+                return
             if self._connection.get(node, 0) != connection:
                 mark("read index due on a connection that has ended")
                 return
