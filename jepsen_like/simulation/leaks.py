@@ -120,7 +120,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Table\.removals": lambda *_: table.REMOVAL_CELLS,
     r"Table\._(databases|expiring)": lambda *_: DATABASES,
     r"(Lru|Lfu|S3Fifo|Random|SoonestToExpire)\.queues": lambda *_: eviction.LFU_MOST + 1,
-    r"ScriptStore\._(sources|bytes)": lambda *_: script_cache.MAX_BYTES,
+    r"ScriptStore\._sources": lambda *_: script_cache.MAX_BYTES,
+    r"ScriptStore\._bytes": lambda _, store: sum(map(len, store._sources.values())),
     r"ServiceNames\._names": lambda *_: service_names.MOST_NAMES,
     # The next log entry drops what is outdated here; the reference model sees to that.
     r"Participant\.outcomes|(Table|SoonestToExpire)\._deadlines|Ghosts\.hashes": _any,
