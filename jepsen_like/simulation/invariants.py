@@ -90,6 +90,8 @@ class InvariantChecker(Observer):
         self._acknowledgements = Acknowledgements(cluster)
         self._monotonic_time = MonotonicTime(cluster)
         self._questions = Questions(cluster)
+        self._any_staleness = False
+        """Whether a read without a bound on its staleness was forwarded."""
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         self.budgets.messages += 1
@@ -102,6 +104,10 @@ class InvariantChecker(Observer):
 
     def on_forwarding(self, node: SimNode, sender: str, message: Forward | ForwardReply) -> None:
         self._questions.on_message(node, sender, message)
+        if not isinstance(message, Forward) or message.kind is not Kind.STALE_READ:
+            return
+        if message.max_staleness_ms < 0 and not self._any_staleness:
+            self._scheduler.violation("a read has lost its bound", f"from {sender} to {node.name}")
 
     def on_node(self, node: SimNode) -> None:
         self._questions.on_node(node)
@@ -126,6 +132,7 @@ class InvariantChecker(Observer):
 
     def _forward(self, send: Callable[[str, Batch], bool], leader: str, batch: Batch) -> bool:
         """A node sends a batch of its clients to the leader."""
+        self._any_staleness |= batch.kind is Kind.STALE_READ and batch.max_staleness_s is None
         writes = batch.kind is Kind.WRITE and batch.repeatable
         if writes and not set(map(type, batch.ops)) <= REPEATABLE:
             self._scheduler.violation(
