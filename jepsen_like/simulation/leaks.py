@@ -107,8 +107,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"(Group)?Log\.bytes": _log_bytes,
     r"Segments\.kept|file log/journal-N": _any,
     r"Segments\._reusable": lambda *_: segments.MAX_REUSABLE,
-    r"Segments\.spares": lambda *_: 2,
-    r"open log/journal-N": lambda *_: 3,
+    r"Segments\.spares": lambda _, log: len({spare.size for spare in log.spares}),
+    r"open log/journal-N": lambda node, _: 1 + len(node._data.wal.segments.spares),  # type: ignore[union-attr]
     r"file group-N/snapshot-N": _snapshot_files,
     r"file group-N/state": _groups,
     r"file (scripts|members)|open members": lambda *_: 1,

@@ -214,13 +214,14 @@ class Disk:
         except FileNotFoundError:
             file, new = self._new(path), path
         with self._dropped_on_error(file, new):
+            # An old file may still have its former name on the disk, if a ``rename`` has failed.
+            self._sync_entry(path)
             # First reserve all the space, or fail. Then write zeros: an fdatasync that turns
             # unwritten extents into written ones costs as much as one of an appended block.
             file.resize(size)
             for at in range(0, size, len(_ZEROS)):
                 file.write(_ZEROS[: size - at], at)
             file.sync()
-            self._sync_entry(path)
         return file
 
     def rename(self, path: str, new: str) -> DataFile:

@@ -159,6 +159,20 @@ def test_allocating_over_a_file_leaves_zeros_of_the_size_asked_for(world: World)
         assert disk.read("/segment") == bytes(100)
 
 
+def test_a_file_is_not_emptied_while_it_may_still_have_its_former_name() -> None:
+    for seed in range(10):
+        world = World(seed)
+        disk = world.start("a").disk
+        disk.replace("/old", b"data")
+        world.disks["a"].errors["fsync"] = 2
+        with pytest.raises(OSError):
+            disk.rename("/old", "/new")
+        with pytest.raises(OSError):
+            disk.allocate("/new", 4)
+        power_cycle(world)
+        assert world.disks["a"].contents().get("/old", b"data") == b"data"
+
+
 def test_an_allocation_cut_off_leaves_some_of_what_was_there() -> None:
     contents = set()
     for seed in range(100):
