@@ -554,8 +554,8 @@ def test_a_survivor_waits_for_those_who_could_elect_it() -> None:
     assert not lost(proposals, c["c"].state)
 
 
-def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -> None:
-    """b has voted for it, and then hears nothing for a while. The operator has gone home."""
+def with_a_survivor() -> tuple[Cluster, list]:
+    """a is declared the survivor of a write; b starts without data."""
     c = Cluster("abc")
     c.elect("a")
     proposals = c.write("a", b"x")
@@ -564,6 +564,12 @@ def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -
     c.until(lambda: c["a"].group.leader is None)
     assert c["a"].group.recovery.survive()
     c.start("b")
+    return c, proposals
+
+
+def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -> None:
+    """b has voted for it, and then hears nothing for a while. The operator has gone home."""
+    c, proposals = with_a_survivor()
     c.until(lambda: c["a"].leads)
     c.isolate("a")
     c.until(lambda: not c["a"].leads)
@@ -578,14 +584,7 @@ def test_a_survivor_that_is_deposed_before_anybody_has_caught_up_leads_again() -
 
 def test_replicas_that_have_heard_a_survivor_lead_notice_that_it_does_so_no_more() -> None:
     """Their connections stay, and they take no part in elections while they recover."""
-    c = Cluster("abc")
-    c.elect("a")
-    proposals = c.write("a", b"x")
-    for name in "bc":
-        c.crash(name)
-    c.until(lambda: c["a"].group.leader is None)
-    assert c["a"].group.recovery.survive()
-    c.start("b")
+    c, proposals = with_a_survivor()
     c.until(lambda: c["b"].group.leader == "a")
     assert c["b"].group.recovery.active
     c["a"].group.election.on_higher_term(c["a"].term + 1)
