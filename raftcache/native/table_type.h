@@ -192,7 +192,10 @@ static PyObject *table_drop(Table *table, PyObject *argument)
     int64_t most = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
-    if (table->spent[0].data == NULL && !retire(table))
+    int returning = 0;
+    for (int at = 0; at < 6; at++)
+        returning |= table->spent[at].data != NULL;
+    if (!returning && !retire(table))
         return PyErr_NoMemory();
     int left = 0;
     for (int number = 0; number < ALL_QUEUES; number++) {

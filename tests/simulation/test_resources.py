@@ -14,9 +14,9 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from jepsen_like.simulation.scheduler import Scheduler
-from raftcache.cache import scan
+from raftcache.cache import Machine, scan
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.ops import Get, Set
+from raftcache.cache.ops import Clear, Get, LogCommand, Set
 from raftcache.cache.work import ENTRY_WORK, Work
 from raftcache.cluster import replica
 from raftcache.cluster.router import Router
@@ -130,3 +130,20 @@ def test_a_snapshot_that_could_not_be_stored_keeps_nothing_until_a_collection() 
         assert (cluster.disks["n1"].failures, table.held_for_snapshots) == (1, 0)
     finally:
         gc.enable()
+
+
+@pytest.mark.skipif(core is None, reason="there was no C compiler")
+def test_a_table_that_is_freed_in_pieces_gives_back_its_deadlines() -> None:
+    gc.collect()
+    before, usual = core.count_blocks(), core.set_knob("returned_at_once", 1024)
+    try:
+        machine = Machine()
+        ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
+        machine.apply(LogCommand(1, (), (*ops, Clear())))
+        while machine.cache.discarded:
+            machine.cache.tidy(100)
+    finally:
+        core.set_knob("returned_at_once", usual)
+    del machine
+    gc.collect()
+    assert core.count_blocks() == before
