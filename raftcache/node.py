@@ -8,15 +8,15 @@ every half heartbeat, when a message comes, when a connection changes, and when 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
 import structlog
 
+from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (
-    RELEASE,
     Atomic,
     Configure,
     Get,
@@ -31,7 +31,9 @@ from raftcache.cache.table import BEST, Table
 from raftcache.cluster.balancer import Balancer
 from raftcache.cluster.batches import Finish, HungUp
 from raftcache.cluster.clock import ClusterClock
+from raftcache.cluster.controller import Controller
 from raftcache.cluster.graceful_stop import GracefulStop
+from raftcache.cluster.hosting import Hosting
 from raftcache.cluster.messages import (
     AskTime,
     Demand,
@@ -43,6 +45,10 @@ from raftcache.cluster.messages import (
     LeaveReply,
     Load,
     Names,
+    Plan,
+    Remove,
+    RemoveReply,
+    Report,
     Scripts,
     Time,
     Touches,
@@ -50,7 +56,9 @@ from raftcache.cluster.messages import (
     payload,
 )
 from raftcache.cluster.overview import Overviews
+from raftcache.cluster.removals import Removals, unknown
 from raftcache.cluster.replica import Replica, ReplicaOptions
+from raftcache.cluster.reports import Reports
 from raftcache.cluster.router import Router
 from raftcache.cluster.script_cache import ScriptFile, ScriptStore
 from raftcache.cluster.service import ClusterStatus, Consistency, Overview
@@ -59,14 +67,18 @@ from raftcache.cluster.status import StatusPage
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.touches import TokenBucket
 from raftcache.cluster.transactions import Transactions, as_one, each_of
-from raftcache.config import Settings
+from raftcache.config import Settings, split_address
 from raftcache.native import core
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
-from raftcache.raft.messages import ClusterId, NodeMessage
+from raftcache.raft.member_list import Founding, Profile
+from raftcache.raft.messages import GroupMessage, Payload
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.peers import PeerOptions, Peers
+from raftcache.runtime import levels
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Cancellable, Runtime
+from raftcache.runtime.levels import ReleaseError
 from raftcache.server.metrics import Metrics
 from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
 
@@ -82,10 +94,18 @@ _READ_KINDS: Final = {
 _log = structlog.get_logger()
 
 
+class OtherGroupsError(Exception):
+    """The cluster has another number of ``groups`` than this node, which has no data, expected."""
+
+    def __init__(self, groups: int) -> None:
+        super().__init__(f"the cluster has {groups} groups")
+        self.groups = groups
+
+
 class Node:
-    """One node of the cluster: the ``Service`` of its clients, the ``Host`` of its replicas, and
+    """One node of the cluster: the ``Service`` of its clients, the ``Home`` of its replicas, and
     the ``PeerEvents`` of its connections. The constructor reads the data directory, and raises
-    ``StorageError`` or ``CorruptJournalError`` when that cannot be used."""
+    ``StorageError``, ``CorruptJournalError`` or ``ReleaseError`` when that cannot be used."""
 
     replica_type = Replica
 
@@ -93,41 +113,40 @@ class Node:
         self.settings, self.runtime = settings, runtime
         self.name, self.durable = settings.node, settings.data_dir is not None
         self.now, self.turn = runtime.now, runtime.turn
-        self.topology = Topology(
-            settings.node, settings.members, settings.groups, settings.replication
-        )
+        self.on_unfit: Callable[[ReleaseError | OtherGroupsError], None] = lambda error: None
+        """Called when this node cannot go on in its cluster as it is."""
         self._data = self._open_data()
-        self.peers = self._make_peers()
+        self.founding = self.identity.layout if self._data is None else self._data.founding
+        self.topology = topology = Topology(self._profile(), settings.members, self.founding)
+        self.peers = peers = self._make_peers()
         self.replicas: dict[int, Replica] = {}
-        self.clock = ClusterClock(runtime, self.peers, self.topology, self.replicas)
+        """The replicas that clients' requests reach, by group; ``hosting`` has all."""
+        self.clock = ClusterClock(runtime, peers, self.replicas)
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
-        for group, nodes in enumerate(self.topology.placement):
-            if self.name in nodes:
-                self._add_replica(group)
-        metrics = {group: GroupMetrics() for group in range(self.topology.groups)}
-        self.group_metrics = metrics | {group: r.metrics for group, r in self.replicas.items()}
-        self.router = Router(
-            runtime, self.peers, self.topology, self.replicas, self.group_metrics, settings
+        self.group_metrics = {group: GroupMetrics() for group in range(topology.groups)}
+        self.hosting = Hosting(self)
+        self.reports = Reports(runtime, peers, topology, self.replicas, self._has_room)
+        self.controller = Controller(
+            runtime, peers, topology, self.replicas, self.reports, settings.heal_after
         )
-        self.transactions = Transactions(runtime, self.topology.slots, self.replicas, self.router)
-        self.balancer = Balancer(
-            runtime, self.peers, self.topology, self.replicas, settings.leaders
-        )
+        self.removals = Removals(runtime, peers, topology, self.controller.on_remove)
+        self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
+        self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
+        self.balancer = Balancer(runtime, peers, topology, self.replicas, settings.leaders)
         file = None if self._data is None else ScriptFile(runtime, self._data.scripts)
-        self.scripts = ScriptStore(self.peers, file)
-        self.names = ServiceNames(self.peers)
-        self._status = StatusPage(
-            self.peers, self.topology, self.replicas, self.balancer, self.clock, self._id_stored
-        )
+        self.scripts = ScriptStore(peers, file)
+        self.names = ServiceNames(peers)
+        self._status = StatusPage(self)
         self.metrics = Metrics(self.status, self.group_metrics)
         self.overviews = Overviews(
-            runtime, self.peers, self.topology, self.replicas, self.not_ready, self.metrics.asked
+            runtime, peers, topology, self.replicas, self.not_ready, self.metrics.asked
         )
         self.graceful_stop = GracefulStop(
-            settings, runtime, self.peers, self.replicas, self.balancer
+            settings, runtime, peers, self.replicas, self.balancer, self.removals
         )
         self._timer: Cancellable | None = None
+        self._open_replicas()
 
     @property
     def native(self) -> bool:
@@ -140,24 +159,49 @@ class Node:
         settings = self.settings
         if settings.data_dir is None:
             return None
-        return DataDirectory(self.runtime, str(settings.data_dir.absolute()), self.identity)
+        path = str(settings.data_dir.absolute())
+        return DataDirectory(
+            self.runtime, path, self.identity, any_groups=not settings.groups_given
+        )
 
     @property
     def identity(self) -> Identity:
         """The owner that the node's data directory has to name."""
-        topology, cluster = self.topology, self.settings.cluster
-        return Identity(DATA_FORMAT, cluster, self.name, topology.digest, topology.layout)
+        settings = self.settings
+        copies = min(settings.replication, len(settings.members))
+        founding = Founding(settings.member_ids, settings.groups, copies)
+        return Identity(DATA_FORMAT, settings.cluster, self.name, founding)
+
+    def _profile(self) -> Profile:
+        settings = self.settings
+        # ``max_memory`` limits the process, so the memory for logs is not available for entries.
+        available = max(settings.max_memory - settings.log_retention, settings.max_memory // 2)
+        return Profile(
+            **settings.me.model_dump(),
+            own_address=settings.own_address,
+            zone=settings.zone or "",
+            memory_bytes=available,
+            replication=settings.replication,
+            release=__version__,
+            level=levels.LEVEL,
+        )
 
     def _make_peers(self) -> Peers:
-        settings, addresses = self.settings, self.topology.addresses("peer")
-        del addresses[self.name]
+        settings = self.settings
+        secret = (settings.secret or "").encode()
+        if settings.password and not secret:  # else whoever joins would get all keys
+            secret = self.runtime.random.randbytes(32)
         options = PeerOptions(
             self.name,
             settings.cluster,
-            self.topology.digest,
-            addresses,
-            (settings.secret or "").encode(),
+            self.founding.digest,
+            {x.id: split_address(x.peer) for x in settings.members if x.id != self.name},
+            secret,
             settings.max_frame,
+            self.founding.groups,
+            split_address(settings.me.peer),
+            settings.own_address,
+            settings.founding_delay,
         )
         if self._data is None:
             return Peers(self.runtime, options, self)
@@ -169,28 +213,41 @@ class Node:
         file.write(peers.membership.remembered)
         return peers
 
-    def _add_replica(self, group: int) -> None:
-        options = self._replica_options()
-        replica = self.replica_type(group, self, self._journal(group), options)
-        self.replicas[group], self.peers.groups[group] = replica, replica.raft.on_message
+    def _open_replicas(self) -> None:
+        """Those on the disk. A node that knows no cluster may be about to begin one."""
+        membership, topology = self.peers.membership, self.topology
+        level = membership.member_list.level
+        if level and not levels.LOWEST_LEVEL <= level <= levels.LEVEL:
+            raise ReleaseError(levels.mismatch(self.name, __version__, levels.releases_of(level)))
+        if membership.member_list.revision:
+            topology.set_member_list(membership.member_list)
+        for group, voters in enumerate(topology.placement):
+            stored = self._data is not None and group in self._data.groups
+            if stored or (self.name in voters and not membership.cluster_id):
+                self.hosting.add(group)
+
+    def make_replica(self, group: int) -> Replica:
+        replica = self.replica_type(group, self, self._journal(group), self._replica_options())
+        self.peers.groups[group] = replica.raft.on_message
+        return replica
+
+    def delete_replica(self, group: int) -> None:
+        del self.peers.groups[group]
+        if self._data is not None:
+            self._data.remove(group)
 
     def _journal(self, group: int) -> Log:
         return Log() if self._data is None else self._data.group_log(group)
 
     def _replica_options(self) -> ReplicaOptions:
         settings = self.settings
-        # The largest number of replicas on any node, not the number on this one: the budget of a
-        # group must not depend on which node leads it.
         hosted = self.topology.most_hosted
-        # ``max_memory`` limits the process, so the memory for logs is not available for entries.
-        available = max(settings.max_memory - settings.log_retention, settings.max_memory // 2)
         configure = Configure(
-            budget_bytes=available // hosted,
+            budget_bytes=0,
             policy=settings.policy,
             session_ttl_ms=int(settings.session_ttl * 1000),
             max_sessions=settings.max_sessions,
             keep=tuple(sorted(prefix.encode() for prefix in settings.keep)),
-            release=RELEASE,
         )
         raft = RaftOptions(
             heartbeat_s=settings.heartbeat_interval,
@@ -209,7 +266,10 @@ class Node:
             table_type=BEST if self.native else Table,
         )
 
-    def _id_stored(self) -> bool:
+    def _has_room(self) -> bool:
+        return self._data is None or self._data.wal.has_room
+
+    def id_stored(self) -> bool:
         return self._data is None or bool(self._data.members.durable.cluster_id)
 
     # -- lifecycle
@@ -217,6 +277,9 @@ class Node:
     async def start(self) -> None:
         """Connect to the other nodes and take part in the groups. Raises ``OSError`` when the
         address is taken."""
+        if self.name not in self.topology.listed:
+            members = ", ".join(self.topology.listed)
+            _log.info(f"{self.name} is none of the members {members}: joining their cluster")
         await self.peers.start(*self.settings.peer_listen)
         self._on_timer()
 
@@ -227,7 +290,7 @@ class Node:
             self._timer.cancel()
         self.router.close()
         self.peers.stop()
-        for replica in self.replicas.values():
+        for replica in self.hosting.replicas.values():
             replica.close()
         if self._data is not None:
             self._data.close()
@@ -235,14 +298,13 @@ class Node:
     def _on_timer(self) -> None:
         """Every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
-        for replica in self.replicas.values():
-            replica.on_timer()
+        self.reports.on_timer()
+        self.controller.on_timer()
+        self.hosting.on_timer()
         if self.peers.survivor and not any(
             r.raft.recovery.survivor for r in self.replicas.values()
         ):
             self.peers.survivor = False
-        if 0 in self.replicas:
-            self.peers.join_cluster(self.replicas[0].machine.settings.cluster_id)
         self.clock.on_timer()
         self.router.on_timer()
         self.transactions.on_timer()
@@ -255,25 +317,19 @@ class Node:
 
     def on_group_change(self, group: int) -> None:
         """The leader of ``group``, or whether that is ready, has changed."""
-        self.router.on_change(group)
-        self.balancer.on_change(group)
+        self.hosting.update(group)
+        if group in self.replicas:
+            self.router.on_change(group)
+            self.balancer.on_change(group)
 
-    def cluster_id(self) -> str:
-        """The cluster's id, for the log of the first group. A new cluster gets a random one, once
-        all members are up: who comes later without data has to hear it from a majority."""
-        known = self.peers.membership.cluster_id
-        if known or not all(map(self.peers.connected, self.peers.options.addresses)):
-            return known
-        return self.runtime.random.randbytes(8).hex()
+    def cluster(self, settings: Configure) -> tuple[str, bytes]:
+        return self.controller.for_log(settings)
 
     # -- connections (``PeerEvents``)
 
-    def on_message(self, node: str, message: NodeMessage) -> None:
+    def on_message(self, node: str, message: Payload) -> None:
         """A message that does not belong to a Raft group. Raises ``WireError`` when it is
         malformed."""
-        if isinstance(message, ClusterId):
-            self.peers.hear_cluster_id(message.id)
-            return
         match decode_payload(message.data):
             case Forward() as told:
                 self.router.on_forward(node, told)
@@ -296,32 +352,66 @@ class Node:
                 self.clock.on_answer(told)
             case Load() as told:
                 self.overviews.on_load(node, told)
-                for group in told.led:
-                    self.router.leaders.on_led(node, group.id, group.term)
+            case Report() as told:
+                self._on_report(node, told)
+            case Plan() as told:
+                self.controller.on_plan(told)
+            case Remove() as told:
+                if (reply := self.controller.on_remove(told)) is not None:
+                    self.peers.send(node, payload(reply))
+            case RemoveReply() as told:
+                self.removals.on_reply(told)
             case Leave():
                 self.peers.send(node, payload(self.graceful_stop.reply()))
             case LeaveReply() as told:
                 self.graceful_stop.on_reply(node, told)
 
-    def _shared_with(self, node: str) -> list[Replica]:
-        """The replicas here of groups that ``node`` also has."""
-        placement = self.topology.placement
-        return [replica for group, replica in self.replicas.items() if node in placement[group]]
+    def _on_report(self, node: str, report: Report) -> None:
+        self.reports.on_report(node, report)
+        for led in report.led:
+            self.hosting.on_led(node, led)
+            self.router.leaders.on_led(node, led.id, led.term)
+        self.hosting.add_missing()
+
+    def on_absent_group(self, node: str, message: GroupMessage) -> None:
+        self.hosting.on_absent_group(node, message)
+
+    def on_member_list(self) -> None:
+        member_list, before = self.peers.membership.member_list, [*self.topology.listed]
+        if not member_list.revision:
+            return
+        self.topology.set_member_list(member_list)
+        if before != [*self.topology.listed]:
+            _log.info("other members", members=[*self.topology.listed])
+        if self.name in before and self.name not in self.topology.listed:
+            _log.info(self._status.no_member())
+        options = self._replica_options().raft
+        for replica in self.hosting.replicas.values():
+            replica.raft.options = options  # the log's memory is shared by other groups now
+
+    def on_other_groups(self, groups: int) -> None:
+        if not self.settings.groups_given:
+            self.on_unfit(OtherGroupsError(groups))
+
+    def on_wrong_release(self, error: ReleaseError) -> None:
+        self.on_unfit(error)
 
     def on_up(self, node: str) -> None:
         """There is a new connection to ``node``."""
         _log.info("peer connected", peer=node)
         self.peers.send(node, payload(self.scripts.everything()))
         self.peers.send(node, payload(self.names.everything()))
+        self.reports.on_up(node)
         self.clock.on_up(node)
-        for replica in self._shared_with(node):
+        for replica in self.hosting.replicas.values():
             replica.raft.on_up(node)
 
     def on_down(self, node: str) -> None:
         """The connection to ``node`` ended."""
         _log.info("peer disconnected", peer=node)
-        for replica in self._shared_with(node):
+        for replica in self.hosting.replicas.values():
             replica.raft.on_down(node)
+        self.reports.on_down(node)
         self.router.on_down(node)
         self.balancer.preferred.on_down(node)
         self.graceful_stop.on_down(node)
@@ -329,13 +419,13 @@ class Node:
 
     def on_congested(self, node: str, congested: bool) -> None:
         """The connection to ``node`` is full, or has room again."""
-        for replica in self._shared_with(node):
+        for replica in self.hosting.replicas.values():
             replica.raft.on_congested(node, congested)
         self.router.forwarder.on_congested(node, congested)
 
     def on_start_known(self) -> None:
         """The others know that this node has started: its replicas may vote and acknowledge."""
-        for replica in self.replicas.values():
+        for replica in self.hosting.replicas.values():
             replica.raft.on_durable()
 
     def on_lost_state(self) -> bool:
@@ -346,7 +436,7 @@ class Node:
             "this node's data are an earlier state of it, from a copy perhaps: recovering from the"
             " others what it has acknowledged since"
         )
-        remembered = [replica.raft.recovery.recover() for replica in self.replicas.values()]
+        remembered = [each.raft.recovery.recover() for each in self.hosting.replicas.values()]
         return all(remembered)
 
     # -- clients (``Service``)
@@ -451,7 +541,7 @@ class Node:
         return self._status.not_ready()
 
     def overview(self) -> Overview:
-        return self.overviews.overview()
+        return self.overviews.overview(self.controller.plan.move, self._status.waits_for())
 
     def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:
         future, finish = self._future()
@@ -466,13 +556,32 @@ class Node:
             self.router.transfer(group, target or "", deadline, finish)
         return future
 
-    def force_recovery(self) -> list[int]:
-        groups = [
-            group for group, replica in self.replicas.items() if replica.raft.recovery.survive()
-        ]
+    def remove_nodes(self, asked: Remove, deadline: float) -> asyncio.Future[RemoveReply | None]:
+        return self.removals.ask(asked, deadline)
+
+    def force_recovery(self, without: Sequence[str] = (), only: Sequence[int] = ()) -> list[int]:
+        if reason := unknown(without, [*self.topology.listed]):
+            raise ValueError(reason)
+        if self.name in without:
+            raise ValueError(f"{self.name} is the node that was asked: ask one that is to stay")
+        wanted = [group for group in range(self.topology.groups) if group in only or not only]
+        groups = [group for group in wanted if self._survive(group, without)]
         if groups:
             _log.warning(
                 "an operator declared that what is here is all that is left", groups=groups
             )
             self.peers.survivor = True
         return groups
+
+    def _survive(self, group: int, without: Sequence[str]) -> bool:
+        replica, known = self.replicas.get(group), self.topology.configurations[group]
+        voters = known.voters if replica is None else replica.raft.voters
+        left = [node for node in voters if node not in without]
+        if replica is None:
+            if left or self.reports.led(group) is not None:
+                return False
+            if group not in self.hosting.replicas:
+                self.hosting.add(group)
+        following = voters if len(left) == len(voters) else (self.name,)
+        raft = self.hosting.replicas[group].raft
+        return raft.recovery.survive(Configuration(known.version, following))

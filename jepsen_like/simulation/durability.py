@@ -73,7 +73,7 @@ class Durability:
         """``node`` is the first that has applied the entry at ``index``."""
         raft = node.replicas[group].raft
         # Those that say they have it come first, since a search that finds nothing takes long.
-        replicas = sorted(raft.replicas, key=lambda name: not self._claims(name, group, index))
+        replicas = sorted(raft.voters, key=lambda name: not self._claims(name, group, index))
         lacking = []
         for name in replicas:
             if not self._has(name, node, group, index):

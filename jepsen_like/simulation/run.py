@@ -301,7 +301,7 @@ class Run:
         """Have all leaders transfer their groups to a node."""
         for node in self.cluster.nodes.values():
             for replica in node.replicas.values():
-                if name in replica.raft.replicas:
+                if name in replica.raft.voters:
                     replica.raft.transfers.begin(name)
 
     def _recover(self, names: Sequence[str]) -> None:

@@ -18,6 +18,8 @@ from typing import Final
 
 import msgspec
 
+from raftcache.runtime.levels import LEVEL
+
 MAX_TTL_MS: Final = 2**53
 """Largest time to live: 285,000 years. Servers refuse larger ones."""
 
@@ -164,7 +166,7 @@ class Expire(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     at_ms: int = 0
 
 
-RELEASE: Final = 2
+RELEASE: Final = LEVEL
 """Number of the state machine's rules. A release that does something else with the same log has
 the next one."""
 
@@ -192,6 +194,10 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     to the same state on every replica. In 0 another policy gave all entries their places at once,
     longer names were never refused, and each edit in a transaction counted the whole value. Until 1
     there were other policies (``eviction.FORMER``)."""
+    revision: int = 0
+    """Of the list of members from which the budget follows."""
+    members: bytes = b""
+    """That list (``raft.member_list``), in group 0. The state machine only keeps it."""
 
 
 class Adjust(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from raftcache.cli import client
 from raftcache.cli.ports import HOST, free_ports
+from raftcache.config.limits import usual_groups
 
 REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
@@ -135,7 +136,7 @@ class Cluster:
         self.directory.mkdir(parents=True, exist_ok=True)
         earlier = _earlier_demo(self.directory) if not self.memory else {}
         count = _number_of("nodes", self._plan.nodes, earlier, 3)
-        groups = _number_of("groups", self._plan.groups, earlier, count)
+        groups = _number_of("groups", self._plan.groups, earlier, usual_groups(count))
         http_ports = _ports(self._plan.port, count, "--port")
         resp_ports = self._resp_ports(count)
         memcached_ports = self._usual_ports(MEMCACHED_PORT, count)
@@ -157,7 +158,9 @@ class Cluster:
             where = {"memory": True} if self.memory else {"data_dir": str(self.directory / name)}
             config = self.directory / f"{name}.toml"
             write_private(config, settings_toml({"node": name, **where, **settings}, members))
-            self.nodes.append(self._launch(name, f"http://{address}", resp, memcached, config))
+            # These nodes are all that there is, so no running cluster will call them.
+            places = f"http://{address}", resp, memcached
+            self.nodes.append(self._launch(name, *places, config, "--founding-delay=0"))
 
     def _resp_ports(self, count: int) -> list[int]:
         asked = self._plan.resp_port
@@ -175,14 +178,16 @@ class Cluster:
             # Most likely a Redis or memcached server has them.
             return free_ports(count)
 
-    def _launch(self, name: str, url: str, resp: str, memcached: str, config: Path) -> Process:
+    def _launch(
+        self, name: str, url: str, resp: str, memcached: str, config: Path, *flags: str
+    ) -> Process:
         ours = {f"RAFTCACHE_{setting.upper()}" for setting in _OWN | self._plan.settings.keys()}
         environment = {name: value for name, value in os.environ.items() if name not in ours}
         environment |= self._plan.environment
         log = self.directory / f"{name}.log"
         with log.open("ab") as output:
             process = subprocess.Popen(
-                serve_command(config, "--until-stdin-closes"),
+                serve_command(config, "--until-stdin-closes", *flags),
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,

@@ -16,7 +16,7 @@ import structlog
 
 from raftcache.config import Settings
 from raftcache.native import core
-from raftcache.node import Node
+from raftcache.node import Node, OtherGroupsError
 from raftcache.runtime.addresses import why_not
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
@@ -58,12 +58,27 @@ async def _until_named(settings: Settings, runtime: Runtime, stop: asyncio.Event
 
 async def run(settings: Settings) -> None:
     """Serve until SIGTERM or SIGINT, then stop gracefully. Raises ``OSError`` when an address is
-    taken."""
+    taken, and ``ReleaseError`` when the cluster needs another release."""
+    try:
+        await _run(settings)
+    except OtherGroupsError as error:
+        _log.info("starting again with the number of groups of the cluster", groups=error.groups)
+        await _run(settings.model_copy(update={"groups": error.groups}))
+
+
+async def _run(settings: Settings) -> None:
     runtime = AsyncioRuntime(writer=None if core is None else core.BlockWriter())
     node = Node(settings, runtime)
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     huge_pages = HugePages(runtime)
     stop = asyncio.Event()
+    unfit: list[Exception] = []
+
+    def on_unfit(error: Exception) -> None:
+        unfit.append(error)
+        stop.set()
+
+    node.on_unfit = on_unfit
     loop = asyncio.get_running_loop()
     for name in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(name, stop.set)
@@ -81,6 +96,8 @@ async def run(settings: Settings) -> None:
         if settings.huge_pages:
             huge_pages.start()
         await stop.wait()
+        if unfit:
+            raise unfit[0]
         stop.clear()
         await node.graceful_stop.until_dispensable(stop)
         _log.info("stopping")

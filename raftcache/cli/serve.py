@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftcache.raft.log_entries import CorruptJournalError
+from raftcache.runtime.levels import ReleaseError
 
 if TYPE_CHECKING:
     from raftcache.config import Settings
@@ -133,7 +134,7 @@ def _serve(
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(run(settings))
-    except (OSError, StorageError, CorruptJournalError) as error:
+    except (OSError, StorageError, CorruptJournalError, ReleaseError) as error:
         # An address that is taken, a disk that cannot be used: for the operator, not the developer.
         print(f"raftcache serve: {error}", file=sys.stderr)
         raise typer.Exit(1) from None

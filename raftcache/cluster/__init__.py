@@ -19,7 +19,12 @@ A request passes these files, in this order:
 The others keep the cluster in order:
 
 - ``messages``: what nodes send each other, apart from Raft's own messages.
-- ``placement``: which nodes have a replica of each group.
+- ``placement``: which nodes have a replica of each group when a cluster begins.
+- ``reports``: nodes tell each other of themselves, and of the groups that they lead.
+- ``controller``: the leader of group 0 keeps the list of members, and has groups moved.
+- ``planner``: which group moves where.
+- ``hosting``: replicas come to this node and go.
+- ``removals``: nodes leave, or are told why they may not.
 - ``balancer``: hands leadership to the node that should have it.
 - ``graceful_stop``: stops a node without an interruption for clients.
 - ``script_cache``: the Lua scripts of Redis clients, on all nodes.

@@ -136,7 +136,10 @@ class PreferredLeaders:
 
     def on_lost_leadership(self, node: str) -> None:
         """``node`` lost the leadership of a group by an election."""
-        self._flapping_until[node] = self._interval + FLAPPING_FOR
+        flapping = {
+            each: until for each, until in self._flapping_until.items() if self.flapping(each)
+        }
+        self._flapping_until = flapping | {node: self._interval + FLAPPING_FOR}
 
     def flapping(self, node: str) -> bool:
         """Whether ``node`` has lost leadership a short time ago, and may lose it again."""
@@ -229,10 +232,14 @@ class Balancer:
                 return
 
     def _can_take(self, node: str, group: int) -> bool:
-        """Whether this node leads ``group``, and ``node`` could do so at once."""
-        raft = self._replicas[group].raft
+        """Whether this node leads ``group``, which is not moving, and ``node`` could do so at
+        once."""
+        replica = self._replicas.get(group)
+        if replica is None or replica.aim is not None:
+            return False
+        raft = replica.raft
         return (
-            node != self._topology.node
+            node in raft.others
             and raft.leader_ready
             and raft.accepts
             and raft.followers[node].has_room
@@ -245,7 +252,7 @@ class Balancer:
     def hand_over_all(self) -> bool:
         """Hand over every group that this node leads. False: it leads none, or no other node is
         connected."""
-        if not any(map(self._peers.connected, self._peers.options.addresses)):
+        if not self._peers.nodes:
             return False
         led = [replica.raft for replica in self._replicas.values() if replica.raft.is_leader]
         for raft in led:
@@ -273,11 +280,9 @@ class Balancer:
     def advertised_groups(self, *, recently: bool = False) -> list[int]:
         """``Service.advertised_groups``."""
         here = (self._topology.node, None)
-        return [
-            group
-            for group in sorted(self._replicas)
-            if self.advertised_leader(group) in here or (recently and self._recent(group))
-        ]
+        groups = {group for group in self._replicas if self.advertised_leader(group) in here}
+        # Their replicas may have left since; a scan is forwarded then.
+        return sorted(groups.union(filter(self._recent, self._advertised) if recently else ()))
 
     def _recent(self, group: int) -> bool:
         since, until = self._advertised.get(group, (0.0, 0.0))

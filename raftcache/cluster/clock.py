@@ -25,7 +25,6 @@ import structlog
 
 from raftcache.cluster.messages import AskTime, Time, payload, tell_all
 from raftcache.cluster.replica import Replica
-from raftcache.cluster.topology import Topology
 from raftcache.raft.peers import Peers
 from raftcache.runtime.effects import Runtime
 
@@ -56,13 +55,11 @@ class ClusterClock:
         self,
         runtime: Runtime,
         peers: Peers,
-        topology: Topology,
         replicas: Mapping[int, Replica],
     ) -> None:
         self._runtime = runtime
         self._now = runtime.now
         self._peers = peers
-        self._topology = topology
         self._replicas = replicas
         self.known = False
         """Whether this node has heard the time since it started."""
@@ -125,6 +122,7 @@ class ClusterClock:
         if now < self._due and self.known and self._doubt_s <= CLOSE_S:
             return
         self._due = now + ASK_S
+        self._heard = {node: each for node, each in self._heard.items() if now - each[0] < HEARD_S}
         if self._leads:
             self._correct(now)
         else:
@@ -133,8 +131,8 @@ class ClusterClock:
 
     def _correct(self, now: float) -> None:
         """Move the time towards a majority of wall clocks."""
-        heard = [each for each in self._heard.items() if now - each[1][0] < HEARD_S]
-        voters = self._topology.placement[0]
+        heard = self._heard.items()
+        voters = self._replicas[0].raft.voters
         others = (wall + now for node, (_, wall, _) in heard if node in voters)
         walls = sorted([self._runtime.wall(), *others])
         majority = len(voters) // 2 + 1

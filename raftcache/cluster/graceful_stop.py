@@ -1,7 +1,8 @@
 """``GracefulStop``: stops a node without an interruption for clients and without losing data.
 
 The node hands over every group that it leads. In a cluster without disks, it first waits until
-enough other nodes have the data: a restarted node gets them from there.
+enough other nodes have the data: a restarted node gets them from there. With ``leave_on_stop``
+it waits until they have taken over its groups for good.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import structlog
 
 from raftcache.cluster.balancer import Balancer
 from raftcache.cluster.messages import Demand, Leave, LeaveReply, tell_all
+from raftcache.cluster.removals import Removals
 from raftcache.cluster.replica import Replica
 from raftcache.config import Settings
 from raftcache.raft.peers import Peers
@@ -35,12 +37,14 @@ class GracefulStop:
         peers: Peers,
         replicas: Mapping[int, Replica],
         balancer: Balancer,
+        removals: Removals,
     ) -> None:
         self._settings = settings
         self._runtime = runtime
         self._peers = peers
         self._replicas = replicas
         self._balancer = balancer
+        self._removals = removals
         self._stopping = False
         self._have_data: set[str] = set()
         """Nodes that have said since the stop began that they have all of their data."""
@@ -66,9 +70,10 @@ class GracefulStop:
     async def until_dispensable(self, stop: asyncio.Event) -> None:
         """Wait until stopping this node loses no data, but at most for the setting
         ``recovery_grace``, or until ``stop`` is set (a second signal)."""
-        began = self._runtime.now()
-        deadline = began + self._settings.recovery_grace
-        told = False
+        deadline = self._runtime.now() + self._settings.recovery_grace
+        if self._settings.leave_on_stop:
+            await self._leave(stop, deadline)
+        began, told = self._runtime.now(), False
         self._announce()
         while reason := self._needed():
             tell_all(self._peers, Leave())
@@ -78,6 +83,22 @@ class GracefulStop:
             if self._runtime.now() >= deadline or stop.is_set():
                 _log.error("stopping all the same", reason=reason)
                 return
+            await asyncio.sleep(self._settings.heartbeat_interval)
+
+    async def _leave(self, stop: asyncio.Event, deadline: float) -> None:
+        """Leave the cluster. What is not done by the ``deadline`` goes on without this node."""
+        removals, now = self._removals, self._runtime.now
+        if not removals.is_member:
+            return
+        reply = await removals.leave(min(deadline, now() + self._settings.default_timeout_s))
+        if reply is None or reply.refusal is not None:
+            reason = "group 0 has no leader" if reply is None else reply.refusal
+            _log.warning("stopping without leaving the cluster", reason=reason)
+            return
+        _log.info("leaving the cluster; a second signal stops at once")
+        while removals.is_member and now() < deadline and not stop.is_set():
+            if removals.without_controller():
+                return  # the others stop as well
             await asyncio.sleep(self._settings.heartbeat_interval)
 
     def _needed(self) -> str | None:

@@ -98,7 +98,7 @@ class Leaders:
     def on_refusal(self, node: str, group: int, leader: str, hopeless: bool) -> None:
         """``node`` does not lead ``group``. It named the ``leader`` (empty: unknown), and said
         whether the group is ``hopeless``."""
-        if group not in self._replicas and leader in self._topology.placement[group]:
+        if group not in self._replicas and self._peers.connected(leader):
             self._topology.set_leader(group, leader)
         if hopeless:
             self._hopeless[group, node] = self._runtime.now() + HOPELESS_S

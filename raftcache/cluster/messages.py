@@ -1,5 +1,5 @@
 """Messages between nodes that are not Raft's: forwarded operations and their results, keys that
-were read, where clients connect and what they ask, and Lua scripts.
+were read, where clients connect and what they ask, where groups are and move to, and Lua scripts.
 
 The connections of ``raft.peers`` carry them as the bytes of a ``Payload``.
 """
@@ -11,6 +11,8 @@ import enum
 import msgspec
 
 from raftcache.raft import messages as wire
+from raftcache.raft.configuration import Configuration
+from raftcache.raft.member_list import FOR_GOOD, Profile
 from raftcache.raft.peers import Peers
 
 
@@ -151,6 +153,87 @@ class Time(msgspec.Struct, array_like=True, gc=False, tag=11):
     leads: bool
 
 
+class GroupReport(msgspec.Struct, array_like=True, gc=False):
+    """A group, as told by its leader in this ``term``. ``configuration``: the last committed one;
+    ``settled``: there is no later one. ``revision``: of the member list from which its budget
+    follows. ``copied_bytes``: how much of ``bytes`` the ``learner`` has got."""
+
+    id: int
+    term: int
+    configuration: Configuration
+    settled: bool
+    learner: str | None
+    revision: int
+    bytes: int
+    budget_bytes: int
+    copied_bytes: int
+
+
+class Report(msgspec.Struct, array_like=True, gc=False, tag=12):
+    """The sender, and the groups that it has ``led`` (``reports``). ``has_room``: on its disk.
+    ``placement``: the last committed configuration of every group that it has heard of; only in
+    its first report on a connection."""
+
+    profile: Profile
+    has_room: bool
+    led: list[GroupReport]
+    placement: list[Configuration] = []
+
+
+class Order(msgspec.Struct, array_like=True, frozen=True):
+    """The leader of ``group`` is to get from the configuration ``version`` to these ``voters``."""
+
+    group: int
+    version: int
+    voters: tuple[str, ...]
+
+
+class MoveStatus(msgspec.Struct, frozen=True):
+    """The group that moves now: its ``leader`` copies it to the node that it ``adds``, and it
+    ``drops`` another one. Without either it only gets another preferred leader."""
+
+    group: int
+    leader: str | None
+    adds: str | None
+    drops: str | None
+    copied_bytes: int
+    bytes: int
+    moves_left: int
+    """This one included."""
+    moves: int
+    seconds_left: float | None
+    """For all of them, about; ``null`` until something was copied."""
+
+
+class Plan(msgspec.Struct, array_like=True, frozen=True, tag=13):
+    """What the controller does, by this ``revision`` of the member list; or what it ``waits_for``,
+    in words."""
+
+    revision: int = 0
+    order: Order | None = None
+    move: MoveStatus | None = None
+    waits_for: str | None = None
+
+
+class Remove(msgspec.Struct, array_like=True, frozen=True, tag=14):
+    """The controller is to have ``nodes`` leave, even if groups have ``fewer_copies`` then, or have
+    to ``evict``. ``leaving``: as in ``Listed``. ``again``: this was asked before."""
+
+    nodes: tuple[str, ...]
+    fewer_copies: bool = False
+    evict: bool = False
+    leaving: int = FOR_GOOD
+    id: int = 0
+    again: bool = False
+
+
+class RemoveReply(msgspec.Struct, array_like=True, frozen=True, tag=15):
+    """The answer to the ``Remove`` with this ``id``: the nodes are leaving, or why not."""
+
+    id: int
+    refusal: str | None = None
+
+
 Message = (
     Forward
     | ForwardReply
@@ -164,6 +247,10 @@ Message = (
     | Names
     | AskTime
     | Time
+    | Report
+    | Plan
+    | Remove
+    | RemoveReply
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -187,5 +274,5 @@ def decode_payload(data: bytes) -> Message:
 def tell_all(peers: Peers, message: Message) -> None:
     """Send ``message`` to every other node that is connected."""
     told = payload(message)
-    for node in peers.options.addresses:
+    for node in peers.nodes:
         peers.send(node, told)

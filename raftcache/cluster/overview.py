@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftcache import __version__
-from raftcache.cluster.messages import GroupLoad, Load, tell_all
+from raftcache.cluster.messages import GroupLoad, Load, MoveStatus, tell_all
 from raftcache.cluster.replica import Replica
 from raftcache.cluster.service import GroupOverview, History, NodeOverview, Overview
 from raftcache.cluster.topology import Topology
@@ -115,7 +115,7 @@ class Overviews:
         """The connection to ``node`` ended."""
         self._loads.pop(node, None)
 
-    def overview(self) -> Overview:
+    def overview(self, move: MoveStatus | None, waits_for: str | None) -> Overview:
         """``Service.overview``."""
         topology = self._topology
         rates, medians, slowest = zip(*self._history, strict=True) if self._history else ((),) * 3
@@ -126,6 +126,8 @@ class Overviews:
             nodes=tuple(self._node(member.id, member.http) for member in topology.members.values()),
             groups=tuple(map(self._group, range(topology.groups))),
             history=History(STEP_S, STEPS, rates, medians, slowest),
+            move=move,
+            waits_for=waits_for,
         )
 
     def _node(self, name: str, http: str) -> NodeOverview:

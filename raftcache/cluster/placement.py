@@ -1,4 +1,5 @@
-"""The nodes that have a replica of each group: a pure function, the same on every node.
+"""The nodes that have a replica of each group when a cluster begins: a pure function, the same on
+every node. Later the ``planner`` moves them.
 
 It begins with the first nodes of the member list and adds the others one by one. So a node added at
 the end of the list takes its share, and nothing else moves. Leaders are spread as evenly as whole

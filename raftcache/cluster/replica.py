@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from raftcache import __version__
 from raftcache.cache import Machine, Restoring
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.ops import Configure, Result, Status
@@ -37,6 +38,7 @@ from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
+from raftcache.runtime.levels import LEVEL, ReleaseError, mismatch, releases_of
 from raftcache.runtime.turn import PROPOSE
 
 if TYPE_CHECKING:
@@ -65,7 +67,8 @@ class ReplicaOptions(NamedTuple):
     """Settings of a replica."""
 
     configure: Configure
-    """Settings of the state machine, which this node writes into the log when it leads."""
+    """Settings of the state machine, which this node writes into the log when it leads; the budget
+    and the level follow from the list of members."""
     raft: RaftOptions
     touch_interval_s: float
     """Time after which keys that were read get a log entry of their own, if no write takes them."""
@@ -86,13 +89,19 @@ class Host(Protocol):
     clock: ClusterClock
     touches: TokenBucket
     """Limits the touches that all groups of the node may note."""
+    group_metrics: dict[int, GroupMetrics]
 
     def on_group_change(self, group: int) -> None:
         """The leader of ``group`` as this node sees it, or its readiness, may have changed."""
         ...
 
-    def cluster_id(self) -> str:
-        """The id for the log of group 0, which has none yet; empty: it is too early for one."""
+    def cluster(self, settings: Configure) -> tuple[str, bytes]:
+        """The cluster's id and its list of members, for the log of group 0, which has these
+        ``settings`` now. Empty: it is too early for them."""
+        ...
+
+    def on_wrong_release(self, error: ReleaseError) -> None:
+        """A group has gone on to a level that this release does not speak."""
         ...
 
 
@@ -102,7 +111,11 @@ class Replica:
     def __init__(self, group: int, host: Host, log: Log, options: ReplicaOptions) -> None:
         self.id = group
         self.machine = Machine(table_type=options.table_type)
-        self.metrics = GroupMetrics()
+        self.metrics = host.group_metrics[group]
+        self.serves = False
+        """Whether clients' requests come here (``hosting``)."""
+        self.aim: tuple[str, ...] | None = None
+        """The voters that this leader is to give its group (``controller``)."""
         self._host = host
         self._runtime = runtime = host.runtime
         self._topology = host.topology
@@ -126,8 +139,8 @@ class Replica:
         """Time at which this node began to lead, while it does."""
         self._scans = Scans(runtime, lambda: self.machine)
         self._locks = LockTable(runtime, lambda: self.machine, self.take)
-        nodes = host.topology.placement[group]
-        self.raft = RaftGroup(group, nodes, options.raft, log, self, host.peers)
+        expected = host.topology.configurations[group]
+        self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
 
     # -- the state machine, as ``raft`` sees it
 
@@ -137,11 +150,22 @@ class Replica:
         """Apply the log entry at ``index``. If this node has ``proposed`` it, the results of each
         of its batches."""
         machine = self.machine
+        if machine.settings.release > LEVEL:
+            self._refuse_level()
+            return []
         results = machine.apply_payload(data, proposed)
         self.clock.reach(machine.time_ms)
         if self._locks.waiting:
             self._locks.release()
         return results
+
+    def _refuse_level(self) -> None:
+        """Stop the node: it would not do what other replicas do."""
+        needed = releases_of(self.machine.settings.release)
+        self.close()
+        self._host.on_wrong_release(
+            ReleaseError(mismatch(self._topology.node, __version__, needed))
+        )
 
     def snapshot(self) -> Iterator[bytes]:
         """The state as it is now."""
@@ -167,7 +191,9 @@ class Replica:
     def take(self, batch: Batch) -> None:
         """Apply or answer ``batch``. It ends as ``NOT_APPLIED`` if only the leader can do that, and
         this node does not lead."""
-        if batch.kind is Kind.WRITE:
+        if self.raft.closed:
+            batch.end_attempt(Outcome.NOT_APPLIED)
+        elif batch.kind is Kind.WRITE:
             self._write(batch)
         elif batch.kind is Kind.TRANSFER:
             self._transfer(batch)
@@ -352,6 +378,9 @@ class Replica:
 
     def _answer(self, batch: Batch, now_ms: int) -> None:
         """Answer a batch of reads from the present state."""
+        if self.raft.closed:
+            batch.end_attempt(Outcome.NOT_APPLIED)
+            return
         if batch.max_staleness_s is None and batch.kind is Kind.STALE_READ:
             pass  # what a transaction is about to replace is only old
         elif self._locked:
@@ -446,9 +475,16 @@ class Replica:
 
     def _tell_leader(self) -> None:
         """Say who leads; nobody if it is useless to wait for one."""
-        self._topology.set_leader(
-            self.id, None if self.raft.no_leader_expected else self.raft.leader
-        )
+        if self.serves:
+            leader = None if self.raft.no_leader_expected else self.raft.leader
+            self._topology.set_leader(self.id, leader)
+
+    def serve(self, serves: bool) -> None:
+        """Clients' requests come here from now on, or no longer."""
+        self.serves, self.aim = serves, None
+        self._tell_leader()
+        if not serves and self._topology.leaders[self.id] == self._topology.node:
+            self._topology.set_leader(self.id, None)
 
     def on_timer(self) -> None:
         """Called every half heartbeat."""
@@ -469,8 +505,8 @@ class Replica:
             self._recency.forget()
 
     def _lead(self) -> None:
-        """Write into the log what only a leader does: settings, keys that were read, and the time
-        when an entry of the cache is due to expire."""
+        """Write into the log what only a leader does: settings, other voters, keys that were
+        read, and the time when an entry of the cache is due to expire."""
         settings, wanted = self.machine.settings, self._wanted_settings()
         if settings != reconfigured(settings, wanted) or buggify("settings written again"):
             if not self._configuring:
@@ -478,7 +514,12 @@ class Replica:
                 configure = Batch(self.id, Kind.WRITE, self._configured)
                 configure.ops = CommandBatch([wanted])
                 self._write(configure)
-        elif self._recency.due or buggify("entry without operations"):
+            return
+        if settings.revision == self._topology.member_list.revision:
+            self.raft.reconfiguration.advance(self.aim)  # the budget fits the nodes to come
+        if not self.raft.accepts:
+            return  # it hands over
+        if self._recency.due or buggify("entry without operations"):
             self._propose(())
         elif not self._small and not self._large and not self._in_flight.in_flight:
             deadline = self.machine.next_deadline_ms()
@@ -486,10 +527,20 @@ class Replica:
                 self._propose(())
 
     def _wanted_settings(self) -> Configure:
-        cluster_id = self.machine.settings.cluster_id
-        if self.id == 0 and not cluster_id:
-            cluster_id = self._host.cluster_id()
-        return replace(self._options.configure, cluster_id=cluster_id)
+        settings, members = self.machine.settings, self._topology.member_list
+        if members.revision < settings.revision:  # an earlier leader has known more
+            budget_bytes = settings.given_budget_bytes or settings.budget_bytes
+        else:
+            budget_bytes = self._topology.budget_bytes((*self.raft.voters, *(self.aim or ())))
+        cluster_id, listed = self._host.cluster(settings) if self.id == 0 else ("", b"")
+        return replace(
+            self._options.configure,
+            budget_bytes=budget_bytes,
+            release=max(settings.release, members.level),
+            revision=max(settings.revision, members.revision),
+            cluster_id=cluster_id,
+            members=listed,
+        )
 
     def _configured(self, _batch: Batch, _outcome: Outcome, _results: Results) -> None:
         self._configuring = False
@@ -506,6 +557,12 @@ class Replica:
         """Stop. Waiting batches end as not applied."""
         self._refuse_waiting()
         self.raft.close()
+        self._scans.closed = True
+        self._locks.give_back(all_of_them=True)
+
+    def discard(self) -> None:
+        """Give up the state, after ``close``. ``Cache.tidy`` frees it little by little."""
+        self.install(Machine(table_type=self._options.table_type))
 
 
 def _fitting(ops: CommandBatch, work: Work, left: int) -> tuple[int, int]:

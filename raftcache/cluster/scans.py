@@ -35,6 +35,8 @@ class Scans:
     def __init__(self, runtime: Runtime, machine: Callable[[], Machine]) -> None:
         self._runtime = runtime
         self._machine = machine
+        self.closed = False
+        """Whether the replica was closed, and may have lost its keys."""
         self._used_at = 0.0
         self._waiting: list[Batch] = []
         self._next: list[Batch] = []
@@ -98,6 +100,9 @@ class Scans:
             if number % MATCHED_AT_LEAST == 0 and turn.over:
                 turn.later(partial(self._match, batch, walk, found, matches, keys), long=True)
                 return
+        if self.closed:
+            batch.end_attempt(Outcome.NOT_APPLIED)
+            return
         value = encode_keys(keys)
         result = Result(Status.OK, value=value, number=walk.place)
         batch.end_attempt(Outcome.APPLIED, Results([result]))

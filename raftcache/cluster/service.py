@@ -19,6 +19,7 @@ import msgspec
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Atomic, Get, Once, Read, Result, Status, Write
 from raftcache.cluster.batches import Finish, HungUp
+from raftcache.cluster.messages import MoveStatus, Remove, RemoveReply
 from raftcache.cluster.script_cache import ScriptStore
 from raftcache.cluster.service_names import ServiceNames
 from raftcache.cluster.topology import Topology
@@ -48,6 +49,22 @@ class MemberStatus(msgspec.Struct, frozen=True):
     self: bool
     reason: str | None = None
     """The reason why it is not connected, as far as known."""
+    zone: str | None = None
+    release: str | None = None
+    leaving: bool = False
+    """Whether it is being removed."""
+
+
+class Placement(msgspec.Struct, frozen=True):
+    """Where a group is, as this node has heard last."""
+
+    group: int
+    replicas: tuple[str, ...]
+    """The preferred leader first."""
+    leader: str | None
+    bytes: int
+    shares_zone: bool
+    """Whether two of its replicas are in one zone."""
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
@@ -94,10 +111,20 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """Why the node is not ready; ``None`` when it is."""
     members: tuple[MemberStatus, ...]
     groups: tuple[GroupStatus, ...]
+    """Those with a replica on this node."""
     slot_ranges: tuple[tuple[int, int, int], ...]
     """(first slot, last slot, group), in slot order, covering all 16384."""
     clock_error_s: float = 0.0
     """Lead of the machine's clock over the cluster's time."""
+    placement: tuple[Placement, ...] = ()
+    """All groups."""
+    replication: int = 0
+    """The copies that each group should have, if there are so many members."""
+    level: int = 0
+    """The level of releases at which the cluster works."""
+    move: MoveStatus | None = None
+    waits_for: str | None = None
+    """Why groups that should move do not."""
 
 
 class NodeOverview(msgspec.Struct, frozen=True):
@@ -151,6 +178,9 @@ class Overview(msgspec.Struct, frozen=True):
     nodes: tuple[NodeOverview, ...]
     groups: tuple[GroupOverview, ...]
     history: History
+    move: MoveStatus | None = None
+    waits_for: str | None = None
+    """Both as in ``ClusterStatus``."""
 
 
 class Service(Protocol):
@@ -302,10 +332,17 @@ class Service(Protocol):
         it knows of the cluster may be wrong by now."""
         ...
 
-    def force_recovery(self) -> list[int]:
+    def remove_nodes(self, asked: Remove, deadline: float) -> asyncio.Future[RemoveReply | None]:
+        """Have members leave. The answer comes when that is in the log, or refused; their groups
+        move afterwards. ``None``: none has come, ask again."""
+        ...
+
+    def force_recovery(self, without: Sequence[str] = (), only: Sequence[int] = ()) -> list[int]:
         """Let this node lead groups with the data that it has. For operators, when too many nodes
-        have lost theirs to elect a leader. Writes that only the lost nodes had are gone. Returns
-        the groups."""
+        have lost theirs to elect a leader. Writes that only the lost nodes had are gone. Groups
+        with a replica on a node in ``without`` go on with this one alone, empty if none of theirs
+        is left, until they get new copies. ``only``: these groups, if any are named. Returns the
+        groups. Raises ``ValueError`` when ``without`` has this node, or one that is no member."""
         ...
 
     def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:

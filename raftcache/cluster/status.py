@@ -2,45 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
+from typing import Protocol
 
 from raftcache import __version__
 from raftcache.cluster.balancer import Balancer
-from raftcache.cluster.clock import ClusterClock
-from raftcache.cluster.replica import Replica
-from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus
-from raftcache.cluster.topology import Topology
-from raftcache.raft.peers import Peers
+from raftcache.cluster.controller import Controller
+from raftcache.cluster.hosting import Home
+from raftcache.cluster.planner import crowding
+from raftcache.cluster.removals import Removals
+from raftcache.cluster.reports import Reports
+from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus, Placement
+
+
+class Parts(Home, Protocol):
+    """The node."""
+
+    balancer: Balancer
+    controller: Controller
+    removals: Removals
+    reports: Reports
+
+    def id_stored(self) -> bool:
+        """Whether the cluster's id is on its disk, if it has one."""
+        ...
 
 
 class StatusPage:
-    """The status of one node. ``replicas``: the replicas on it, by group; ``id_stored``: whether
-    the cluster's id is on its disk, if it has one."""
+    """The status of one node."""
 
-    def __init__(
-        self,
-        peers: Peers,
-        topology: Topology,
-        replicas: Mapping[int, Replica],
-        balancer: Balancer,
-        clock: ClusterClock,
-        id_stored: Callable[[], bool],
-    ) -> None:
-        self._peers = peers
-        self._topology = topology
-        self._replicas = replicas
-        self._balancer = balancer
-        self._clock = clock
-        self._id_stored = id_stored
+    def __init__(self, node: Parts) -> None:
+        self._node = node
+        self._peers = node.peers
+        self._topology = node.topology
+        self._replicas = node.replicas
+        self._clock = node.clock
 
     def not_ready(self) -> str | None:
         """``Service.not_ready``."""
-        if self._balancer.stopping:
+        if self._node.balancer.stopping:
             return "the node is stopping"
         membership = self._peers.membership
         if not membership.cluster_id:
-            return membership.waits_for + self._unreached(self._peers.options.addresses)
-        if not self._id_stored():
+            return membership.waits_for + self._unreached(self._peers.others)
+        if not self._node.removals.is_member:
+            return self.no_member()
+        if not self._node.id_stored():
             # Started again without it, this node would need a majority of the others to tell it.
             return "the node has not stored yet which cluster it belongs to"
         if not self._peers.start_known:
@@ -62,6 +69,20 @@ class StatusPage:
             return "the node has not heard the cluster's time yet"
         return None
 
+    def no_member(self) -> str:
+        """Why this node is not on the list."""
+        removed = dict(self._topology.member_list.removed).get(self._topology.node, 0)
+        if removed >= self._peers.membership.incarnation:
+            return "the node was removed from its cluster: stop it. Started again, it joins again"
+        reason = self._node.removals.without_controller()
+        return f"the node is no member yet{f'; {reason}' if reason else ''}"
+
+    def waits_for(self) -> str | None:
+        """``ClusterStatus.waits_for``."""
+        known = self._topology.member_list.revision > 0
+        stuck = self._node.removals.without_controller() if known else None
+        return stuck or self._node.controller.plan.waits_for
+
     def _unreached(self, nodes: Iterable[str]) -> str:
         """The end of a sentence: which of these nodes are not connected, and why."""
         reasons = [
@@ -82,6 +103,9 @@ class StatusPage:
                 member.id == node or connected(member.id),
                 member.id == node,
                 None if member.id == node else self._peers.unreached(member.id),
+                member.zone or None,
+                member.release or None,
+                self._topology.listed[member.id].leaving > 0,
             )
             for member in self._topology.members.values()
         )
@@ -96,7 +120,19 @@ class StatusPage:
             groups=tuple(self._group(group) for group in self._replicas),
             clock_error_s=round(self._clock.error_s(), 3),
             slot_ranges=self._topology.slots.ranges(),
+            placement=tuple(map(self._placement, range(self._topology.groups))),
+            replication=self._topology.member_list.replication,
+            level=self._topology.member_list.level,
+            move=self._node.controller.plan.move,
+            waits_for=self.waits_for(),
         )
+
+    def _placement(self, group: int) -> Placement:
+        topology, reports = self._topology, self._node.reports
+        voters, led = topology.placement[group], reports.led(group)
+        zones = (topology.members[node].zone for node in voters if node in topology.members)
+        leader = None if led is None else led[0]
+        return Placement(group, voters, leader, reports.size_of(group), crowding(zones) > 0)
 
     def _group(self, group: int) -> GroupStatus:
         replica = self._replicas[group]

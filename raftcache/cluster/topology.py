@@ -7,65 +7,93 @@ listens for changes, and keeps no copy.
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
-from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
+from raftcache.raft.configuration import Configuration
+from raftcache.raft.member_list import Founding, Listed, MemberList, Profile
+from raftcache.runtime.levels import LOWEST_LEVEL
 
 
 class Topology:
-    """The cluster as the node ``node`` knows it."""
+    """The cluster as the node ``me`` knows it. ``seeds``: its setting ``members``. Until it hears
+    more, these are the members, and groups are where ``founding`` puts them."""
 
-    def __init__(self, node: str, members: Sequence[Member], groups: int, replication: int) -> None:
-        self.node = node
-        self.members = {member.id: member for member in members}
-        """All nodes by id, this one included, in the same order everywhere."""
+    def __init__(self, me: Profile, seeds: Sequence[Member], founding: Founding) -> None:
+        self.node, self.me = me.id, me
+        self.groups = groups = founding.groups
+        """Number of groups."""
         self.slots = SlotMap(groups)
-        self.placement = place_groups(groups, tuple(self.members), replication)
-        """The nodes that have a replica of each group, its preferred leader first."""
+        self.placement = [*place_groups(groups, founding.members, founding.replication)]
+        """The nodes that have a replica of each group, its preferred leader first, as far as this
+        node has heard. If that is old, a request takes one more hop."""
+        self.configurations = [Configuration(0, voters) for voters in self.placement]
+        """The same with versions."""
         self.leaders: list[str | None] = [None] * groups
         """The leader of each group; ``None``: not known. ``set_leader`` changes it."""
         self._terms = [0] * groups
         """The highest term in which some node has said that it leads the group."""
         self._listeners: list[Callable[[int], object]] = []
+        self._seeds = {member.id: member.model_dump() for member in seeds}
+        hosted = Counter(chain.from_iterable(self.placement))
+        first = (Listed(Profile(**seed), max(1, hosted[n])) for n, seed in self._seeds.items())
+        self.set_member_list(MemberList(0, (*first,), founding.replication, LOWEST_LEVEL))
 
-    @property
-    def groups(self) -> int:
-        """Number of groups."""
-        return len(self.placement)
+    # -- members
 
-    @property
-    def layout(self) -> dict[str, Any]:
-        """The settings that must be the same on all nodes. Addresses may change."""
-        return {
-            "members": [*self.members],
-            "groups": self.groups,
-            "replication": len(self.placement[0]),
-        }
+    def set_member_list(self, member_list: MemberList) -> None:
+        """Go by this list from now on."""
+        self.member_list = member_list
+        self.listed = {each.profile.id: each for each in member_list.members}
+        """Its entries, by id."""
+        self.members = {name: self._reached(each.profile) for name, each in self.listed.items()}
+        """All members by id, with the addresses that count here (``raft.addresses``). This node is
+        one of them, unless it is joining or was removed."""
+        self._addresses: dict[str, dict[str, tuple[str, int]]] = {}
 
-    @property
-    def digest(self) -> str:
-        """A hash of ``layout``. Nodes refuse connections and data directories with another one."""
-        agreed = msgspec.json.encode([*self.layout.values()])
-        return hashlib.blake2b(agreed, digest_size=16).hexdigest()
+    def _reached(self, profile: Profile) -> Profile:
+        if profile.id == self.node:
+            return self.me
+        return (
+            profile if profile.own_address else replace(profile, **self._seeds.get(profile.id, {}))
+        )
+
+    def addresses(self, port: str) -> dict[str, tuple[str, int]]:
+        """Host and port of every member that has this ``port``: ``peer``, ``http``, ``resp`` or
+        ``memcached``."""
+        if port not in self._addresses:
+            found = {name: getattr(member, port) for name, member in self.members.items()}
+            self._addresses[port] = {name: split_address(at) for name, at in found.items() if at}
+        return self._addresses[port]
+
+    # -- groups
+
+    def on_committed(self, group: int, configuration: Configuration) -> None:
+        """``configuration`` is committed in ``group``. The one with the highest version counts."""
+        if configuration.version > self.configurations[group].version:
+            self.configurations[group], self.placement[group] = configuration, configuration.voters
 
     @property
     def most_hosted(self) -> int:
-        """The largest number of groups that a node has."""
-        return max(Counter(chain.from_iterable(self.placement)).values())
+        """The largest number of groups that a node has, or is about to have."""
+        return max(each.shares for each in self.member_list.members)
 
-    def addresses(self, port: str) -> dict[str, tuple[str, int]]:
-        """Host and port of every node that has this ``port``: ``peer``, ``http``, ``resp`` or
-        ``memcached``."""
-        found = {name: getattr(member, port) for name, member in self.members.items()}
-        return {name: split_address(address) for name, address in found.items() if address}
+    def memory_bytes(self, node: str) -> int:
+        """The memory that ``node`` has for entries; that of this one if it has not said yet."""
+        entry = self.listed.get(node)
+        return (entry and entry.profile.memory_bytes) or self.me.memory_bytes
+
+    def budget_bytes(self, nodes: Iterable[str]) -> int:
+        """The budget of a group on these nodes: the smallest share that one of them has for it."""
+        listed = self.listed
+        shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)
+        return max(1, min(shares, default=self.me.memory_bytes // self.most_hosted))
 
     # -- leaders
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Annotated
 
 from pydantic_settings import BaseSettings
 
 from raftcache.config.kinds import (
+    Addresses,
     Directory,
     Duration,
     Identifier,
@@ -23,22 +25,40 @@ from raftcache.config.kinds import (
     Size,
     Switch,
     Whole,
+    Zone,
     setting,
 )
-from raftcache.config.limits import MAX_GROUPS, Limits
+from raftcache.config.limits import MAX_GROUPS, Limits, usual_groups
 
 
 class Declaration(BaseSettings, Limits):
     """The settings, each checked on its own. Durations are in seconds, sizes in bytes. Those of
     requests are in ``Limits``."""
 
-    node: Identifier = setting("Cluster", "Id of this node, one of the members.")
+    node: Identifier = setting(
+        "Cluster",
+        "Id of this node. One that is none of the members joins their cluster.",
+        default_factory=socket.gethostname,
+        shown_default="the host name",
+    )
     members: Members = setting(
         "Cluster",
-        "All nodes of the cluster, in the same order on every node. In TOML a [[members]] table for"
-        " each, with id, peer, http and, to serve clients of Redis and memcached, resp and"
-        " memcached.",
+        "The nodes that begin the cluster, in the same order on each of them. Other nodes find the"
+        " cluster through these. In TOML a [[members]] table for each, with id, peer, http and, to"
+        " serve clients of Redis and memcached, resp and memcached.",
         min_length=1,
+    )
+    address: Addresses = setting(
+        "Cluster",
+        "Where other nodes and clients reach this node, as in members: peer/http/resp/memcached.",
+        default=None,
+        shown_default="as in members, else the host name with the ports 7000, 8000, 6379 and 11211",
+    )
+    zone: Zone = setting(
+        "Cluster",
+        "Name of the rack or data centre of this node. No two copies of a group are in one zone"
+        " while there are enough zones.",
+        default=None,
     )
     cluster: Identifier = setting(
         "Cluster",
@@ -47,19 +67,39 @@ class Declaration(BaseSettings, Limits):
     )
     groups: Whole = setting(
         "Cluster",
-        "Number of Raft groups; each holds a part of the keys. The same on every node.",
-        default_factory=lambda fields: len(fields.get("members", "123")),
-        shown_default="as many as members",
+        "Number of Raft groups; each holds a part of the keys. Fixed when the cluster begins. Its"
+        " memory grows with more nodes up to groups times replication of them.",
+        default_factory=lambda fields: usual_groups(len(fields.get("members", "123"))),
+        shown_default="as the cluster has; for a new one the least multiple of the members from 6",
         ge=1,
         le=MAX_GROUPS,
     )
     replication: Whole = setting(
         "Cluster",
-        "Number of nodes that hold a copy of each group. Best an odd number: with 3 copies one node"
-        " may fail, with 5 two. The same on every node.",
-        default_factory=lambda fields: min(3, len(fields.get("members", "123"))),
-        shown_default="3, or the number of members when that is less",
+        "Number of nodes that hold a copy of each group, if there are so many. Best an odd number:"
+        " with 3 copies one node may fail, with 5 two. A new value counts once most nodes have it.",
+        default=3,
         ge=1,
+    )
+    heal_after: Duration = setting(
+        "Cluster",
+        "How long a node may be away before the others take over its groups, where they have room;"
+        " 0 means for ever.",
+        default=600.0,
+        ge=0,
+    )
+    leave_on_stop: Switch = setting(
+        "Cluster",
+        "Leave the cluster before stopping, as by raftcache remove-node. For nodes that never come"
+        " back, such as containers that are scaled down.",
+        default=False,
+    )
+    founding_delay: Duration = setting(
+        "Cluster",
+        "How long members without data wait for a running cluster to call them before they begin a"
+        " new one.",
+        default=1.0,
+        ge=0,
     )
     secret: str | None = setting(
         "Cluster",
@@ -293,8 +333,9 @@ class Declaration(BaseSettings, Limits):
 
     recovery_grace: Duration = setting(
         "Network",
-        "With memory only: how long a node that stops waits for nodes that have restarted and still"
-        " copy their data from it. A second signal stops it at once.",
+        "How long a node that stops waits for others that still copy its data: with memory for"
+        " those that have restarted, with leave_on_stop for those that take over its groups. A"
+        " second signal stops it at once.",
         default=30.0,
         ge=0,
     )

@@ -14,7 +14,7 @@ from pydantic_settings import NoDecode
 from raftcache.config.units import format_duration, format_size, parse_duration, parse_size
 
 _HOST_NAME: Final = r"\*|\.?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*"
-_IDENTIFIER: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+IDENTIFIER: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,21 @@ def _size(value: object) -> object:
     return value if type(value) is int else parse_size(_text(value))
 
 
+def split_addresses(text: str) -> dict[str, str]:
+    """The addresses in ``peer/http/resp/memcached``, by these names. The last two may be missing or
+    empty."""
+    peer, http, resp, memcached = (part.strip() for part in [*text.split("/", 3), "", "", ""][:4])
+    optional = {"resp": resp, "memcached": memcached}
+    return {"peer": peer, "http": http} | {name: each for name, each in optional.items() if each}
+
+
+def _addresses(value: object) -> object:
+    if value is not None:
+        for address in split_addresses(_text(value)).values():
+            split_address(address)
+    return value
+
+
 def _members(value: object) -> object:
     """Members from text such as ``n1=host:peer/host:http,n2=...``. TOML has a list already."""
     if not isinstance(value, str):
@@ -63,12 +78,7 @@ def _members(value: object) -> object:
     members = []
     for part in filter(None, (part.strip() for part in value.split(","))):
         identifier, _, addresses = part.partition("=")
-        peer, _, clients = addresses.partition("/")
-        http, _, others = clients.partition("/")
-        resp, _, memcached = others.partition("/")
-        member = {"id": identifier.strip(), "peer": peer.strip(), "http": http.strip()}
-        optional = {"resp": resp.strip(), "memcached": memcached.strip()}
-        members.append(member | {name: value for name, value in optional.items() if value})
+        members.append({"id": identifier.strip()} | split_addresses(addresses))
     if not members:
         raise ValueError("no members")
     return members
@@ -119,6 +129,10 @@ MEMBERS: Final = Kind(
     "id=peer-host:port/http-host:port or id=peer-host:port/http-host:port/redis-host:port for each"
     " node, separated by commas; /memcached-host:port may follow",
 )
+ADDRESSES: Final = Kind(
+    "ADDRESSES",
+    "peer-host:port/http-host:port; /redis-host:port and /memcached-host:port may follow",
+)
 NAMES: Final = Kind(
     "NAMES", "names such as cache.example.com, .example.com or *, separated by commas"
 )
@@ -128,9 +142,11 @@ PREFIXES: Final = Kind(
 )
 NODE: Final = Kind("ID", "1 to 63 letters, digits, dots, dashes and underscores")
 
-Identifier = Annotated[str, Field(pattern=f"^{_IDENTIFIER}$"), NODE]
+Identifier = Annotated[str, Field(pattern=f"^{IDENTIFIER}$"), NODE]
 Address = Annotated[str, BeforeValidator(_address), ADDRESS]
 OptionalAddress = Annotated[Address | None, ADDRESS]
+Addresses = Annotated[str | None, BeforeValidator(_addresses), ADDRESSES]
+Zone = Annotated[str | None, Field(pattern=f"^{IDENTIFIER}$"), Kind("NAME", NODE.should_be)]
 Duration = Annotated[float, BeforeValidator(_duration), Field(allow_inf_nan=False), DURATION]
 """Seconds."""
 Size = Annotated[int, BeforeValidator(_size), SIZE]

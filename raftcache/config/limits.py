@@ -10,6 +10,8 @@ from pydantic_settings import SettingsConfigDict
 from raftcache.config.kinds import Duration, Size, Whole, setting
 
 MAX_GROUPS: Final = 1024
+LEAST_GROUPS: Final = 6
+"""With so many groups and three copies, every further node adds memory up to six nodes."""
 MAX_ATOMIC_OPERATIONS: Final = 4096
 """Operations that a replica applies as one: it does nothing else meanwhile, about 10 ms. A longer
 transaction is done in slices (``cluster.slices``)."""
@@ -138,3 +140,8 @@ class Limits(BaseModel):
         """Bytes of the largest request or reply."""
         value = self.max_value_bytes + self.max_key_bytes
         return max(self.max_batch_bytes, self.max_answer_bytes, value)
+
+
+def usual_groups(members: int) -> int:
+    """The groups of a cluster that begins with so many members: all lead equally many."""
+    return -(-LEAST_GROUPS // members) * members

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -10,11 +11,12 @@ from pydantic import model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from raftcache.config.declaration import Declaration
-from raftcache.config.kinds import DURATION, Member, show, split_address
+from raftcache.config.kinds import DURATION, Member, show, split_address, split_addresses
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.units import format_size
 
 ENV_PREFIX: Final = "RAFTCACHE_"
+_USUAL_PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}
 _LOOPBACK: Final = re.compile(r"127\.\d+\.\d+\.\d+|::1|localhost")
 
 
@@ -45,18 +47,35 @@ class Settings(Declaration):
     @property
     def host_names(self) -> tuple[str, ...]:
         """Host names that requests may be addressed to."""
-        addresses = [member.http for member in self.members] + [self.http_bind or self.me.http]
+        addresses = [member.http for member in (*self.members, self.me)]
+        addresses.append(self.http_bind or self.me.http)
         hosts = (split_address(address)[0] for address in addresses)
-        return (*self.member_ids, *hosts, *self.allowed_hosts)
+        return (self.node, *self.member_ids, *hosts, *self.allowed_hosts)
 
     @property
     def me(self) -> Member:
-        """The member that is this node."""
-        return next(member for member in self.members if member.id == self.node)
+        """This node, with its addresses."""
+        if self.address is not None:
+            return Member(id=self.node, **split_addresses(self.address))
+        listed = next((member for member in self.members if member.id == self.node), None)
+        if listed is not None:
+            return listed
+        usual = {name: f"{socket.gethostname()}:{port}" for name, port in _USUAL_PORTS.items()}
+        return Member(id=self.node, **usual)
+
+    @property
+    def groups_given(self) -> bool:
+        """Whether ``groups`` is set. If not, the cluster's number counts."""
+        return "groups" in self.model_fields_set
+
+    @property
+    def own_address(self) -> bool:
+        """Whether this node's addresses are not from ``members``."""
+        return self.address is not None or self.node not in self.member_ids
 
     @property
     def member_ids(self) -> tuple[str, ...]:
-        """Ids of all members, in order."""
+        """Ids of ``members``, in order."""
         return tuple(member.id for member in self.members)
 
     @property
@@ -124,41 +143,52 @@ def _seconds(value: float) -> str:
     return show(DURATION, value)
 
 
-def _member_problems(s: Declaration) -> Iterator[str]:
+def _member_problems(s: Settings) -> Iterator[str]:
     for what in ("id", "peer", "http", "resp", "memcached"):
         values = [value for member in s.members if (value := getattr(member, what)) is not None]
         for value in sorted({value for value in values if values.count(value) > 1}):
             yield f"members: {what} {value} appears more than once; each member needs its own"
     for member in s.members:
-        if member.peer == member.http:
-            yield f"members: {member.id} has {member.peer} for both peer and http; use two ports"
-        if member.resp in (member.peer, member.http):
-            yield f"members: {member.id} has {member.resp} for resp and more; use two ports"
-        if member.memcached and member.memcached in (member.peer, member.http, member.resp):
-            where = member.memcached
-            yield f"members: {member.id} has {where} for memcached and more; use two ports"
-    ids = [member.id for member in s.members]
-    if s.node not in ids:
-        yield f"node: {s.node!r}; it should be one of the members: {', '.join(ids)}"
-    if s.replication > len(s.members):
+        yield from _port_problems("members", member)
+    if s.address is not None:
+        yield from _port_problems("address", s.me)
+    if _lacks_address(s):
         yield (
-            f"replication: {s.replication}; it should be at most the number of members"
-            f" ({len(s.members)})"
+            f"node: {s.node!r}; it should be one of the members: {', '.join(s.member_ids)}. To join"
+            " them on this machine it needs an address"
         )
 
 
-def _access_problems(s: Declaration) -> Iterator[str]:
+def _lacks_address(s: Settings) -> bool:
+    """Whether the node would join a cluster on loopback with the usual ports of its host."""
+    local = not _beyond_loopback(member.peer for member in s.members)
+    return local and s.address is None and s.node not in s.member_ids
+
+
+def _port_problems(setting: str, member: Member) -> Iterator[str]:
+    has = f"{setting}: {member.id} has"
+    if member.peer == member.http:
+        yield f"{has} {member.peer} for both peer and http; use two ports"
+    if member.resp in (member.peer, member.http):
+        yield f"{has} {member.resp} for resp and more; use two ports"
+    if member.memcached and member.memcached in (member.peer, member.http, member.resp):
+        yield f"{has} {member.memcached} for memcached and more; use two ports"
+
+
+def _access_problems(s: Settings) -> Iterator[str]:
     """Nobody on another machine may connect without secret or password. Who needs a password to
     read a key must not get it at the peer port either."""
-    outside = _beyond_loopback([*(member.peer for member in s.members), s.peer_bind])
-    if s.secret is None and (outside or (s.password is not None and len(s.members) > 1)):
+    if _lacks_address(s):
+        return
+    own = s.me
+    outside = _beyond_loopback([*(member.peer for member in (*s.members, own)), s.peer_bind])
+    if s.secret is None and (outside or (s.password is not None and s.member_ids != (s.node,))):
         reason = f"other machines can reach {outside[0]}" if outside else "there is a password"
         yield (
             f"secret: not given; it should be, because {reason} (set RAFTCACHE_SECRET, or secret in"
             " the TOML file)"
         )
-    own = next((member for member in s.members if member.id == s.node), None)
-    if own is None or s.password is not None or s.open:
+    if s.password is not None or s.open:
         return
     for_clients = (
         s.http_bind or own.http,

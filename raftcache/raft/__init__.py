@@ -28,6 +28,7 @@ The rest of a group:
 - ``election``: who campaigns and when, pre-votes, votes, and promises to vote for nobody.
 - ``pysyncobj``: elections, votes and truncations, decided by PySyncObj. Nothing else knows it.
 - ``leadership_transfer``: a leader hands over to another replica.
+- ``configuration``: the replicas that vote. ``reconfiguration``: a leader changes them.
 - ``clock``: the time of the group, passed on from leader to leader.
 - ``log_trimming``: how much of the log stays in memory.
 - ``snapshot_transfer``: InstallSnapshot, for a follower that needs entries the log no longer has.
@@ -38,7 +39,9 @@ The rest of a group:
 Shared by all groups of a node:
 
 - ``peers``: one connection to each other node, for all groups.
+- ``addresses``: which nodes these are, and where.
 - ``handshake``, ``encryption``: who may connect, and how frames are protected.
 - ``messages``: the messages between nodes and their encoding.
 - ``membership``: which cluster a node belongs to, and the latest start of every node.
+- ``member_list``: the nodes of the cluster.
 """

@@ -38,6 +38,8 @@ SMALL_BATCH_WAIT_S: Final = 0.001
 loopback with 50 clients: 9 % less CPU time for each read."""
 LARGE_OPERATIONS: Final = 64
 """A batch with at least so many operations is large, and does not wait for more."""
+MAX_ORDERS: Final = 256
+"""Sets of replicas whose order a node remembers. Those of nodes that have left are forgotten."""
 
 
 class BatchLimits(NamedTuple):
@@ -97,6 +99,8 @@ class DispatchWindow:
 
     def order_of(self, nodes: Sequence[str]) -> AskOrder:
         """The order in which to ask ``nodes``, the other replicas of a group."""
+        if len(self._orders) >= MAX_ORDERS:
+            del self._orders[next(iter(self._orders))]
         return self._orders.setdefault(tuple(sorted(nodes)), AskOrder(nodes))
 
     def may_leave(self, *, large: bool) -> bool:

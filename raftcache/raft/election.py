@@ -7,7 +7,8 @@ leader closes, followers do not wait for the timeout: a crashed process is repla
 milliseconds, unless they have promised it a lease.
 
 A vote counts once for each voter and term, and is sent only when it is on disk. PySyncObj decides
-about votes and counts them (``pysyncobj``); this module decides about which ones.
+who gets one (``pysyncobj``). A candidate counts those of its own configuration; a replica votes
+whatever its configuration says, which may be an old one (Raft dissertation, section 4.1).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ leader first."""
 ELECTION_TIMEOUTS: Final = 6.0
 """If an election can succeed at all, it does within this many election timeouts."""
 _NEVER: Final = -1e18
+_NO_CAMPAIGN: Final[tuple[int, dict[str, int]]] = (-1, {})
 
 
 class Election:
@@ -52,11 +54,9 @@ class Election:
         self._pre_votes: tuple[int, set[str]] | None = None
         """The term in which this node has asked for pre-votes, and who has granted one. ``None``:
         it is not asking."""
-        self._votes: tuple[int, dict[str, int]] = (-1, {})
-        """The term of the last campaign, and the votes for this node: each voter with its
+        self._votes = _NO_CAMPAIGN
+        """The term of a campaign that is not won, and the votes for this node: each voter with its
         incarnation."""
-        self._counted: set[str] = set()
-        """Voters whose votes PySyncObj has been given."""
         self._held: list[tuple[str, wire.RequestVote | wire.Vote]] = []
         """Messages that wait until this node's own term and vote are on disk."""
         self.handed_over = False
@@ -83,7 +83,7 @@ class Election:
         """The group starts without any state: no promise can be open, and the preferred leader
         campaigns first."""
         self._promised_until = _NEVER
-        rank = list(self._group.replicas).index(self._group.node)
+        rank = self._group.voters.index(self._group.node)
         self._deadline = self._now() + 0.005 + rank * FIRST_STAGGER_S
 
     def restart_timeout(self) -> None:
@@ -175,7 +175,7 @@ class Election:
         self._count_leaderless(now)
         if self._group.is_leader:
             self._deadline = now + self._election_timeout_s
-        elif now < self._deadline or not self._group.may_vote:
+        elif now < self._deadline or not (self._group.may_vote and self._group.is_voter):
             pass
         elif not (self._group.leader is None or self._leader_lost() or buggify("leader missed")):
             longest_apply_s = self._group.machine.longest_apply_s()
@@ -196,7 +196,8 @@ class Election:
         self._count_pre_votes()
 
     def _count_pre_votes(self) -> None:
-        if self._pre_votes and len(self._pre_votes[1]) >= self._group.majority:
+        group = self._group
+        if self._pre_votes and len(self._pre_votes[1].intersection(group.voters)) >= group.majority:
             self._pre_votes = None
             self.campaign()
 
@@ -210,15 +211,18 @@ class Election:
         self.campaigns += 1
         self.handed_over = transfer
         self._engine.campaign()
+        self._votes = (log.term, {})
         for node in group.others:
             last = log.last_index, log.last_term
             self._send_durable(node, wire.RequestVote(group.id, log.term, *last, transfer))
+        self._count_votes()
 
     def _can_win(self) -> bool:
-        """Whether any other member is connected. A group with one replica needs only its own vote,
-        and no second campaign while that is being written to disk."""
-        others = self._group.others
-        return any(map(self._connected, others)) if others else self._log.vote_durable
+        """Whether this replica is a voter, and any other one is connected. The only one needs no
+        second campaign while its own vote is being written to disk."""
+        group = self._group
+        able = any(map(self._connected, group.others)) if group.others else group.will_remember
+        return able and group.is_voter
 
     # -- pre-votes, transfers and higher terms
 
@@ -293,26 +297,29 @@ class Election:
         self._send_durable(node, wire.Vote(self._group.id, self._log.term, self._network.known))
 
     def on_vote(self, node: str, message: wire.Vote) -> None:
-        """Count a vote. ``Engine.count_vote`` cannot take one back. So votes are collected here,
-        once for each voter and without voters that have since lost their state (``recovery``), and
-        passed on when they are a majority."""
+        """Collect a vote, once for each voter."""
         self._network.learn(message.known)
-        if message.term != self._log.term:
+        if self._votes is _NO_CAMPAIGN or message.term != self._votes[0]:
             return
-        if self._votes[0] != message.term:
-            self._votes = (message.term, {})
-            self._counted.clear()
-        elif node in self._votes[1]:
+        if node in self._votes[1]:
             mark("one-vote-per-voter")
         self._votes[1][node] = self._network.incarnation_of(node)
+        self._count_votes()
+
+    def _count_votes(self) -> None:
+        """Win the election if a majority has voted, without voters that have since lost their state
+        (``recovery``). This node's own vote counts once it is on disk."""
+        group, (term, votes) = self._group, self._votes
+        if term != self._log.term or not group.will_remember:
+            return
         good = [
-            voter for voter, given_by in self._votes[1].items() if self._remembers(voter, given_by)
+            voter
+            for voter, given_by in votes.items()
+            if voter in group.others and self._remembers(voter, given_by)
         ]
-        if len(good) + 1 >= self._group.majority:
-            for voter in good:
-                if voter not in self._counted:
-                    self._counted.add(voter)
-                    self._engine.count_vote(voter)
+        if len(good) + 1 >= group.majority:
+            self._votes = _NO_CAMPAIGN
+            self._engine.win()
 
     def _remembers(self, voter: str, incarnation: int) -> bool:
         """Whether ``voter`` still remembers its vote: no later incarnation of it is known."""
@@ -335,6 +342,7 @@ class Election:
             for node, message in held:
                 if message.term == self._log.term:
                     self._send(node, message)
+        self._count_votes()
 
     def drop_held(self, node: str) -> None:
         """Drop the held messages to ``node``: they belong to an old connection."""

@@ -168,7 +168,7 @@ class FollowerReads:
 
         if not self._group.is_leader or buggify("read index refused"):
             answer(False)
-        elif message.term != self._log.term or not self._reads.confirm_by_follower(answer):
+        elif message.term != self._log.term or not self._reads.confirm_by_follower(node, answer):
             mark("read index waits for a round")
             self._reads.confirm(answer)
 
@@ -183,6 +183,14 @@ class FollowerReads:
         else:
             self._applying.append((message.index, asked.started, asked.waiting))
             self._finish_applied(self._group.applied_index)
+
+    def close(self) -> None:
+        """Refuse all reads that wait."""
+        waiting, self._waiting = self._waiting, []
+        for number in [*self._asked]:
+            waiting += self._end(number).waiting
+        applying, self._applying = self._applying, []
+        self._finish(0.0, waiting + [each for item in applying for each in item[2]], False)
 
     def on_down(self, node: str) -> None:
         """The connection to ``node`` ended, and with it all questions and answers on it."""

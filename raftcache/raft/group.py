@@ -8,22 +8,24 @@ to set a deadline.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.raft import messages as wire
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.election import Election
 from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.interfaces import Network, StateMachine
 from raftcache.raft.leadership_transfer import LeadershipTransfer
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, WHAT_TO_DO, CorruptJournalError
+from raftcache.raft.log_entries import COMMAND, CONFIGURATION, WHAT_TO_DO, CorruptJournalError
 from raftcache.raft.log_trimming import trim
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.progress import Followers
 from raftcache.raft.proposals import Done, Outcome, Proposals
 from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.read_index import Confirmed, LeaderReads
+from raftcache.raft.reconfiguration import Reconfiguration
 from raftcache.raft.recovery import Recovery
 from raftcache.raft.replication import Replication
 from raftcache.raft.snapshot_transfer import SnapshotTransfer
@@ -45,13 +47,13 @@ _RECOVERY: Final = (wire.RecoveryRequest, wire.RecoveryReply)
 
 
 class RaftGroup:
-    """One Raft group on one node. ``group``: its number; ``replicas``: the ids of all its nodes,
-    the preferred leader first."""
+    """One Raft group on one node. ``group``: its number; ``expected``: its configuration, as far as
+    this node knows; it counts if ``log`` has none."""
 
     def __init__(
         self,
         group: int,
-        replicas: Sequence[str],
+        expected: Configuration,
         options: RaftOptions,
         log: Log,
         machine: StateMachine,
@@ -59,9 +61,11 @@ class RaftGroup:
     ) -> None:
         self.id = group
         self.node = network.node
-        self.replicas = tuple(replicas)
-        self.others = tuple(replica for replica in replicas if replica != self.node)
-        self.majority = len(replicas) // 2 + 1
+        self.voters: tuple[str, ...] = ()
+        """Those of the configuration that counts, the preferred leader first."""
+        self.others: tuple[str, ...] = ()
+        """The voters without this node."""
+        self.majority = 1
         self.runtime = network.runtime
         self.options = options
         self.log = log
@@ -77,9 +81,9 @@ class RaftGroup:
         """The last entry known to be committed, and the last that the state machine has applied."""
         self._told: tuple[str | None, int, bool] = (None, -1, False)
         """The state at the last ``machine.on_leadership``: ``leader``, term, ``leader_ready``."""
-        self._closed = False
-        self.engine = Engine(self.node, replicas, log, self._on_leader)
-        self.followers = Followers(log, self.others)
+        self.closed = False
+        self.engine = Engine(self.node, log, self._on_leader)
+        self.followers = Followers(log)
         self.proposals = Proposals()
         self.election = Election(self)
         self.replication = Replication(self)
@@ -88,6 +92,7 @@ class RaftGroup:
         self.snapshots = SnapshotTransfer(self)
         self.transfers = LeadershipTransfer(self)
         self.recovery = Recovery(self)
+        self.reconfiguration = Reconfiguration(self)
         self._handlers: dict[type, Callable[[str, Any], None]] = {
             wire.Append: self.replication.on_append,
             wire.AppendReply: self.replication.on_append_reply,
@@ -108,6 +113,12 @@ class RaftGroup:
             wire.RecoveryReply: self.recovery.on_reply,
         }
         log.on_durable = self.on_durable
+        if log.may_have_lost_state:
+            log.configurations.on_committed(expected)
+        elif not log.configurations.committed.version:  # from before groups could change
+            log.configurations.on_committed(Configuration(1, expected.voters))
+        log.configurations.on_change = self.on_configuration
+        self.on_configuration()
         if log.may_have_lost_state:
             self.recovery.begin()
 
@@ -131,10 +142,26 @@ class RaftGroup:
         self.machine.install(restored)
         return stored.header.index
 
+    # -- who votes
+
+    def on_configuration(self) -> None:
+        """Another configuration counts, or this leader has another learner."""
+        latest = self.log.configurations.latest
+        if latest.voters != self.voters:
+            self.voters, self.majority = latest.voters, latest.majority
+            self.others = tuple(node for node in self.voters if node != self.node)
+            self.reads.reconfigure()
+        self.replication.reconfigure(self.reconfiguration.learner)
+
+    @property
+    def is_voter(self) -> bool:
+        return self.node in self.voters
+
     # -- who leads
 
     def _on_leader(self, leader: str | None) -> None:
         self.leader, self.is_leader = leader, leader == self.node
+        self.reconfiguration.stop()
         if self.is_leader:
             self.replication.begin_term()
 
@@ -169,7 +196,7 @@ class RaftGroup:
     @property
     def may_vote(self) -> bool:
         """Whether this replica remembers all its votes and acknowledgements, and is not closed."""
-        return not self.recovery.active and not self._closed
+        return not self.recovery.active and not self.closed
 
     @property
     def will_remember(self) -> bool:
@@ -257,7 +284,6 @@ class RaftGroup:
 
     def on_message(self, node: str, message: wire.GroupMessage) -> None:
         """Handle a message of ``node``. Raises ``WireError`` when it breaks the protocol."""
-        self._check_member(node)
         kind = type(message)
         if self.recovery.active and self.recovery.deaf and kind not in _RECOVERY:
             mark("recovery-deaf")
@@ -268,11 +294,6 @@ class RaftGroup:
         handler(node, message)
         if self._due:
             self.schedule()
-
-    def _check_member(self, node: str) -> None:
-        if node not in self.others:
-            mark("members-only")
-            raise wire.WireError(f"{node!r} is not a replica of group {self.id}")
 
     def on_up(self, node: str) -> None:
         """A new connection to ``node``."""
@@ -285,6 +306,8 @@ class RaftGroup:
 
     def on_down(self, node: str) -> None:
         """The connection to ``node`` ended."""
+        if node == self.reconfiguration.learner:
+            self.reconfiguration.stop()
         self.replication.on_down(node)
         self.snapshots.stop(node)
         self.follower_reads.on_down(node)
@@ -301,8 +324,6 @@ class RaftGroup:
         """More of this node's log is on disk, or ``network.start_known`` has become true."""
         self.election.on_durable()
         self.replication.on_durable()
-        if not self.others:
-            self.engine.look()
         if self._due:
             self.schedule()
 
@@ -336,7 +357,7 @@ class RaftGroup:
     def schedule(self) -> None:
         """Send new entries, apply what is committed, and answer reads at the end of this turn of
         the event loop."""
-        if not self._closed:
+        if not self.closed:
             self.runtime.turn.at(APPLY, self._end_turn)
 
     @property
@@ -359,7 +380,7 @@ class RaftGroup:
             self.commit_index = index
 
     def _end_turn(self) -> None:
-        if self._closed:
+        if self.closed:
             return
         if self.is_leader:
             self.replication.send_new()
@@ -402,6 +423,8 @@ class RaftGroup:
                 if proposal is not None:
                     proposal.done(Outcome.APPLIED, result)
             else:
+                if command[0] == CONFIGURATION[0]:
+                    log.configurations.on_applied()
                 self.proposals.end_replaced(term)
         if self.applied_index < self.commit_index:
             self.schedule()
@@ -426,8 +449,13 @@ class RaftGroup:
         self.machine.on_leadership()
 
     def close(self) -> None:
-        """Stop; undecided proposals end as unknown."""
-        self._closed = True
+        """Stop; undecided proposals end as unknown, and reads that wait are refused."""
+        if self.closed:
+            return
+        self.closed, self.is_leader, self.leader = True, False, None
         self.proposals.end_all()
+        self.reads.advance()
+        self.follower_reads.close()
+        self.snapshots.close()
         self.engine.close()
         self.log.close()

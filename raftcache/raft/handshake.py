@@ -13,8 +13,10 @@ by which he could test guesses of the secret. All frames after the proofs are en
 from __future__ import annotations
 
 import hmac
+import re
 from typing import NamedTuple
 
+from raftcache.config.kinds import IDENTIFIER
 from raftcache.raft import encryption
 from raftcache.raft import messages as wire
 from raftcache.raft.encryption import Keys, Seal
@@ -23,13 +25,12 @@ from raftcache.runtime.buggify import mark
 
 
 class HandshakeOptions(NamedTuple):
-    """``cluster``: its name; ``node``: the id of this node; ``others``: the ids of the nodes that
-    may connect; ``cluster_key``: derived from the cluster's secret by ``encryption.stretched``. An
-    empty key means no authentication and no encryption."""
+    """``cluster``: its name; ``node``: the id of this node; ``cluster_key``: derived from the
+    cluster's secret by ``encryption.stretched``. An empty key means no authentication and no
+    encryption."""
 
     cluster: str
     node: str
-    others: frozenset[str]
     cluster_key: bytes
 
 
@@ -67,15 +68,14 @@ class Handshake:
         if hello.magic != wire.MAGIC or hello.version != wire.PROTOCOL_VERSION:
             raise WireError(
                 f"protocol {hello.magic!r} version {hello.version} there, {wire.PROTOCOL_VERSION}"
-                " here: all nodes have to run the same release"
+                " here: these releases cannot work together"
             )
         if hello.cluster != options.cluster:
             raise WireError(f"cluster is {hello.cluster!r} there, {options.cluster!r} here")
-        if hello.receiver != options.node or hello.sender not in options.others:
+        named = hello.sender != options.node and re.fullmatch(IDENTIFIER, hello.sender)
+        if hello.receiver != options.node or not named:
             raise WireError(f"connection from {hello.sender!r} to {hello.receiver!r}")
         if self._dialing is None:
-            if hello.sender > options.node:
-                raise WireError(f"{hello.sender!r} must be dialed, not dial")
             self.node = hello.sender
             answer = self.hello(hello.sender)
             self._agree(hello.public_key, frame, answer)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 
 from raftcache.raft import messages as wire
@@ -31,6 +31,22 @@ class Network(Protocol):
     def start_known(self) -> bool:
         """Whether all other nodes that are up know of this node's last start, and have compared its
         data with what they know of earlier ones."""
+        ...
+
+    @property
+    def nodes(self) -> Collection[str]:
+        """The other nodes that are connected."""
+        ...
+
+    @property
+    def others(self) -> Collection[str]:
+        """The other members of the cluster."""
+        ...
+
+    @property
+    def knows_members(self) -> bool:
+        """Whether ``others`` can be relied on: this node knows its cluster, or has heard of none
+        although it has waited."""
         ...
 
     @property

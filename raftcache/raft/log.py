@@ -8,8 +8,12 @@ without disks. ``storage.group_log`` extends it by a log on disk.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
-from raftcache.raft.log_entries import Entry, SnapshotHeader, StoredSnapshot
+from raftcache.raft.configuration import Configurations, decode_configuration
+from raftcache.raft.log_entries import CONFIGURATION, Entry, SnapshotHeader, StoredSnapshot
+
+_CONFIGURATION: Final = CONFIGURATION[0]
 
 
 class Log:
@@ -27,6 +31,7 @@ class Log:
         self.last_index = 0
         self.bytes = 0
         """Bytes of the commands in ``entries``."""
+        self.configurations = Configurations()
         self.durable_index = 0
         """The entries up to this index would survive a crash."""
         self.vote_durable = True
@@ -73,11 +78,15 @@ class Log:
 
     def append(self, command: bytes, term: int) -> int:
         """Append an entry. Returns its index."""
-        self.last_index = self.durable_index = index = self.last_index + 1
+        self.last_index = index = self.last_index + 1
+        if not self.on_disk:
+            self.durable_index = index
         if not self.entries:
             self.first_index = index
         self.entries.append((command, index, term))
         self.bytes += len(command)
+        if command[0] == _CONFIGURATION:
+            self.configurations.on_appended(index, command)
         return index
 
     def truncate(self, index: int) -> None:
@@ -87,6 +96,7 @@ class Log:
         del self.entries[position:]
         self.last_index = min(self.last_index, index - 1)
         self.durable_index = min(self.durable_index, self.last_index)
+        self.configurations.on_truncated(index)
 
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
         """Drop the oldest entries until at most ``keep_bytes`` of commands are left. Entries from
@@ -111,6 +121,12 @@ class Log:
         self.first_index, self.last_index = header.index - 1, header.index
         self.durable_index = header.index
         self.bytes = len(header.previous[0]) + len(header.command)
+        self.configurations.on_truncated(0)
+        self._note_configuration(header)
+
+    def _note_configuration(self, header: SnapshotHeader) -> None:
+        if header.configuration:
+            self.configurations.on_committed(decode_configuration(header.configuration))
 
     @property
     def snapshot_due(self) -> bool:
@@ -138,7 +154,8 @@ class Log:
         return True
 
     def end_recovery(self) -> bool:
-        """Note on disk that this replica has recovered. False: that cannot be written now."""
+        """Note on disk that this replica has recovered, and the configuration that it has heard
+        of. False: that cannot be written now."""
         return True
 
     def close(self) -> None:

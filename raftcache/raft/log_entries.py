@@ -10,6 +10,8 @@ NO_OP: Final = b"\x01"
 """The command of the first entry of every term."""
 COMMAND: Final = b"\x40"
 """First byte of every proposed command. PySyncObj uses other values for its own entries."""
+CONFIGURATION: Final = b"\x41"
+"""First byte of an entry that names the group's voters (``configuration``)."""
 
 Entry = tuple[bytes, int, int]
 """(command, index, term): the form that PySyncObj uses."""
@@ -17,12 +19,14 @@ Entry = tuple[bytes, int, int]
 
 class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True):
     """The last log entry that a snapshot covers (``index``, ``term``, ``command``), and the term of
-    the entry before."""
+    the entry before. ``configuration``: the command of the last one that it covers; empty in
+    snapshots from before groups could change."""
 
     index: int
     term: int
     previous_term: int
     command: bytes
+    configuration: bytes = b""
 
     @property
     def last(self) -> Entry:

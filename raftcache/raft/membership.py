@@ -4,6 +4,9 @@ Configurations are copied, so two clusters may have the same names and secrets. 
 cluster gets a random id. Its first group agrees on the id through the log, every node keeps it with
 its data, and only nodes with the same id talk to each other.
 
+The id comes with the list of members (``member_list``), and is kept with it. Until a cluster has
+written one, its members are those in the setting ``members``, here called *seeds*.
+
 Data directories are copied as well. One that was restored from a backup looks normal, but lacks
 votes and entries that its node has acknowledged since. Therefore every start of a node gets a
 number, its incarnation, which its directory and all other nodes remember. If the others know of a
@@ -20,7 +23,8 @@ from typing import Final
 import msgspec
 import structlog
 
-from raftcache.raft.messages import WireError
+from raftcache.raft.member_list import MemberList
+from raftcache.raft.messages import Introduction, WireError
 from raftcache.runtime.buggify import mark
 
 MAX_INCARNATION: Final = 2**63
@@ -39,30 +43,33 @@ class Remembered(msgspec.Struct):
     cluster_id: str = ""
     starts: list[int] = []
     known: dict[str, int] = {}
+    member_list: MemberList = MemberList()
 
 
 class Membership:
-    """The knowledge that one node has of its cluster. ``first_incarnation``: a number for this
-    start that no other has, and that should be higher than at the last one, as a clock gives.
-    ``changed`` is called when there is something new to be kept on disk."""
+    """The knowledge that one node has of its cluster. ``seeds``: the other nodes in its settings.
+    ``first_incarnation``: a number for this start that no other has, and that should be higher than
+    at the last one, as a clock gives. ``changed`` is called when there is something new to be kept
+    on disk."""
 
     def __init__(
         self,
         node: str,
-        others: Collection[str],
+        seeds: Collection[str],
         first_incarnation: int,
         remembered: Remembered,
         changed: Callable[[Remembered], None],
     ) -> None:
         self._node = node
-        self._others = others
+        self._seeds = tuple(seeds)
         self._changed = changed
         self.cluster_id = remembered.cluster_id
         """The id of the cluster. Empty: not known yet, since the node has no data; it then takes no
         part in any group."""
-        self.known = {
-            other: incarnation for other, incarnation in remembered.known.items() if other in others
-        }
+        self.member_list = remembered.member_list
+        self.others = self.others_on(self.member_list)
+        """The other members."""
+        self.known = {**remembered.known}
         """The latest known incarnation of every other node."""
         earlier = remembered.starts[-MAX_STARTS:]
         self.incarnation = first_incarnation
@@ -76,24 +83,43 @@ class Membership:
     @property
     def remembered(self) -> Remembered:
         """The state that should now be on disk."""
-        return Remembered(self.cluster_id, [*self.starts], {**self.known})
+        return Remembered(self.cluster_id, [*self.starts], {**self.known}, self.member_list)
 
     # -- the cluster
 
-    def join(self, cluster_id: str) -> None:
-        """Take over the cluster's id, from the log or from other nodes, unless this node has
-        one."""
-        if cluster_id and not self.cluster_id:
+    def others_on(self, member_list: MemberList) -> tuple[str, ...]:
+        """The members beside this node, according to a list."""
+        if not member_list.revision:
+            return self._seeds
+        return tuple(x.profile.id for x in member_list.members if x.profile.id != self._node)
+
+    def join(self, cluster_id: str, member_list: MemberList) -> bool:
+        """Take over the cluster's id, from the log or from other nodes, unless this node has one;
+        and its list, if that is newer. Returns whether anything was."""
+        if not cluster_id or self.cluster_id not in ("", cluster_id):
+            return False
+        newer = member_list.newer_than(self.member_list)
+        if self.cluster_id and not newer:
+            return False
+        if not self.cluster_id:
             self.cluster_id = cluster_id
             # Who knew no cluster either has started anew with this node, and has lost nothing.
             self._said = {node: said for node, said in self._said.items() if said}
             _logger.info("belongs to cluster", cluster_id=cluster_id)
-            self._changed(self.remembered)
+        if newer:
+            self.member_list, self.others = member_list, self.others_on(member_list)
+        self._changed(self.remembered)
+        return True
+
+    def forget(self, node: str) -> None:
+        """``node`` is no member, and has not been heard of for some time."""
+        self.known.pop(node, None)
+        self._said.pop(node, None)
 
     @property
     def without_data(self) -> list[str]:
         """The other nodes that have returned without their data, as far as this one has heard."""
-        return [node for node, said in self._said.items() if self.cluster_id and not said]
+        return [node for node in self.others if self.cluster_id and self._said.get(node) == ""]
 
     @property
     def waits_for(self) -> str:
@@ -106,21 +132,25 @@ class Membership:
             f" belongs to; so far {' and '.join(told)} did"
         )
 
-    def check_cluster(
-        self, node: str, cluster_id: str, *, survivor: bool = False, latest: int = 0
-    ) -> None:
-        """``node`` wants to connect and says that it belongs to ``cluster_id``. Raises
-        ``WireError`` unless this node belongs to it as well, or neither knows its cluster, as at
-        the first start.
+    def believes(self, node: str, said: Introduction) -> bool:
+        """Whether this node may take over the cluster of which ``node`` tells.
 
-        A node without data takes over the id that a majority of the others sends, not the first
-        one: an address in its configuration may belong to another cluster. It also believes a
-        ``survivor``, a node that an operator has declared to have all that is left, and whoever
-        knows ``latest``, a start of this very node: both have begun the cluster together."""
-        self._said[node] = cluster_id
-        agreeing = sum(said == cluster_id for said in self._said.values())
-        if survivor or latest in self.starts or agreeing > len(self._others) // 2:
-            self.join(cluster_id)
+        A node without data takes over the id that a majority of the other members sends, not the
+        first one: an address in its configuration may belong to another cluster. It also believes a
+        survivor, a node that an operator has declared to have all that is left, and whoever knows a
+        start of this very node: both have begun the cluster together. A node that is not on the
+        list has nothing to lose, and joins although members are down."""
+        self._said[node] = said.cluster_id
+        if self.cluster_id or said.survivor or said.known.get(self._node, 0) in self.starts:
+            return True
+        others = self.others_on(said.member_list)
+        if len(others) == len(said.member_list.members):
+            return said.member_list.revision > 0
+        return sum(self._said.get(each) == said.cluster_id for each in others) > len(others) // 2
+
+    def check_cluster(self, cluster_id: str) -> None:
+        """Raise ``WireError`` unless this node belongs to ``cluster_id``, as another one says it
+        does, or neither knows its cluster, as at the first start."""
         if self.cluster_id == cluster_id:
             return
         mark("cluster-id")
@@ -145,11 +175,13 @@ class Membership:
         if self.incarnation <= start:
             self.incarnation = start + 1 + self.incarnation % MAX_STEP
 
-    def learn(self, known: dict[str, int]) -> None:
-        """Merge the incarnations that another node knows."""
+    def learn(self, known: dict[str, int], caller: str = "") -> None:
+        """Merge the incarnations that another node knows: those of members, and of nodes that have
+        connected to this one, as ``caller`` does."""
         changed = False
         for node, incarnation in known.items():
-            if self.known.get(node, 0) < incarnation < MAX_INCARNATION and node in self._others:
+            counts = node == caller or node in self.known or node in self.others
+            if counts and self.known.get(node, 0) < incarnation < MAX_INCARNATION:
                 self.known[node] = incarnation
                 changed = True
         if changed:

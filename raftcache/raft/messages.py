@@ -12,7 +12,13 @@ from typing import Final, final
 
 import msgspec
 
-PROTOCOL_VERSION: Final = 15
+from raftcache.raft.configuration import Configuration
+from raftcache.raft.member_list import MemberList
+from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL
+
+PROTOCOL_VERSION: Final = 16
+"""Of the handshake and the frames. What else changes between releases has a level
+(``runtime.levels``), so that they can work together."""
 LENGTH_BYTES: Final = 4
 SEAL_BYTES: Final = 16
 """Bytes that encryption adds to a body."""
@@ -47,7 +53,7 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
     """The answer to AppendEntries. ``success``: the log matches the leader's below ``next_index``.
     ``reset``: it does not, and the leader should send entries from ``next_index`` on. If both are
     False, the answer only shows that the follower is alive. ``room``: the sender's disk is not
-    full."""
+    full. ``whole``: it is not recovering."""
 
     group: int
     term: int
@@ -55,6 +61,7 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
     success: bool
     reset: bool
     room: bool = True
+    whole: bool = True
 
 
 class RequestVote(msgspec.Struct, array_like=True, gc=False, tag=3):
@@ -148,7 +155,8 @@ class ReadIndexReply(msgspec.Struct, array_like=True, gc=False, tag=12):
 
 class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     """InstallSnapshot (Raft figure 13). The snapshot covers the log up to ``index``. ``command``
-    and ``last_term`` are those of its last entry, ``prev_term`` is the term of the entry before."""
+    and ``last_term`` are those of its last entry, ``prev_term`` is the term of the entry before.
+    ``configuration``: as in ``SnapshotHeader``. Only the first chunk has it and ``command``."""
 
     group: int
     term: int
@@ -159,6 +167,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     offset: int
     data: bytes
     last: bool
+    configuration: bytes = b""
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):
@@ -180,7 +189,8 @@ class RecoveryRequest(msgspec.Struct, array_like=True, gc=False, tag=16):
 
 
 class RecoveryReply(msgspec.Struct, array_like=True, gc=False, tag=17):
-    """How much state of the group the sender has; ``phase`` is a ``recovery.Phase``."""
+    """How much state of the group the sender has; ``phase`` is a ``recovery.Phase``.
+    ``committed`` and ``latest``: as in ``Configurations``. Nodes without a replica answer, too."""
 
     group: int
     round: int
@@ -188,6 +198,8 @@ class RecoveryReply(msgspec.Struct, array_like=True, gc=False, tag=17):
     term: int
     leader: bool
     last_index: int
+    committed: Configuration = Configuration()
+    latest: Configuration = Configuration()
 
 
 @final
@@ -198,10 +210,11 @@ class Payload(msgspec.Struct, array_like=True, gc=False, tag=15):
 
 
 @final
-class ClusterId(msgspec.Struct, array_like=True, gc=False, tag=22):
-    """The sender has learnt the id of its cluster (``membership``)."""
+class Cluster(msgspec.Struct, array_like=True, gc=False, tag=22):
+    """The sender has learnt the id of its cluster, or a newer list of members (``membership``)."""
 
     id: str
+    member_list: MemberList = MemberList()
 
 
 class Acknowledged(msgspec.Struct, array_like=True, gc=False, tag=23):
@@ -234,9 +247,7 @@ GroupMessage = (
     | RecoveryReply
     | Acknowledged
 )
-NodeMessage = Payload | ClusterId
-"""Messages that belong to no single group."""
-Message = GroupMessage | NodeMessage
+Message = GroupMessage | Payload | Cluster
 
 
 class Hello(msgspec.Struct, array_like=True):
@@ -258,18 +269,29 @@ class Proof(msgspec.Struct, array_like=True):
 
 
 class Introduction(msgspec.Struct, array_like=True):
-    """Third frame of both sides, the first encrypted one. ``topology``: a digest of the settings
-    that all nodes must agree on. ``cluster_id``: empty while the sender does not know it.
+    """Third frame of both sides, the first encrypted one. ``founding``: the digest of the
+    sender's ``Founding``. ``cluster_id``: empty while the sender does not know it.
     ``known``: the latest incarnation of every node that the sender has heard of. ``connected``: the
     incarnation of the receiver to which the sender already has a working connection, or 0.
     ``survivor``: an operator has declared that the sender has all that is left of the cluster."""
 
-    topology: str
+    founding: str
     cluster_id: str
     incarnation: int
     known: dict[str, int]
     connected: int
     survivor: bool = False
+    member_list: MemberList = MemberList()
+    groups: int = 0
+    address: tuple[str, int] | None = None
+    """Host and port at which the sender is reached."""
+    own_address: bool = False
+    """As in ``Profile``."""
+    release: str = ""
+    levels: tuple[int, int] = (LOWEST_LEVEL, LEVEL)
+    """The lowest and the highest level that the sender speaks."""
+    needed: str = ""
+    """The releases that speak the level of the sender's ``member_list``, in words."""
 
 
 MAGIC: Final = "raftcache"

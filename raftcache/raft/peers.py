@@ -1,10 +1,11 @@
 """``Peers``: the connections between nodes, one for each pair, which carry the messages of all
 groups.
 
-Of two nodes, the one with the smaller id dials. A connection is up once both sides have shown that
-they belong to the same cluster, agree on its topology and know its secret, and each has noted on
-its disk that the other has started (``membership``). From then on all messages of one turn of the
-event loop leave as one frame.
+Of two nodes, the one with the smaller id dials. It may not know of the other one, or where that is.
+So the other one *knocks* while there is no connection: it dials, says who and where it is, and
+hangs up. A connection is up once both sides have shown that they belong to the same cluster and
+know its secret, and each has noted on its disk that the other has started (``membership``). From
+then on all messages of one turn of the event loop leave as one frame.
 
 There is at most one connection to each node. A newer one replaces the older, but a second process
 with the same id is refused while the first is alive. A silent connection is closed, since its other
@@ -17,24 +18,30 @@ import asyncio
 import enum
 import struct
 from collections import Counter
-from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol, cast, get_args
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple, Protocol, cast
 
 import structlog
 
+from raftcache import __version__
 from raftcache.raft import encryption
 from raftcache.raft import messages as wire
+from raftcache.raft.addresses import AddressBook
 from raftcache.raft.batching import Batching
 from raftcache.raft.encryption import Seal
 from raftcache.raft.handshake import Handshake, HandshakeOptions
+from raftcache.raft.member_list import MemberList
 from raftcache.raft.membership import Membership, Remembered
-from raftcache.raft.messages import GroupMessage, Message, NodeMessage, WireError
+from raftcache.raft.messages import GroupMessage, Message, WireError
+from raftcache.runtime import levels
 from raftcache.runtime.addresses import why_not
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Cancellable, Listener, Runtime
 from raftcache.runtime.turn import SEND
 
 DIAL_BACKOFF_MIN_S: Final = 0.02
+KNOCK_BACKOFF_MIN_S: Final = 0.1
+"""Usually the other node has dialed by then."""
 DIAL_BACKOFF_MAX_S: Final = 0.25
 HANDSHAKE_TIMEOUT_S: Final = 1.5
 """Enough for round trips of up to a second. Also ends connections to a machine that lost power
@@ -53,8 +60,9 @@ REFUSALS_APART_S: Final = 60.0
 """Least time between two log messages about refused connections and nodes that are not reached: of
 one node for the same reason, and of all strangers together."""
 UNREACHED_S: Final = 5.0
-"""A node that is not reached for so long is logged, with the reason: it is not only restarting.
-Also the interval at which the addresses of nodes that should have dialed are tried."""
+"""A node that is not reached for so long is logged, with the reason: it is not only restarting."""
+CALLED_S: Final = 1.0
+"""A node without data begins no cluster for so long after a node of one has called."""
 NOTING_S: Final = 1.0
 """A node that has started promises nothing until all others have noted that, but waits no longer
 than this: some may be down."""
@@ -64,30 +72,53 @@ entries until it has room."""
 LONG_FRAME_BYTES: Final = 64 * 1024
 """From this length on, a frame and its length are written separately, which saves a copy."""
 
+NOT_CALLED: Final = "it has not connected to this node"
+
 _LENGTH: Final = struct.Struct("<I")
 _TLS: Final = b"\x16"
 """The first byte of a TLS connection."""
-_OF_NODES: Final = frozenset(get_args(NodeMessage))
 _logger = structlog.get_logger()
 
 
 class PeerOptions(NamedTuple):
-    """This node and the others. ``topology``: a digest of the settings that all nodes must agree
-    on; ``addresses``: the (host, port) of every other node, by id."""
+    """This node and the others. ``founding``: the digest of its ``Founding``; ``seeds``: the
+    (host, port) of every other node in its settings, by id."""
 
     node: str
     cluster: str
-    topology: str
-    addresses: dict[str, tuple[str, int]]
+    founding: str
+    seeds: dict[str, tuple[str, int]]
     secret: bytes
     """The cluster's secret. Empty: no authentication, which ``config`` allows on loopback only."""
     max_frame_bytes: int
+    groups: int = 0
+    address: tuple[str, int] | None = None
+    own_address: bool = False
+    """As in ``Profile``."""
+    founding_delay_s: float = 0.0
+    """The setting ``founding_delay``."""
 
 
 class PeerEvents(Protocol):
-    """Is told of messages that belong to no group, and of changes of connections."""
+    """Is told of messages that no group here handles, and of changes of connections."""
 
-    def on_message(self, node: str, message: NodeMessage) -> None: ...
+    def on_message(self, node: str, message: wire.Payload) -> None: ...
+
+    def on_absent_group(self, node: str, message: GroupMessage) -> None:
+        """A message for a group that is not in ``Peers.groups``."""
+        ...
+
+    def on_member_list(self) -> None:
+        """This node has learnt the id of its cluster, or a newer list of members."""
+        ...
+
+    def on_other_groups(self, groups: int) -> None:
+        """This node has no data, and the cluster has another number of groups than it expected."""
+        ...
+
+    def on_wrong_release(self, error: levels.ReleaseError) -> None:
+        """This node does not speak the level of its cluster."""
+        ...
 
     def on_up(self, node: str) -> None: ...
 
@@ -218,14 +249,13 @@ class Link(asyncio.Protocol):
             groups, node = self._peers.groups, self.node
             assert node is not None
             for message in wire.decode_messages(body):
-                if type(message) in _OF_NODES:
-                    self._peers.events.on_message(node, cast(NodeMessage, message))
-                    continue
-                of_group = cast(GroupMessage, message)
-                hear = groups.get(of_group.group)
-                if hear is None:
-                    raise WireError(f"group {of_group.group} is not here")
-                hear(node, of_group)
+                if type(message) is wire.Payload:
+                    self._peers.events.on_message(node, message)
+                elif type(message) is wire.Cluster:
+                    self._peers.hear_cluster(message)
+                else:
+                    hear = groups.get(message.group) or self._peers.events.on_absent_group
+                    hear(node, message)
                 if self._state is not _State.LIVE:
                     return
         elif self._state is _State.HELLO:
@@ -280,6 +310,12 @@ class Link(asyncio.Protocol):
         introduction = wire.decode_introduction(body)
         self.incarnation = introduction.incarnation
         self._peers.check(self, introduction)
+        assert self.node is not None
+        if self.accepted == (self.node > self._options.node):  # a knock
+            self.reason = NOT_CALLED
+            self.finish()
+            self._peers.dial_now(self.node)
+            return
         self._state = _State.NOTING
         self._peers.when_stored(self._on_stored)
 
@@ -349,18 +385,19 @@ class Peers:
         self.node = options.node
         self.events = events
         self._handshake_options = HandshakeOptions(
-            options.cluster,
-            options.node,
-            frozenset(options.addresses),
-            encryption.stretched(options.secret, options.cluster),
+            options.cluster, options.node, encryption.stretched(options.secret, options.cluster)
         )
         self.membership = Membership(
             options.node,
-            options.addresses.keys(),
+            options.seeds,
             int(runtime.wall() * 1000) << 10 | runtime.random.getrandbits(10),
             remembered or Remembered(),
             remember,
         )
+        self._addresses = AddressBook(options.node, options.seeds)
+        self._addresses.on_list(self.membership.member_list)
+        self._founding_at = runtime.now() + options.founding_delay_s
+        """The earliest time at which this node may begin a cluster."""
         self.known = self.membership.known
         """The latest incarnation of each other node that this one has heard of."""
         self.learn = self.membership.learn
@@ -369,10 +406,10 @@ class Peers:
         """Whether all other nodes that are up know of this start, and have compared this node's
         data with what they know of earlier ones. Before that, it may promise nothing: if its data
         were replaced by an older copy, nobody would notice."""
-        self._unaware = set(options.addresses)
+        self._unaware = set(self.others)
         """Nodes that have not noted this start yet."""
         self.groups: dict[int, Callable[[str, wire.GroupMessage], None]] = {}
-        """The handler of each group's messages. Those that belong to no group go to ``events``."""
+        """The handler of each group's messages. All others go to ``events``."""
         self.batching = Batching(runtime)
         """Decides when the groups of this node send, and to which nodes first."""
         self._links: dict[str, Link] = {}
@@ -381,7 +418,9 @@ class Peers:
         """Messages of this turn of the event loop, by node."""
         self._stopped = False
         self._listener: Listener | None = None
-        self._backoff = dict.fromkeys(options.addresses, DIAL_BACKOFF_MIN_S)
+        self._dialing: set[str] = set()
+        """Nodes to which this one has dialed a connection, or is about to."""
+        self._backoff: dict[str, float] = {}
         self.survivor = False
         """Whether an operator has declared that this node has all that is left of the cluster."""
         self._refusals: dict[str | None, tuple[str, float]] = {}
@@ -389,20 +428,14 @@ class Peers:
         ``None`` stands for strangers."""
         self._reasons: dict[str, str] = {}
         """Why the last attempt to connect to a node, or its own, has failed."""
-        self._absent: dict[str, str] = {}
-        """Why nodes that should dial this one cannot be reached themselves."""
-        self._trying: set[str] = set()
-        """Nodes to whose addresses a connection is being tried."""
-        self._unreached_since = dict.fromkeys(options.addresses, runtime.now())
-        self._tried_at = runtime.now() - UNREACHED_S
+        self._unreached_since: dict[str, float] = {}
         self._timer: Cancellable | None = None
 
     async def start(self, host: str, port: int) -> int:
         """Listen, and dial the other nodes. Returns the port that this node listens on."""
         self._listener = await self.runtime.listen(host, port, lambda: Link(self, None))
-        for node in self.options.addresses:
-            if self.options.node < node:
-                self._dial(node)
+        self._founding_at = self.runtime.now() + self.options.founding_delay_s
+        self._dial_missing()
         self._timer = self.runtime.call_later(PING_INTERVAL_S, self._on_timer)
         self.runtime.call_later(NOTING_S, self._end_noting)
         self._look_noted()
@@ -419,6 +452,21 @@ class Peers:
         for link in list(self._all):
             link.finish()
 
+    @property
+    def nodes(self) -> Collection[str]:
+        """The other nodes that are connected: members and guests."""
+        return self._links
+
+    @property
+    def others(self) -> Collection[str]:
+        """The other members."""
+        return self.membership.others
+
+    @property
+    def knows_members(self) -> bool:
+        """``Network.knows_members``."""
+        return bool(self.membership.cluster_id) or self.runtime.now() >= self._founding_at
+
     def connected(self, node: str) -> bool:
         """Whether there is a live, authenticated connection to ``node``."""
         return node in self._links
@@ -427,8 +475,12 @@ class Peers:
         """Why there is no connection to ``node``; ``None``: there is one."""
         if node in self._links:
             return None
-        waiting = "it has not connected to this node"
-        return self._absent.get(node) or self._reasons.get(node, waiting)
+        return self._reasons.get(node, NOT_CALLED)
+
+    def away_s(self, node: str) -> float:
+        """For how long there has been no connection to ``node``, as far as this process knows."""
+        now = self.runtime.now()
+        return 0.0 if node in self._links else now - self._unreached_since.get(node, now)
 
     def incarnation_of(self, node: str) -> int:
         """The incarnation of ``node`` that is connected; 0: not connected."""
@@ -441,25 +493,27 @@ class Peers:
         heard = link is not None and self.runtime.now() - link.last_received < ALIVE_S
         return link.incarnation if link is not None and heard else 0
 
-    def join_cluster(self, cluster_id: str) -> None:
-        """This node has learnt the id of its cluster from the log, or from another node."""
-        if cluster_id and not self.membership.cluster_id:
-            self.membership.join(cluster_id)
-            self._tell_cluster()
+    def join_cluster(self, cluster_id: str, member_list: MemberList) -> None:
+        """This node has learnt of its cluster from the log, or from another node. Pass on what is
+        new: not all have a replica of the group that agrees on it, or reach its leader."""
+        if self.membership.join(cluster_id, member_list):
+            self._addresses.on_list(self.membership.member_list)
+            for node in self._links:
+                self._tell_cluster(node)
+            self.events.on_member_list()
+            self._dial_missing()
 
-    def _tell_cluster(self) -> None:
-        """Tell the others the id of the cluster, which they did not know when they connected. Not
-        all may learn it in another way: they have no replica of the group that agrees on it, or no
-        majority to hear it from."""
-        for node in self._links:
-            self.send(node, wire.ClusterId(self.membership.cluster_id))
+    def _tell_cluster(self, node: str) -> None:
+        membership = self.membership
+        if membership.cluster_id:
+            self.send(node, wire.Cluster(membership.cluster_id, membership.member_list))
 
-    def hear_cluster_id(self, cluster_id: str) -> None:
-        """A connected node has learnt the cluster's id. Neither side knew it when they
-        connected."""
-        self.join_cluster(cluster_id)
-        if cluster_id != self.membership.cluster_id:
-            raise WireError(f"it belongs to another cluster of the same name (id {cluster_id})")
+    def hear_cluster(self, told: wire.Cluster) -> None:
+        """A connected node tells what it knows. Raises ``WireError`` if it is of another cluster:
+        neither side may have known its own when they connected."""
+        self.join_cluster(told.id, told.member_list)
+        if told.id != self.membership.cluster_id:
+            raise WireError(f"it belongs to another cluster of the same name (id {told.id})")
 
     def send(self, node: str, message: Message) -> bool:
         """Queue a message for the frame that is sent at the end of this turn of the event loop.
@@ -498,43 +552,45 @@ class Peers:
 
     # -- connections
 
-    def _dial(self, node: str) -> None:
-        if not self._stopped:
-            self.runtime.spawn(self._connect(node), f"dial {node}")
+    def _dial_missing(self) -> None:
+        """Connect to nodes that are new in the address book."""
+        if self._listener is not None:
+            for node in self._addresses:
+                self._unreached_since.setdefault(node, self.runtime.now())
+                self.dial_now(node)
+                self._redial(node)
 
-    async def _connect(self, node: str) -> None:
-        host, port = self.options.addresses[node]
+    def dial_now(self, node: str) -> None:
+        """Dial ``node``, if that is this node's part and it is not at it already."""
+        if self.node < node and node not in self._dialing and node not in self._links:
+            self._dialing.add(node)
+            self._dial(node)
+
+    def _redial(self, node: str) -> None:
+        """Dial ``node`` or knock, after a pause that grows with each attempt."""
+        if self._stopped or node in self._dialing or node in self._links:
+            return
+        self._dialing.add(node)
+        first_s = DIAL_BACKOFF_MIN_S if self.node < node else KNOCK_BACKOFF_MIN_S
+        delay = self._backoff.get(node, first_s)
+        self._backoff[node] = min(2 * delay, DIAL_BACKOFF_MAX_S)
+        self.runtime.call_later(delay * (0.5 + self.runtime.random.random()), self._dial, node)
+
+    def _dial(self, node: str) -> None:
+        if self._stopped or node in self._links or node not in self._addresses:
+            self._dialing.discard(node)
+        else:
+            self.runtime.spawn(self._connect(node, *self._addresses[node]), f"dial {node}")
+
+    async def _connect(self, node: str, host: str, port: int) -> None:
         try:
             await self.runtime.connect(host, port, lambda: Link(self, node))
         except OSError as error:
             self._reasons[node] = why_not(error, host, port)
-            self._on_unreached(node, self._reasons[node])
+            if node in self.others and self.away_s(node) >= UNREACHED_S:
+                self._warn("peer not reached", node, self._reasons[node])
+            self._dialing.discard(node)
             self._redial(node)
-
-    async def _try_address(self, node: str) -> None:
-        """Find out why a node that should dial has not: it is down, or its name does not exist, and
-        then it will hardly find that of this node either."""
-        host, port = self.options.addresses[node]
-        self._trying.add(node)
-        try:
-            (await self.runtime.connect(host, port, asyncio.Protocol)).abort()
-        except OSError as error:
-            self._absent[node] = why_not(error, host, port)
-            self._on_unreached(node, self._absent[node])
-        else:
-            self._absent.pop(node, None)
-        self._trying.discard(node)
-
-    def _on_unreached(self, node: str, reason: str) -> None:
-        if self.runtime.now() - self._unreached_since[node] >= UNREACHED_S:
-            self._warn("peer not reached", node, reason)
-
-    def _redial(self, node: str) -> None:
-        delay = self._backoff[node]
-        self._backoff[node] = min(2 * delay, DIAL_BACKOFF_MAX_S)
-        if not self._stopped:
-            delay *= 0.5 + self.runtime.random.random()
-            self.runtime.call_later(delay, self._dial, node)
 
     def adopt(self, link: Link) -> None:
         """A connection was opened. It is not authenticated yet."""
@@ -555,14 +611,21 @@ class Peers:
 
     def introduction(self, receiver: str) -> wire.Introduction:
         """The third frame of the handshake with ``receiver``."""
-        membership = self.membership
+        membership, options = self.membership, self.options
         return wire.Introduction(
-            self.options.topology,
+            options.founding,
             membership.cluster_id,
             membership.incarnation,
             {**membership.known},
             self.living(receiver),
             self.survivor,
+            membership.member_list,
+            options.groups,
+            options.address,
+            options.own_address,
+            __version__,
+            (levels.LOWEST_LEVEL, levels.LEVEL),
+            levels.releases_of(membership.member_list.level),
         )
 
     def check(self, link: Link, said: wire.Introduction) -> None:
@@ -570,13 +633,8 @@ class Peers:
         The other side checks this node in the same way."""
         node, membership = link.node, self.membership
         assert node is not None
-        if said.topology != self.options.topology:
-            raise WireError("members, groups or replication are configured differently there")
-        known, latest = membership.cluster_id, said.known.get(self.options.node, 0)
-        membership.check_cluster(node, said.cluster_id, survivor=said.survivor, latest=latest)
-        if membership.cluster_id != known:
-            self._tell_cluster()
-        self._check_own(latest)
+        self._check_cluster(node, said)
+        self._check_own(said.known.get(self.options.node, 0))
         self._check_incarnation(node, said.incarnation)
         if buggify("connection refused"):
             raise WireError("this happens in simulations only")
@@ -585,7 +643,50 @@ class Peers:
             raise WireError("another process with its id is connected: are there two of it?")
         if said.connected not in (0, membership.incarnation):
             raise WireError("another process with this node's id is connected there")
-        self.learn({**said.known, node: said.incarnation})
+        self.learn({**said.known, node: said.incarnation}, node)
+        if said.address is not None:
+            self._addresses.on_caller(node, said.address, said.own_address, self.runtime.now())
+
+    def _check_cluster(self, node: str, said: wire.Introduction) -> None:
+        """Take over what ``node`` knows of the cluster, if that is more. Raises ``WireError``
+        unless both belong to the same one then, or may begin one together."""
+        membership, options = self.membership, self.options
+        joining = bool(said.cluster_id) and not membership.cluster_id
+        if joining:
+            self._founding_at = max(self._founding_at, self.runtime.now() + CALLED_S)
+        elif not (membership.cluster_id or said.founding == options.founding):
+            raise WireError("members, groups or replication are configured differently there")
+        if joining or said.cluster_id == membership.cluster_id:
+            self._check_levels(node, said)
+            if said.groups != options.groups:
+                if joining:
+                    self.events.on_other_groups(said.groups)
+                raise WireError(f"groups is {said.groups} there, {options.groups} here")
+        if not said.cluster_id and membership.member_list.revision and node not in self.others:
+            return  # a new node, which believes this one
+        if membership.believes(node, said):
+            self.join_cluster(said.cluster_id, said.member_list)
+        elif joining:
+            self._addresses.on_foreign_list(said.member_list, self.runtime.now())
+            self._dial_missing()
+        membership.check_cluster(said.cluster_id)
+
+    def _check_levels(self, node: str, said: wire.Introduction) -> None:
+        """Raise ``WireError`` unless both nodes speak the level of the cluster, by the newer of
+        their lists; without any, some level."""
+        own = self.membership.member_list
+        level = max(own.level, said.member_list.level)
+        lowest, highest = said.levels
+        if level and not levels.LOWEST_LEVEL <= level <= levels.LEVEL:
+            needed = said.needed if level > levels.LEVEL else levels.releases_of(level)
+            error = levels.ReleaseError(levels.mismatch(self.node, __version__, needed))
+            self.events.on_wrong_release(error)
+            raise WireError(str(error))
+        level = level or min(highest, levels.LEVEL)
+        if not max(lowest, levels.LOWEST_LEVEL) <= level <= highest:
+            mark("levels")
+            needed = levels.releases_of(max(level, levels.LOWEST_LEVEL))
+            raise WireError(levels.mismatch(node, said.release, needed))
 
     def _check_own(self, latest: int) -> None:
         """Recover if this node has lost state. ``latest``: its last incarnation that the other side
@@ -629,10 +730,10 @@ class Peers:
         node = link.node
         assert node is not None
         self._end_older(link)
-        self._backoff[node] = DIAL_BACKOFF_MIN_S
+        self._backoff.pop(node, None)
         self._links[node] = link
-        self._absent.pop(node, None)
         self._queues.pop(node, None)
+        self._tell_cluster(node)  # it may have learnt more since the handshake began
         self.events.on_up(node)
         self._unaware.discard(node)
         self._look_noted()
@@ -661,7 +762,7 @@ class Peers:
                 old.abort()
 
     def on_link_closed(self, link: Link, was_live: bool) -> None:
-        """A connection has ended. Dial again, if that is this node's part."""
+        """A connection has ended. Dial again, or knock."""
         self._all.pop(link, None)
         node = link.node
         if node is None:
@@ -674,7 +775,9 @@ class Peers:
             self.events.on_down(node)
         elif not (was_live or link.accepted):
             self._reasons[node] = link.reason
-        if self.options.node < node:
+        if not link.accepted:
+            self._dialing.discard(node)
+        if was_live or not link.accepted:
             self._redial(node)
 
     def _end_silent(self, link: Link) -> None:
@@ -701,8 +804,12 @@ class Peers:
                 self.runtime.call_later(PING_INTERVAL_S / 2, link.resume_writing)
             elif now - link.last_sent >= PING_INTERVAL_S:
                 link.write_frame(wire.encode_body([]))
-        if now - self._tried_at >= UNREACHED_S:
-            self._tried_at = now
-            for node in self.options.addresses:
-                if not (node > self.options.node or node in self._links or node in self._trying):
-                    self.runtime.spawn(self._try_address(node), f"try {node}")
+        self._forget_guests(now)
+
+    def _forget_guests(self, now: float) -> None:
+        self._addresses.expire(now, self._links)
+        for node in [*self.known, *self._unreached_since, *self._reasons]:
+            if node not in self._addresses and node not in self._links:
+                self.membership.forget(node)
+                for each in (self._backoff, self._refusals, self._reasons, self._unreached_since):
+                    each.pop(node, None)

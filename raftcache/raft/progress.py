@@ -56,6 +56,7 @@ class Progress:
         "sent",
         "sent_at",
         "state",
+        "whole",
     )
 
     def __init__(self, node: str) -> None:
@@ -78,6 +79,8 @@ class Progress:
         """Whether entries after ``sent`` are being held back (``thrifty``)."""
         self.has_room = True
         """Whether its disk has room, as it said last."""
+        self.whole = False
+        """Whether it has said last that it is not recovering, and so would vote."""
         self.sent_at = NEVER
         """When it was last sent an AppendEntries; ``NEVER``: not since it became ready to get
         them."""
@@ -100,7 +103,7 @@ class Progress:
         """The connection ended. Messages on their way are lost, and the follower may return without
         its state."""
         self.state = State.DISCONNECTED
-        self.congested = self.deferred = False
+        self.congested = self.deferred = self.whole = False
         self.has_room = True
         self.sent = self.acknowledged or self.sent
         self.match = self.commit_sent = 0
@@ -132,15 +135,26 @@ class Progress:
 
 
 class Followers(dict[str, Progress]):
-    """The followers of one group, by node."""
+    """The followers of one group, by node: the other voters, and perhaps a learner."""
 
-    def __init__(self, log: Log, nodes: Sequence[str]) -> None:
-        super().__init__({node: Progress(node) for node in nodes})
+    def __init__(self, log: Log) -> None:
+        super().__init__()
         self._log = log
-        self._majority = (len(nodes) + 1) // 2 + 1
+        self.voters: list[Progress] = []
+        """The followers that count."""
+        self._majority = 1
         self.match_all = 0
         """Every replica has had the log on disk up to this index, so none needs these entries
         again, unless it loses its data. The leader tells its followers."""
+
+    def reconfigure(self, voters: Sequence[str], learner: str | None) -> None:
+        """Have these followers from now on. Those that stay keep their progress."""
+        nodes = [*voters] if learner is None else [*voters, learner]
+        followers = {node: self.get(node) or Progress(node) for node in nodes}
+        self.clear()
+        self.update(followers)
+        self.voters = [self[node] for node in voters]
+        self._majority = (len(voters) + 1) // 2 + 1
 
     def begin_term(self) -> None:
         """This node was elected."""
@@ -151,7 +165,7 @@ class Followers(dict[str, Progress]):
         """The commit index at the leader: the last entry that a majority has on disk, if it is of
         the current term (Raft section 5.4.2). Otherwise ``so_far``. This node's own disk counts
         like any other (Raft dissertation, section 10.2.1)."""
-        held = [follower.match for follower in self.values()]
+        held = [follower.match for follower in self.voters]
         held.append(self._own_match())
         held.sort(reverse=True)
         index = held[self._majority - 1]
@@ -163,7 +177,7 @@ class Followers(dict[str, Progress]):
         majority has room. Followers tell in every reply whether they have."""
         if not self._log.has_room:
             return True
-        for follower in self.values():
+        for follower in self.voters:
             if not follower.has_room:
                 return not self.majority_has_room
         return False
@@ -174,12 +188,10 @@ class Followers(dict[str, Progress]):
         return len(self.with_room()) + self._log.has_room >= self._majority
 
     def with_room(self) -> list[Progress]:
-        """The connected followers that have room on their disks."""
+        """The connected voters that have room on their disks."""
         away = State.DISCONNECTED
         return [
-            follower
-            for follower in self.values()
-            if follower.has_room and follower.state is not away
+            follower for follower in self.voters if follower.has_room and follower.state is not away
         ]
 
     def _own_match(self) -> int:

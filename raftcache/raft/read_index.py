@@ -11,7 +11,8 @@ they take long, it asks the others as well.
 
 A lease is the promise of a majority to vote for nobody else for ``lease_s``. A round asks for one
 only if lease reads are waiting. It counts from the start of the round, shortened by the possible
-clock drift. Before a leadership transfer, the leader gives it up for the rest of the term.
+clock drift. It ends when the voters change. Before a leadership transfer, the leader gives it up
+for the rest of the term.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class LeaderReads:
         """Confirmed reads that wait until the state machine has applied an index."""
         window = group.network.batching.reads
         self._in_flight = InFlight(window, group.schedule, BatchLimits())
-        self._order = window.order_of(group.others)
+        self._order = window.order_of(())
         self._watching = False
         self._number = 0
         self._lease_wanted = False
@@ -99,6 +100,11 @@ class LeaderReads:
         """The last term in which the lease was given up, so that no new one may begin."""
         self.rounds = 0
         """Number of rounds started."""
+
+    def reconfigure(self) -> None:
+        """The voters have changed. A majority of them may have promised nothing."""
+        self._order = self._group.network.batching.reads.order_of(self._group.others)
+        self._lease = (0, -1e18)
 
     # -- asking
 
@@ -120,12 +126,13 @@ class LeaderReads:
             self._lease_wanted = True
             self._wait(confirmed)
 
-    def confirm_by_follower(self, confirmed: Confirmed) -> bool:
-        """A read for a follower in this term. If two replicas are a majority, its question already
-        confirms this leader: another one can only be elected with a vote of one of these two, and
-        neither was in a later term when the question was sent or answered. False: this needs a
-        round, and ``confirmed`` will not be called."""
-        if self._group.majority > 2 or not self._own_term_committed():
+    def confirm_by_follower(self, node: str, confirmed: Confirmed) -> bool:
+        """A read for ``node``, a follower in this term. If two voters are a majority, its question
+        already confirms this leader: another one can only be elected with a vote of one of these
+        two, and neither was in a later term when the question was sent or answered. False: this
+        needs a round, and ``confirmed`` will not be called."""
+        group = self._group
+        if group.majority > 2 or node not in group.others or not self._own_term_committed():
             return False
         self._confirm_applied(confirmed)
         return True
@@ -253,7 +260,8 @@ class LeaderReads:
         """There is a new connection to ``node``: repeat the questions that may have been lost on
         the old one."""
         for round_ in self._rounds:
-            if round_.term == self._log.term and node not in round_.voters:
+            missing = node in self._group.others and node not in round_.voters
+            if missing and round_.term == self._log.term:
                 self._ask(node, round_)
 
     def remind(self) -> None:
@@ -266,6 +274,8 @@ class LeaderReads:
                 for node in self._group.others:
                     if node not in round_.voters:
                         self._ask(node, round_)
+        if self._rounds:  # with other voters, the answers that it has may be enough
+            self._count(self._rounds[0])
 
     def on_leader_check(self, node: str, message: wire.LeaderCheck) -> None:
         """``node`` asks whether it still leads. With ``lease_ms``, the answer is also a promise."""
@@ -281,9 +291,10 @@ class LeaderReads:
 
     def on_leader_check_reply(self, node: str, message: wire.LeaderCheckReply) -> None:
         """``node`` has confirmed that it followed this leader after the round began."""
-        if message.term != self._log.term or not self._group.is_leader:
+        group = self._group
+        if message.term != self._log.term or not group.is_leader or node not in group.others:
             return
-        self._group.replication.on_answer(node)
+        group.replication.on_answer(node)
         for round_ in self._rounds:
             if round_.number == message.round and round_.term == message.term:
                 if round_.race and not round_.voters:
@@ -295,7 +306,7 @@ class LeaderReads:
     def _count(self, round_: _Round) -> None:
         """End the round if a majority has confirmed it. That confirms earlier rounds as well, with
         the index of this one, since their reads began before it."""
-        if len(round_.voters) + 1 < self._group.majority:
+        if len(round_.voters.intersection(self._group.others)) + 1 < self._group.majority:
             return
         if round_.lease and self._lease_given_up_in != round_.term:
             self._lease = (round_.term, round_.started + self._lease_duration_s())

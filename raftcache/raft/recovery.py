@@ -11,8 +11,12 @@ recovery ("Viewstamped Replication Revisited", section 4.3) with a crash vector 
 incarnation of the voter is known, since that has forgotten the vote. For that, votes carry all
 incarnations that the voter has heard of, and ``election`` checks them.
 
-When all replicas of a group are without state, there is nothing to recover, and the group starts
-from nothing. So the first start of a cluster waits for all its members.
+The replica cannot know who the voters are by now. So it asks every node, and goes by the
+configuration of the leader. A learner begins in the same way: it may have been a voter before.
+
+When no member of the cluster has any state of a group, there is nothing to recover, and the group
+starts from nothing. That its voters have none is not enough, since they may have been replaced. So
+the first start of a cluster waits for all its members.
 
 At most f replicas may be down or recovering at once. When more have lost their state, the others
 wait for ever, since they cannot know whether they have everything that was acknowledged. An
@@ -27,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from raftcache.raft import messages as wire
+from raftcache.raft.configuration import Configuration
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:
@@ -42,6 +47,8 @@ SKIPPED_TERMS: Final = 1_000_000
 """A survivor leaves out between so many terms and twice as many. The others may have had leaders
 that it has never heard of, an earlier survivor among them. If one of those nodes comes back, its
 entries must not pass for the survivor's, which they would with the same index and term."""
+SKIPPED_VERSIONS: Final = 1000
+"""The same for the versions of configurations."""
 
 _UNBOUNDED_TERM: Final = 2**62
 _logger = structlog.get_logger()
@@ -63,6 +70,13 @@ class Phase(enum.IntEnum):
 
 
 _ABLE: Final = (Phase.WHOLE, Phase.PRISTINE)
+_BLANK: Final = (Phase.ASKING, Phase.PRISTINE)
+
+
+def without_replica(request: wire.RecoveryRequest, known: Configuration) -> wire.RecoveryReply:
+    """The answer of a node that has no replica of the group. ``known``: the last committed
+    configuration that it has heard of."""
+    return wire.RecoveryReply(request.group, request.round, Phase.ASKING, 0, False, 0, known, known)
 
 
 class Recovery:
@@ -115,11 +129,16 @@ class Recovery:
         """The state that this replica waits for while it is ``active``, in words."""
         if not self._asking:
             return f"has entries up to {self._log.last_index} of {self._target}"
-        able = [node for node, reply in self._replies.items() if reply.phase in _ABLE]
+        able = self._able(self._group.voters)
         needed = min(self._group.majority, len(self._group.others))
         return (
             f"needs {needed} replicas that have their data, and finds {', '.join(able) or 'none'}"
         )
+
+    def _able(self, voters: tuple[str, ...]) -> list[str]:
+        """Those of ``voters`` that have answered that they have their state."""
+        replies = self._replies.items()
+        return [node for node, reply in replies if reply.phase in _ABLE and node in voters]
 
     # -- recovery
 
@@ -127,10 +146,7 @@ class Recovery:
         """Start recovery: ask the others for the state of the group."""
         self.active = self._asking = True
         self._had_nothing = self._log.last_index <= 1
-        if self._group.others:
-            self._ask()
-        else:
-            self._finish(bootstrap=True)
+        self._ask()
 
     def _ask(self) -> None:
         """Start a new round of questions. Only answers to this round count: then no connection has
@@ -138,8 +154,20 @@ class Recovery:
         self._round += 1
         self._asked_at = self._runtime.now()
         self._replies.clear()
-        for node in self._group.others:
+        for node in self._group.network.nodes:
             self._send(node, wire.RecoveryRequest(self._group.id, self._round))
+        if self._asking and self._nothing_to_recover():
+            self._finish(bootstrap=True)
+
+    def _nothing_to_recover(self) -> bool:
+        """Whether this replica is a voter, and all other members have answered that they have no
+        state. The only voter goes on with what it has."""
+        group, replies = self._group, self._replies
+        everybody = all(node in replies for node in (*group.network.others, *group.others))
+        if not (everybody and group.is_voter and group.network.knows_members):
+            return False
+        blank = self._phase() in _BLANK or not group.others
+        return blank and all(reply.phase in _BLANK for reply in replies.values())
 
     def on_connection_change(self) -> None:
         """A node connected or disconnected, perhaps to return as another incarnation."""
@@ -177,7 +205,8 @@ class Recovery:
     def remind(self, node: str) -> None:
         """Tell the follower ``node`` which entries it has acknowledged, so that it notices if it
         has lost them: its disk may have been replaced by an older copy."""
-        group, index = self._group, self._group.followers[node].acknowledged
+        group, follower = self._group, self._group.followers.get(node)
+        index = 0 if follower is None else follower.acknowledged
         entry_term = self._log.term_at(index)
         if group.is_leader and index and entry_term is not None:
             self._send(node, wire.Acknowledged(group.id, self._log.term, index, entry_term))
@@ -198,16 +227,20 @@ class Recovery:
             )
             self.recover()
 
-    def survive(self) -> bool:
+    def survive(self, following: Configuration) -> bool:
         """Lead the group with the data of this replica, as an operator demands when too many others
-        have lost theirs. False: the group has a leader."""
+        have lost theirs. ``following``: the voters from now on, and the highest version that this
+        node has heard of. False: the group has a leader."""
         if self._group.has_leader:
             return False
-        self.survivor, self._campaigned_at = len(self._group.others) > 0, -1e18
+        self.survivor, self._campaigned_at = len(following.voters) > 1, -1e18
         if self.active:
             self._finish(bootstrap=False)
         skipped = self._runtime.random.randrange(SKIPPED_TERMS, 2 * SKIPPED_TERMS)
         self._engine.step_down(self._log.term + skipped)
+        version = max(following.version, self._log.configurations.latest.version)
+        forced = Configuration(version + SKIPPED_VERSIONS, following.voters)
+        self._log.append(forced.encode(), self._log.term)
         self._campaign_if_due()
         self._group.schedule()
         return True
@@ -223,8 +256,9 @@ class Recovery:
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
         """Another replica is recovering, or a survivor: tell it the state of this one. It asks
         again if this one cannot know yet whether it has lost some itself."""
-        follower = self._group.followers[node]
-        follower.acknowledged = follower.match  # it knows that it has lost its data
+        if (follower := self._group.followers.get(node)) is not None:
+            follower.acknowledged = follower.match  # it knows that it has lost its data
+            follower.whole = False
         if not self._group.network.start_known:
             return
         self._campaign_if_due()  # so that it hears of a term in which it can vote
@@ -235,6 +269,8 @@ class Recovery:
             self._log.term,
             self._group.is_leader,
             self._log.last_index,
+            self._log.configurations.committed,
+            self._log.configurations.latest,
         )
         self._send(node, reply)
 
@@ -244,29 +280,29 @@ class Recovery:
             return
         self._replies[node] = message
         if not self._asking:
-            others = sum(reply.phase in _ABLE for reply in self._replies.values())
-            self.survivor = others + 1 < self._group.majority
+            self.survivor = len(self._able(self._group.voters)) + 1 < self._group.majority
             return
+        self._log.configurations.on_committed(message.committed)
         if message.phase == Phase.SURVIVOR and self._had_nothing:
             self._follow(node, message.term, message.last_index, elect=True)
             return
-        replies, blank = self._replies.values(), (Phase.ASKING, Phase.PRISTINE)
-        everybody = len(replies) == len(self._group.others)
-        if everybody and self._phase() in blank and all(r.phase in blank for r in replies):
+        if self._nothing_to_recover():
             self._finish(bootstrap=True)
             return
-        whole = [reply for reply in replies if reply.phase in _ABLE]
-        if len(whole) < self._group.majority:
-            return
-        term = max(reply.term for reply in whole)
         for leader, reply in self._replies.items():
-            if not reply.leader or reply.term != term:
+            if not reply.leader or not self._is_confirmed(reply):
                 continue
-            if term >= self._log.term:
-                self._follow(leader, term, reply.last_index)
+            if reply.term >= self._log.term:
+                self._follow(leader, reply.term, reply.last_index)
             else:  # somebody has to be elected in a later term
                 self._send(leader, wire.TermNotice(self._group.id, self._log.term))
             return
+
+    def _is_confirmed(self, leader: wire.RecoveryReply) -> bool:
+        """Whether a majority of the voters of this leader has answered, and none in a later
+        term."""
+        terms = [self._replies[node].term for node in self._able(leader.latest.voters)]
+        return len(terms) >= leader.latest.majority and max(terms) == leader.term
 
     def _follow(self, leader: str, term: int, last_index: int, *, elect: bool = False) -> None:
         """Enter ``term`` and follow ``leader`` until the log reaches ``last_index``. An earlier
@@ -303,11 +339,12 @@ class Recovery:
 
     def _finish(self, *, bootstrap: bool) -> None:
         self._bootstrapping = bootstrap
+        self._log.configurations.on_committed(Configuration(1, self._group.voters))
         if not self._log.end_recovery():
             return  # it cannot be noted on disk yet
         self.active = self._asking = self._bootstrapping = False
         event = "no replica has state, starting anew" if bootstrap else "recovered"
         _logger.info(event, group=self._group.id, index=self._log.last_index)
-        if bootstrap:
+        if bootstrap and self._group.is_voter:
             self._group.election.bootstrap()
         self._group.schedule()

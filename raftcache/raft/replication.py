@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
-from raftcache.raft.log_entries import COMMAND, NO_OP
+from raftcache.raft.configuration import decode_configuration
+from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP
 from raftcache.raft.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
 from raftcache.raft.thrifty import Thrifty
 from raftcache.runtime.buggify import buggify, mark
@@ -50,12 +51,7 @@ class Replication:
         self._max_append_bytes = group.options.max_append_bytes
         # As leader.
         self._followers = group.followers
-        self._thrifty = Thrifty(
-            group.network.batching.writes.order_of(group.others),
-            group.followers,
-            group.runtime,
-            self._send_missing,
-        )
+        self._thrifty = Thrifty(group.followers, group.runtime, self._send_missing)
         self._elected_at = NEVER
         self._offered = 0
         """The last entry that ``send_new`` has handled."""
@@ -72,16 +68,30 @@ class Replication:
         """The acknowledgement that waits for the disk: (leader, term, next index). One is enough,
         since a new term makes earlier ones void."""
 
-    # -- connections
+    # -- followers and their connections
+
+    def reconfigure(self, learner: str | None) -> None:
+        """The voters have changed, or the learner."""
+        group, before = self._group, [*self._followers]
+        self._followers.reconfigure(group.others, learner)
+        self._thrifty.reconfigure(group.network.batching.writes.order_of(group.others))
+        for node in before:
+            if node not in self._followers:
+                group.snapshots.stop(node)
+        for node, follower in self._followers.items():
+            if node not in before and group.network.connected(node):
+                self._probe(follower, self._log.last_index)
 
     def on_up(self, node: str) -> None:
         """A new connection to ``node``."""
         self.on_down(node)
-        self._probe(self._followers[node], self._followers[node].sent)
+        if (follower := self._followers.get(node)) is not None:
+            self._probe(follower, follower.sent)
 
     def on_down(self, node: str) -> None:
         """The connection to ``node`` ended, and messages on their way are lost."""
-        self._followers[node].disconnect()
+        if node in self._followers:
+            self._followers[node].disconnect()
         self._thrifty.flush()
         if self._last_ack is not None and self._last_ack[0] == node:
             self._last_ack = None
@@ -90,7 +100,9 @@ class Replication:
 
     def on_congested(self, node: str, congested: bool) -> None:
         """The connection to ``node`` is full, or has room again."""
-        follower = self._followers[node]
+        follower = self._followers.get(node)
+        if follower is None:
+            return
         follower.congested = congested
         if congested:
             self._thrifty.flush()
@@ -100,8 +112,9 @@ class Replication:
 
     def on_snapshot_ended(self, node: str) -> None:
         """The transfer of a snapshot to ``node`` has succeeded or failed."""
-        if self._followers[node].state is SNAPSHOT:
-            self._probe(self._followers[node], self._followers[node].sent)
+        follower = self._followers.get(node)
+        if follower is not None and follower.state is SNAPSHOT:
+            self._probe(follower, follower.sent)
 
     def _probe(self, follower: Progress, index: int) -> None:
         follower.probe(index)
@@ -122,13 +135,13 @@ class Replication:
 
     def send_new(self) -> None:
         """Send the entries that were appended since the last call, to some followers at once and to
-        the others with the next heartbeat (``thrifty``). The commit index goes along; if no entries
-        follow, ``on_timer`` sends it."""
+        the others and a learner with the next heartbeat (``thrifty``). The commit index goes along;
+        if no entries follow, ``on_timer`` sends it."""
         last, offered = self._log.last_index, self._offered
         if not self.due:
             return
         self._offered, self._resumed = last, False
-        if not self._followers:
+        if not self._followers.voters:
             self.advance_commit()
         first: Sequence[str] = ()
         if last > offered:
@@ -193,7 +206,9 @@ class Replication:
 
     def send_commit(self, node: str) -> None:
         """Send ``node`` the commit index, unless it has it: a read is waiting for it there."""
-        follower = self._followers[node]
+        follower = self._followers.get(node)
+        if follower is None:
+            return
         if follower.deferred or follower.commit_sent < self._group.commit_index:
             self._send_missing(follower)
 
@@ -201,12 +216,11 @@ class Replication:
         """Send heartbeats and entries that were held back, and step down if no majority answers. To
         be called by the leader every half heartbeat."""
         now, commit, patience_s = self._now(), self._group.commit_index, self._quorum_timeout_s()
-        answering = 1
         for follower in self._followers.values():
             silent = now - follower.sent_at > 0.7 * self._heartbeat_s
             if silent or follower.commit_sent < commit:
                 self._send_missing(follower)
-            answering += now - follower.heard_at < patience_s
+        answering = 1 + sum(now - each.heard_at < patience_s for each in self._followers.voters)
         if answering < self._group.majority and now - self._elected_at >= patience_s:
             self._engine.resign()
 
@@ -226,13 +240,15 @@ class Replication:
     def on_append_reply(self, node: str, message: wire.AppendReply) -> None:
         """``node`` accepts or refuses entries. Ignored if it is of another term, or beyond this
         log's end."""
-        _, term, next_index, success, reset, has_room = astuple(message)
+        _, term, next_index, success, reset, has_room, whole = astuple(message)
+        follower = self._followers.get(node)
+        if follower is None:
+            mark("members-only")
+            return
         if not self._group.is_leader or not self._is_current(term):
             self._election.on_higher_term(term)
             return
-        self.on_answer(node)
-        follower = self._followers[node]
-        follower.has_room = has_room
+        follower.heard_at, follower.has_room, follower.whole = self._now(), has_room, whole
         if not 1 <= next_index <= self._log.last_index + 1:
             return
         if success:
@@ -244,6 +260,8 @@ class Replication:
                 if follower.sent < self._log.last_index:
                     self._send_missing(follower)
         elif reset:
+            if not whole:  # what it has acknowledged may be of a replica that it has deleted since
+                follower.match = min(follower.match, next_index - 1)
             self._rewind(follower, next_index - 1)
 
     def _is_current(self, term: int) -> bool:
@@ -256,7 +274,8 @@ class Replication:
 
     def on_answer(self, node: str) -> None:
         """``node`` has answered this leader."""
-        self._followers[node].heard_at = self._now()
+        if node in self._followers:
+            self._followers[node].heard_at = self._now()
 
     def _rewind(self, follower: Progress, index: int) -> None:
         """``follower`` has refused entries, and needs those after ``index``. It will also refuse
@@ -463,12 +482,22 @@ class Replication:
         return True
 
     def _reply(self, node: str, next_index: int, *, success: bool, reset: bool = False) -> None:
-        term, has_room = self._log.term, self._log.has_room
-        self._send(node, wire.AppendReply(self._id, term, next_index, success, reset, has_room))
+        term, state = self._log.term, (self._log.has_room, not self._group.recovery.active)
+        self._send(node, wire.AppendReply(self._id, term, next_index, success, reset, *state))
 
 
 def check_commands(entries: list[tuple[bytes, int]]) -> None:
-    """Raise ``WireError`` unless all entries are no-ops or commands of this program."""
+    """Raise ``WireError`` unless all entries are no-ops, commands or configurations."""
     for command, _ in entries:
         if command[:1] != COMMAND and command != NO_OP:
-            raise wire.WireError(f"command of type {command[:1]!r}")
+            check_configuration(command)
+
+
+def check_configuration(command: bytes) -> None:
+    """Raise ``WireError`` unless ``command`` is a configuration."""
+    if command[:1] != CONFIGURATION:
+        raise wire.WireError(f"command of type {command[:1]!r}")
+    try:
+        decode_configuration(command)
+    except ValueError as error:
+        raise wire.WireError(f"malformed configuration: {error}") from None

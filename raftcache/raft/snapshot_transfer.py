@@ -12,11 +12,12 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 import structlog
+from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
 from raftcache.raft.interfaces import Restoring
-from raftcache.raft.log_entries import Entry, SnapshotHeader
-from raftcache.raft.replication import check_commands
+from raftcache.raft.log_entries import SnapshotHeader
+from raftcache.raft.replication import check_commands, check_configuration
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class _Outgoing:
         "acknowledged",
         "chunks",
         "command",
+        "configuration",
         "finished",
         "index",
         "prev_term",
@@ -43,9 +45,8 @@ class _Outgoing:
         "term",
     )
 
-    def __init__(self, entry: Entry, prev_term: int, chunks: Iterator[bytes]) -> None:
-        self.command, self.index, self.term = entry
-        self.prev_term = prev_term
+    def __init__(self, header: SnapshotHeader, chunks: Iterator[bytes]) -> None:
+        self.index, self.term, self.prev_term, self.command, self.configuration = astuple(header)
         self.chunks = chunks
         self.sent = 0
         self.acknowledged = 0
@@ -99,20 +100,33 @@ class SnapshotTransfer:
         """Whether a complete snapshot is being read and installed."""
         return self._incoming is not None and self._incoming.preparing
 
+    def sent_bytes(self, node: str) -> int | None:
+        """How much of a snapshot ``node`` has got; ``None``: it is not being sent one."""
+        out = self._outgoing.get(node)
+        return None if out is None else out.acknowledged
+
+    def _header(self) -> SnapshotHeader | None:
+        """The header of a snapshot of the present state; ``None``: none can be made yet."""
+        index, log = self._group.applied_index, self._log
+        entry, previous_term = log.at(index), log.term_at(index - 1)
+        if entry is None or previous_term is None:
+            return None
+        configuration = log.configurations.committed.encode()
+        return SnapshotHeader(index, entry[2], previous_term, entry[0], configuration)
+
     # -- sending
 
     def start(self, node: str) -> None:
         """Begin to send ``node`` the present state."""
         if node in self._outgoing:
             return
-        index = self._group.applied_index
-        entry, previous = self._log.at(index), self._log.term_at(index - 1)
-        if entry is None or previous is None or buggify("no snapshot yet"):
+        header = self._header()
+        if header is None or buggify("no snapshot yet"):
             self._replication.on_snapshot_ended(node)  # it will soon be tried again
             return
         self.sent += 1
-        self._outgoing[node] = _Outgoing(entry, previous, self._machine.snapshot())
-        _logger.info("snapshot started", group=self._id, peer=node, index=index)
+        self._outgoing[node] = _Outgoing(header, self._machine.snapshot())
+        _logger.info("snapshot started", group=self._id, peer=node, index=header.index)
         self._pump(node)
 
     def _pump(self, node: str) -> None:
@@ -133,6 +147,7 @@ class SnapshotTransfer:
             out.sent,
             chunk or b"",
             out.finished,
+            out.configuration if out.sent == 0 else b"",
         )
         out.sent += len(message.data)
         self._send(node, message)
@@ -180,21 +195,26 @@ class SnapshotTransfer:
 
     async def store(self) -> None:
         """Write a snapshot of the present state to disk, to replace the log up to here."""
-        index = self._group.applied_index
-        entry, previous_term = self._log.at(index), self._log.term_at(index - 1)
-        if entry is None or previous_term is None:
+        header = self._header()
+        if self._group.closed:
+            return
+        if header is None:
             self._log.compact(0)
             return
-        header = SnapshotHeader(index, entry[2], previous_term, entry[0])
         # Until it is closed, a snapshot keeps all that is replaced; an error's traceback holds it.
         with closing(chunk for chunk in self._machine.snapshot()) as chunks:
             if await self._log.store(header, chunks):
-                self._log.compact(index)
+                self._log.compact(header.index)
 
     def stop_all(self) -> None:
         """End all transfers: this node no longer leads."""
         for node in list(self._outgoing):
             self.stop(node)
+
+    def close(self) -> None:
+        """Send and install nothing more."""
+        self.stop_all()
+        self._incoming = None
 
     def keep_alive(self) -> None:
         """Send an empty chunk to every follower that is getting a snapshot. It serves as a
@@ -231,6 +251,7 @@ class SnapshotTransfer:
             return
         if message.offset == 0 and not self.installing:
             check_commands([(message.command, message.last_term)])
+            check_configuration(message.configuration)
             self._incoming = _Incoming(node, message, self._machine.restoring())
         incoming = self._incoming
         if incoming is None or not self._expects(node, message):
@@ -301,7 +322,9 @@ class SnapshotTransfer:
         except ValueError as error:
             self._refuse(incoming, error)
             return
-        header = SnapshotHeader(first.index, first.last_term, first.prev_term, first.command)
+        header = SnapshotHeader(
+            first.index, first.last_term, first.prev_term, first.command, first.configuration
+        )
         stored = await self._log.store(header, incoming.chunks) and not buggify("snapshot dropped")
         if not stored or self._incoming is not incoming or self._log.term != first.term:
             self._give_up(incoming)

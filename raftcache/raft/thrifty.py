@@ -65,19 +65,18 @@ class AskOrder:
 
 
 class Thrifty:
-    """Decides which followers of one group get new entries at once. ``send(follower)`` sends all
+    """Decides which voters of one group get new entries at once. ``send(follower)`` sends all
     entries that a follower lacks."""
 
     def __init__(
         self,
-        order: AskOrder,
         followers: Followers,
         runtime: Runtime,
         send: Callable[[Progress], None],
     ) -> None:
-        self.order = order
+        self.order = AskOrder(())
         self._followers = followers
-        self._needed = (len(followers) + 1) // 2
+        self._needed = 0
         self._runtime = runtime
         self._send = send
         self._race = 0
@@ -90,6 +89,10 @@ class Thrifty:
         """The last entry that was held back."""
         self._watching = False
         """Whether ``_on_time`` will be called."""
+
+    def reconfigure(self, order: AskOrder) -> None:
+        """The other voters are those in ``order`` from now on."""
+        self.order, self._needed = order, (len(order.nodes) + 1) // 2
 
     def first(self, index: int, size: int) -> Sequence[str]:
         """The followers to which new entries up to ``index``, with ``size`` bytes of commands,
@@ -124,7 +127,8 @@ class Thrifty:
 
     def _on_time(self, index: int, asked: Sequence[str]) -> None:
         self._watching = False
-        slow = [node for node in asked if self._followers[node].match < index]
+        slow = [each.node for each in self._followers.voters if each.match < index]
+        slow = [node for node in slow if node in asked]
         if slow:
             self.order.slow(slow)
             self.flush()
@@ -139,7 +143,7 @@ class Thrifty:
 
     def on_ack(self, node: str, index: int) -> None:
         """``node`` has acknowledged the log up to ``index``."""
-        if 0 < self._race <= index:
+        if 0 < self._race <= index and node in self.order.nodes:
             self._race = 0
             self.order.won(node)
             self.order.took(self._runtime.now() - self._raced_at)

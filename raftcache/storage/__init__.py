@@ -11,6 +11,8 @@ A log entry passes these files, in this order:
 - ``format``: the bytes in these files.
 - ``segments``: the files of the write-ahead log, allocated in advance and reused.
 - ``snapshot_files``: the snapshots of a group. Each replaces the log before it.
+- ``state_file``: whether the log of a group has all that its replica has acknowledged.
+- ``removed_log``: deletes log and snapshots of a group that has moved to other nodes.
 
 At the start of a node:
 

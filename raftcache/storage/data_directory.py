@@ -2,32 +2,39 @@
 one process at a time.
 
 - ``lock``: held by the process that uses the directory.
-- ``identity.json``: the node, its cluster, the settings that all nodes must share, and the seed of
+- ``identity.json``: the node, its cluster, the settings with which it has begun, and the seed of
   the log's checksums.
 - ``members``: what the node remembers of the other members.
 - ``scripts``: the scripts that Redis clients have loaded.
 - ``log/journal-NUMBER``: segments of the write-ahead log of all groups.
 - ``group-NUMBER/``: the snapshots of a group, and a file ``state`` that says whether its log is
-  complete.
+  complete. Only that file stays when the group has moved to other nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from raftcache.raft.log_entries import WHAT_TO_DO, CorruptJournalError
+from raftcache.raft.member_list import Founding
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
+from raftcache.storage.format import NumberedFiles
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.member_file import MemberFile
+from raftcache.storage.removed_log import RemovedLog
+from raftcache.storage.state_file import State, read_state
 from raftcache.storage.wal import WriteAheadLog
 
 DATA_FORMAT: Final = 9
 """Version of the format of data directories. It must also change when ``cache.store.ENTRY_BYTES``
 does: replicas with different costs would evict different entries."""
+
+_GROUPS: Final = NumberedFiles("group", digits=4)
+_WITH_DATA: Final = (State.WHOLE, State.OUTDATED)
 
 
 class StorageError(Exception):
@@ -41,10 +48,10 @@ class Identity(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     format: int
     cluster: str
     node: str
-    topology: str
-    """Digest of ``layout``."""
-    layout: dict[str, Any] = {}
-    """Settings that all nodes must share. Earlier releases did not write them."""
+    layout: Founding
+    """As at the node's first start. The cluster may have other members and copies by now."""
+    topology: str = ""
+    """Digest of ``layout``, which tells whether that is damaged. ``DataDirectory`` fills it in."""
     seeds: tuple[int, int] = (0, 0)
     """Twice the seed of the log's checksums (``format``), since no setting tells whether it is
     damaged. ``DataDirectory`` draws it for a new directory. Earlier releases had none."""
@@ -53,10 +60,14 @@ class Identity(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 class DataDirectory:
     """An open data directory, locked until ``close`` or the end of the process."""
 
-    def __init__(self, runtime: Runtime, path: str, identity: Identity) -> None:
-        """Open the directory at ``path``, or create it. Raises ``StorageError`` when it is in use,
-        belongs to another node, or cannot be read or written, and ``CorruptJournalError`` when it
-        is damaged."""
+    def __init__(
+        self, runtime: Runtime, path: str, identity: Identity, *, any_groups: bool = False
+    ) -> None:
+        """Open the directory at ``path``, or create it. ``any_groups``: it may have another number
+        of groups than ``identity``. Raises ``StorageError`` when it is in use, belongs to another
+        node, or cannot be read or written, and ``CorruptJournalError`` when it is damaged."""
+        self._logs: dict[int, GroupLog] = {}
+        self._removed: dict[int, RemovedLog] = {}
         self._runtime = runtime
         self._path = path
         self.scripts = f"{path}/scripts"
@@ -70,9 +81,17 @@ class DataDirectory:
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror or error}") from error
         try:
-            seed = self._claim(identity)
+            found = self._claim(identity)
             self.members = MemberFile(runtime, path)
-            self.wal = WriteAheadLog.open(runtime, f"{path}/log", seed)
+            numbers = _GROUPS.numbers(disk.list(path))
+            states = {group: read_state(disk, self._directory(group))[0] for group in numbers}
+            used = self.members.remembered.cluster_id or {*states.values()} & {*_WITH_DATA}
+            self.founding = self._founding(found, identity.layout, bool(used), any_groups)
+            """The settings with which this node has begun."""
+            self.wal = WriteAheadLog.open(runtime, f"{path}/log", found.seeds[0])
+            self.groups = self._with_replicas(states)
+            """The groups that had a replica here when the node started. ``group_log`` has to be
+            called for each of them at once."""
         except OSError as error:
             self._release()
             raise StorageError(f"{path}: {error.strerror or error}") from error
@@ -80,18 +99,15 @@ class DataDirectory:
             self._release()
             raise
 
-    def _claim(self, identity: Identity) -> int:
-        """Check whose directory this is; a new one becomes this node's. Returns the seed of the
-        log's checksums."""
+    def _claim(self, identity: Identity) -> Identity:
+        """Check whose directory this is; a new one becomes this node's. Returns what it says."""
         name = f"{self._path}/identity.json"
         names = self._runtime.disk.list(self._path)
         if "identity.json" not in names:
             if "log" in names:  # without the seed it would seem to be empty
                 raise StorageError(f"{name}: missing; {WHAT_TO_DO}")
             seed = self._runtime.random.getrandbits(32)
-            identity = msgspec.structs.replace(identity, seeds=(seed, seed))
-            self._runtime.disk.replace(name, msgspec.json.encode(identity))
-            return seed
+            return self._write(msgspec.structs.replace(identity, seeds=(seed, seed)))
         try:
             found = msgspec.json.decode(self._runtime.disk.read(name), type=Identity)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -104,48 +120,72 @@ class DataDirectory:
                 " with this release. Where the others run this release already, empty this one"
                 " only: they fill it"
             )
-        if (owner := _another_owner(found, identity)) is not None:
-            mark("data-directory")
-            raise StorageError(
-                f"{self._path}: this data directory belongs to {owner}; use another data_dir or"
-                " correct the settings"
-            )
-        seed, again = found.seeds
-        # The digests are equal, so the layouts were. The seeds always are.
-        if (found.layout and found.layout != identity.layout) or seed != again:
+        for field in ("cluster", "node"):
+            there, ours = getattr(found, field), getattr(identity, field)
+            if there != ours:
+                raise self._not_ours(f"{field} {there!r}, not {ours!r}")
+        if found.layout.digest != found.topology or found.seeds[0] != found.seeds[1]:
             raise StorageError(f"{name}: damaged; {WHAT_TO_DO}")
-        identity = msgspec.structs.replace(identity, seeds=found.seeds)
-        if found != identity:
-            self._runtime.disk.replace(name, msgspec.json.encode(identity))
-        return seed
+        return found
+
+    def _write(self, identity: Identity) -> Identity:
+        identity = msgspec.structs.replace(identity, topology=identity.layout.digest)
+        self._runtime.disk.replace(f"{self._path}/identity.json", msgspec.json.encode(identity))
+        return identity
+
+    def _not_ours(self, owner: str) -> StorageError:
+        mark("data-directory")
+        return StorageError(
+            f"{self._path}: this data directory belongs to {owner}; use another data_dir or correct"
+            " the settings"
+        )
+
+    def _founding(
+        self, found: Identity, wanted: Founding, used: bool, any_groups: bool
+    ) -> Founding:
+        """The settings that count: those of the directory, once it was ``used`` in a cluster."""
+        if not used and found.layout != wanted:
+            return self._write(msgspec.structs.replace(found, layout=wanted)).layout
+        if found.layout.groups != wanted.groups and not any_groups:
+            raise self._not_ours(
+                f"a cluster with groups {found.layout.groups}, not {wanted.groups}"
+            )
+        return found.layout
+
+    # -- groups
+
+    def _directory(self, group: int) -> str:
+        return f"{self._path}/{_GROUPS.name(group)}"
+
+    def _with_replicas(self, states: dict[int, State | None]) -> list[int]:
+        """The groups that have a replica here. The removal of the others goes on."""
+        groups = []
+        for group in sorted({*states, *self.wal.found}):
+            if group < self.founding.groups and states.get(group) is not State.REMOVED:
+                groups.append(group)
+            elif group in self.wal.found:
+                self.remove(group)
+        return groups
 
     def group_log(self, group: int) -> GroupLog:
-        """Recover the log of a group. Raises ``CorruptJournalError`` or ``OSError``."""
-        directory = f"{self._path}/group-{group:04d}"
-        return GroupLog.open(self._runtime, self.wal, group, directory)
+        """Recover the log of a group, or begin one. Raises ``CorruptJournalError`` or ``OSError``,
+        also while an earlier log is still being removed."""
+        if group in self._removed and not self._removed[group].gone:
+            raise BlockingIOError(f"an earlier replica of group {group} is still being removed")
+        log = GroupLog.open(self._runtime, self.wal, group, self._directory(group))
+        self._logs[group] = log
+        self._removed.pop(group, None)
+        return log
+
+    def remove(self, group: int) -> None:
+        """Delete the log of a group, which is closed, and its snapshots, soon."""
+        directory, earlier = self._directory(group), self._logs.pop(group, None)
+        self._removed[group] = RemovedLog(self._runtime, self.wal, group, directory, earlier)
 
     def close(self) -> None:
         """Release the directory for another process. The group logs must be closed first."""
+        for removed in self._removed.values():
+            removed.close()
         self.wal.close()
         self.members.close()
         self._release()
-
-
-def _another_owner(found: Identity, here: Identity) -> str | None:
-    """What is different about the owner of the directory, in words; ``None`` when it belongs to
-    this node."""
-    for field in ("cluster", "node"):
-        there, ours = getattr(found, field), getattr(here, field)
-        if there != ours:
-            return f"{field} {there!r}, not {ours!r}"
-    if found.topology == here.topology:
-        return None
-    differing = [
-        f"{name} {found.layout[name]}, not {value}"
-        for name, value in here.layout.items()
-        if name in found.layout and found.layout[name] != value
-    ]
-    return "a cluster with " + (
-        " and ".join(differing)
-        or "other members, groups (4 when not set, in earlier releases) or replication"
-    )

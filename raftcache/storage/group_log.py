@@ -15,7 +15,6 @@ is durable and a record in the log says so. The log itself is not rewritten.
 from __future__ import annotations
 
 import contextlib
-import enum
 import sys
 from collections.abc import Iterable
 from typing import Final
@@ -23,12 +22,13 @@ from typing import Final
 import structlog
 
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import WHAT_TO_DO, CorruptJournalError, Entry, SnapshotHeader
+from raftcache.raft.log_entries import CONFIGURATION, Entry, SnapshotHeader
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, Record, log_bytes
 from raftcache.storage.replay import Found
 from raftcache.storage.snapshot_files import SnapshotFiles
+from raftcache.storage.state_file import State, read_state, write_state
 from raftcache.storage.wal import WriteAheadLog, delete_soon
 
 STORE_RETRY_S: Final = 5.0
@@ -49,20 +49,6 @@ SNAPSHOT_APART_S: Final = 10.0
 one."""
 
 _log = structlog.get_logger()
-
-
-class _State(enum.Enum):
-    """The content of the file ``state`` in the group's directory: whether the log has everything
-    that this replica has acknowledged."""
-
-    RECOVERING = b"recovering\n"
-    """The replica has started without data and is still recovering from the others. A restart drops
-    the log, and begins the recovery again."""
-    WHOLE = b"whole\n"
-    """The log has everything that this replica has acknowledged."""
-    OUTDATED = b"outdated\n"
-    """The replica has acknowledged more than the log has, for example because a backup was
-    restored."""
 
 
 class GroupLog(Log):
@@ -111,21 +97,22 @@ class GroupLog(Log):
         log = cls(runtime, wal, group, directory)
         runtime.disk.make_directory(directory)
         names = log._file_names()
+        state, configuration = read_state(runtime.disk, directory)
+        new = state in (State.RECOVERING, State.REMOVED) or group not in wal.found
+        if new:
+            # Delete the snapshots while the file ``state`` still says that they do not count.
+            log._snapshots.drop_unrecorded(names, newest=0)
+            log._write_state(State.RECOVERING)
+        if state in (State.RECOVERING, State.OUTDATED):
+            mark("recovery-mark")
+        log.may_have_lost_state = new or state is State.OUTDATED
         found = wal.join(log)
         if found is not None:
             log.durable = found.durable
-        state = log._state(names)
-        if state is _State.RECOVERING:
-            # Delete the snapshots while the file ``state`` still says that they do not count.
-            log._snapshots.drop_unrecorded(names, newest=0)
-            found = None
-        if state in (_State.RECOVERING, _State.OUTDATED):
-            mark("recovery-mark")
-        log.may_have_lost_state = found is None or state is _State.OUTDATED
-        if found is None:
-            log._write_state(_State.RECOVERING)
+        if found is None or new:
             wal.request_write(log)  # ``end_recovery`` needs a durable record
         else:
+            log.configurations.on_committed(configuration)
             log._adopt(found)
             log._load_snapshot(names)
         return log
@@ -140,23 +127,10 @@ class GroupLog(Log):
         SNAPSHOTS.report_others(self._directory, names, known=("state",))
         return names
 
-    def _state(self, names: list[str]) -> _State | None:
-        if "state" not in names:
-            return None
-        path = f"{self._directory}/state"
-        content = self._disk.read(path)
-        try:
-            return _State(content)
-        except ValueError:
-            known = [state.value for state in _State]
-            raise CorruptJournalError(
-                f"{path}: {content[:20]!r} is none of {known}; {WHAT_TO_DO}"
-            ) from None
+    def _write_state(self, state: State) -> None:
+        write_state(self._disk, self._directory, state, self.configurations.committed)
 
-    def _write_state(self, state: _State) -> None:
-        self._disk.replace(f"{self._directory}/state", state.value)
-
-    def _set_state(self, state: _State) -> bool:
+    def _set_state(self, state: State) -> bool:
         try:
             self._write_state(state)
         except OSError as error:
@@ -168,13 +142,13 @@ class GroupLog(Log):
         """Note on disk that the log lacks something that this replica has acknowledged. The log is
         kept: if all replicas were restored from backups, an operator has to choose one of their
         logs."""
-        return self._set_state(_State.OUTDATED)
+        return self._set_state(State.OUTDATED)
 
     def end_recovery(self) -> bool:
         """Note on disk that the log is complete. False: this cannot be written now, or the
         write-ahead log has no record of the log yet, so that it would seem to be lost after a
         restart."""
-        return self._in_wal and self._set_state(_State.WHOLE)
+        return self._in_wal and self._set_state(State.WHOLE)
 
     def _adopt(self, found: Found) -> None:
         """Continue the log that was found in the write-ahead log. Its last record may be in doubt
@@ -183,6 +157,9 @@ class GroupLog(Log):
         self.entries = found.entries
         self.first_index = found.entries[0][1] if found.entries else 0
         self.bytes = sum([len(entry[0]) for entry in found.entries])
+        for command, index, _ in found.entries:
+            if command[:1] == CONFIGURATION:
+                self.configurations.on_appended(index, command)
         self.term, self.voted_for, self._snapshot_index = end.term, end.vote, end.snapshot
         self.last_index = self._writing_index = end.last
         self.durable_index = found.durable_index
@@ -197,6 +174,7 @@ class GroupLog(Log):
             return
         self.stored, self._snapshot_bytes = self._snapshots.load(self._snapshot_index)
         header = self.stored.header
+        self._note_configuration(header)
         self.entries[:0] = [header.previous, header.last]
         self.first_index = header.index - 1
         self.bytes += len(header.command) + 1
@@ -210,9 +188,7 @@ class GroupLog(Log):
         self._wal.request_write(self)
 
     def append(self, command: bytes, term: int) -> int:
-        durable_index = self.durable_index
         index = super().append(command, term)
-        self.durable_index = durable_index
         self.backlog += len(command)
         self._wal.request_write(self)
         return index
@@ -325,17 +301,22 @@ class GroupLog(Log):
         due = self._bytes_since_snapshot > least or long or self._holds_up
         return due and now >= self._store_again_at
 
+    @property
+    def storing(self) -> bool:
+        """Whether a snapshot is being written."""
+        return bool(self._snapshots.storing)
+
     def ask_for_snapshot(self) -> None:
         self._holds_up = True
 
     async def store(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> bool:
         """Write a snapshot durably. False: that failed, or the log was closed meanwhile."""
-        if header.index in self._snapshots.storing:
+        if self._closed or header.index in self._snapshots.storing:
             return False
         if header.index in (self._snapshot_index, self.durable.snapshot):
             # A snapshot with this index exists and has the same state. Do not touch its file, which
             # recovery needs.
-            return not self._closed
+            return True
         try:
             if buggify("snapshot not stored"):
                 raise OSError("this happens in simulations only")

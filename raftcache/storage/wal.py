@@ -147,10 +147,19 @@ class WriteAheadLog:
         self._doubt = doubt
 
     def join(self, group: LoggedGroup) -> Found | None:
-        """Add a group. Returns its recovered log; ``None``: there is none."""
+        """Add a group, or put it in the place of the one with its number. Returns its recovered
+        log; ``None``: there is none."""
+        if group.group in self._groups:
+            self.cancel_write(self._groups[group.group])
+        else:
+            self.segments.start_bytes += _START_BYTES
         self._groups[group.group] = group
-        self.segments.start_bytes += _START_BYTES
         return self._found.pop(group.group, None)
+
+    @property
+    def found(self) -> list[int]:
+        """The groups that the log contains, and that have not joined yet."""
+        return [*self._found]
 
     # -- writing
 

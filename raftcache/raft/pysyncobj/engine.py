@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 import pysyncobj.syncobj as core_module
@@ -32,27 +32,28 @@ class _NoPoller:
         pass
 
 
+def _other(name: str) -> CoreNode:
+    """The one other node that PySyncObj knows, by the name of the replica that speaks."""
+    return CoreNode(name, 1)
+
+
 class Engine:
     """One ``SyncObj``. The caller checks the messages that it passes on.
 
-    ``replicas``: the ids of all replicas, this ``node`` included. ``on_leader(leader)`` is called
-    when the leader of the current term has changed, as far as this node knows; ``None``: there is
-    none. When this node has won an election, that is before it appends anything."""
+    PySyncObj's own changes of members cannot be made safe. So it is not told who they are: its
+    group has this ``node`` and one other, which stands for all others and votes when a majority of
+    them has (``win``).
 
-    def __init__(
-        self,
-        node: str,
-        replicas: Sequence[str],
-        log: Log,
-        on_leader: Callable[[str | None], None],
-    ) -> None:
+    ``on_leader(leader)`` is called when the leader of the current term has changed, as far as this
+    node knows; ``None``: there is none. When this node has won an election, that is before it
+    appends anything."""
+
+    def __init__(self, node: str, log: Log, on_leader: Callable[[str | None], None]) -> None:
         self._node = node
-        self._alone = len(replicas) == 1
         self._log = log
         self._on_leader = on_leader
         self._leader: str | None = None
-        self._nodes = {replica: CoreNode(replica, i) for i, replica in enumerate(replicas)}
-        self._stranger = CoreNode("", len(replicas))
+        self._others, self._stranger = CoreNode("*", 1), CoreNode("", 2)
         self._answer: dict[str, Any] = {}
         self._outlet = Outlet(self._on_answer)
         conf = SyncObjConf(
@@ -68,17 +69,12 @@ class Engine:
             leaderFallbackTimeout=2 * _AT_ONCE_S,
             logCompactionMinEntries=_UNBOUNDED_BYTES,
             logCompactionMinTime=_NEVER_S,
-            onStateChanged=lambda _before, _now: self.look(),
+            onStateChanged=lambda _before, _now: self._look(),
         )
         create_journal = core_module.createJournal
         core_module.createJournal = lambda _file: Journal(log)
         try:
-            self._core = SyncObj(
-                self._nodes[node],
-                [self._nodes[replica] for replica in replicas if replica != node],
-                conf,
-                transport=self._outlet,
-            )
+            self._core = SyncObj(CoreNode(node, 0), [self._others], conf, transport=self._outlet)
         finally:
             core_module.createJournal = create_journal
         self._core._poller = _NoPoller()
@@ -86,13 +82,11 @@ class Engine:
         # sent to it.
         self._outlet._onNodeConnected(self._stranger)
 
-    def look(self) -> None:
-        """Call ``on_leader`` if the leader has changed. A group with one replica needs only its own
-        vote, which counts once it is on disk."""
+    def _look(self) -> None:
+        """Call ``on_leader`` if the leader has changed."""
         node = self._core._getLeader()
         leader = node.name or None if node is not None else None
-        won = self._core._isLeader() and (self._log.vote_durable or not self._alone)
-        if leader == self._node and not won:
+        if leader == self._node and not self._core._isLeader():
             leader = None
         if leader != self._leader:
             self._leader = leader
@@ -105,7 +99,7 @@ class Engine:
         """Give PySyncObj a message of the current term or a later one. Returns its answer."""
         self._answer = {}
         self._outlet._onMessageReceived(node, message)
-        self.look()
+        self._look()
         return self._answer
 
     # -- elections (Raft section 5.2)
@@ -120,7 +114,7 @@ class Engine:
     def grant(self, candidate: str, term: int, last_index: int, last_term: int) -> bool:
         """Decide about a vote for ``candidate``, whose log ends with an entry of ``last_term`` at
         ``last_index``. A higher ``term`` becomes the current one in any case."""
-        return bool(self._request_vote(self._nodes[candidate], term, last_index, last_term))
+        return bool(self._request_vote(_other(candidate), term, last_index, last_term))
 
     def _request_vote(
         self, candidate: CoreNode, term: int, last_index: int, last_term: int
@@ -133,10 +127,9 @@ class Engine:
             last_log_term=last_term,
         )
 
-    def count_vote(self, voter: str) -> None:
-        """``voter`` has voted for this node in the current term. PySyncObj counts votes, not
-        voters."""
-        self._tell(self._nodes[voter], type="response_vote", term=self._log.term)
+    def win(self) -> None:
+        """A majority has voted for this node in the current term: lead, if it still campaigns."""
+        self._tell(self._others, type="response_vote", term=self._log.term)
 
     def step_down(self, term: int) -> None:
         """Become a follower in ``term``, which is higher than the current one. PySyncObj does that
@@ -151,13 +144,13 @@ class Engine:
 
     def _tick(self) -> None:
         self._core.doTick(0.0)
-        self.look()
+        self._look()
 
     # -- AppendEntries (Raft section 5.3)
 
     def follow(self, leader: str, term: int) -> None:
         """``leader`` leads in ``term``."""
-        self._tell(self._nodes[leader], type="append_entries", term=term, commit_index=0)
+        self._tell(_other(leader), type="append_entries", term=term, commit_index=0)
 
     def replace(
         self, leader: str, term: int, previous: int, previous_term: int | None, entries: list[Entry]
@@ -166,7 +159,7 @@ class Engine:
         ``entries``. Returns the index of the entry that is needed next, and whether it was done:
         not if the entry at ``previous`` is missing, or not of ``previous_term``."""
         answer = self._tell(
-            self._nodes[leader],
+            _other(leader),
             type="append_entries",
             term=term,
             commit_index=0,

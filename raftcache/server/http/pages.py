@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from typing import Annotated, Final
+from urllib.parse import unquote
 
 import msgspec
 from msgspec import Meta
 
 from raftcache.cache.ops import Status
+from raftcache.cluster.messages import Remove
 from raftcache.cluster.service import ClusterStatus, Overview
 from raftcache.server.http.dashboard import PAGE, POLICY
 from raftcache.server.http.endpoint import CACHE, Content, endpoint
@@ -29,6 +31,28 @@ class Recovered(msgspec.Struct):
     """The groups that go on with what this node has."""
 
     groups: list[int]
+
+
+class RecoveryQuery(Query, frozen=True):
+    """The parameters of ``force_recovery``."""
+
+    without: Annotated[
+        str, Meta(description="Members that are lost for good, separated by commas.")
+    ] = ""
+    groups: Annotated[
+        str,
+        Meta(
+            description="Only these groups, separated by commas.",
+            pattern="^([0-9]{1,4}(,[0-9]{1,4})*)?$",
+        ),
+    ] = ""
+
+
+class RemoveQuery(Timed, frozen=True):
+    """The parameters of ``remove_members``."""
+
+    fewer_copies: Annotated[bool, Meta(description="Even if keys have fewer copies then.")] = False
+    evict: Annotated[bool, Meta(description="Even if the others have no room for all.")] = False
 
 
 class TransferQuery(Timed, frozen=True):
@@ -61,14 +85,42 @@ async def overview(request: Request, query: Query) -> Reply:
     "forceRecovery",
     "POST /v1/cluster/force-recovery",
     answers={200: Content(Recovered, "The groups that go on with what this node has")},
-    problems=(Kind.NOT_NEEDED,),
+    problems=(Kind.NOT_NEEDED, Kind.REFUSED),
 )
-async def force_recovery(request: Request, query: Query) -> Reply:
+async def force_recovery(request: Request, query: RecoveryQuery) -> Reply:
     """Go on with this node's state, after the loss of a majority's."""
-    groups = request.server.service.force_recovery()
+    only = [int(group) for group in _parts(query.groups)]
+    try:
+        groups = request.server.service.force_recovery(_parts(query.without), only)
+    except ValueError as error:
+        raise ProblemError(Kind.REFUSED, str(error)) from None
     if not groups:
         raise ProblemError(Kind.NOT_NEEDED, "Every group of this node has a leader.")
     return json_reply(Recovered(groups))
+
+
+def _parts(text: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(filter(None, text.split(","))))
+
+
+@endpoint(
+    "removeMembers",
+    "DELETE /v1/cluster/members/{ids}",
+    answers={202: Content(None, "They are leaving; GET /v1/cluster shows how far they are")},
+    problems=(Kind.REFUSED, Kind.OUTCOME_UNKNOWN),
+)
+async def remove_members(request: Request, query: RemoveQuery) -> Reply:
+    """Have the other nodes take over the groups of some, separated by commas, and remove these."""
+    nodes = _parts(unquote(request.parameter)) or ("",)
+    asked = Remove(nodes, query.fewer_copies, query.evict)
+    reply = await request.server.service.remove_nodes(asked, request.deadline(query))
+    if reply is None:
+        raise ProblemError(
+            Kind.OUTCOME_UNKNOWN, "The leader of group 0 has not answered; ask again."
+        )
+    if reply.refusal is not None:
+        raise ProblemError(Kind.REFUSED, reply.refusal)
+    return Reply(202)
 
 
 @endpoint(

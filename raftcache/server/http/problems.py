@@ -36,6 +36,7 @@ class Kind(enum.Enum):
     REQUEST_TIMEOUT = ("request-timeout", 408, "The request did not arrive in time")
     NOT_AN_INTEGER = ("not-an-integer", 409, "The value is not a 64-bit integer")
     NOT_NEEDED = ("recovery-not-needed", 409, "There is nothing to recover from")
+    REFUSED = ("change-refused", 409, "The members of the cluster cannot change in this way")
     OVERFLOW = ("overflow", 409, "The counter would leave the signed 64-bit range")
     PRECONDITION_FAILED = ("precondition-failed", 412, "The condition does not hold")
     KEY_TOO_LARGE = ("key-too-large", 413, "The key is longer than this cluster accepts")

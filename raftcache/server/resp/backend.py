@@ -49,8 +49,6 @@ class Backend:
         """A longer command is refused, and its bytes are dropped as they come."""
         self.topology = service.topology
         self.groups = self.topology.groups
-        self.addresses = self.topology.addresses("resp")
-        """Host and port of every node that serves Redis clients."""
         self.settings: dict[str, str] = {}
         """Settings without effect that a client has changed, as ``CONFIG GET`` shows them."""
         self.idle_timeout_s = idle_timeout_s
@@ -70,6 +68,11 @@ class Backend:
         """Says which commands have to wait (``commands.pause``), if some do."""
         self.on_gone: list[Callable[[Session], None]] = []
         """Called for each client whose connection has ended, so that nobody keeps its session."""
+
+    @property
+    def addresses(self) -> dict[str, tuple[str, int]]:
+        """Host and port of every member that serves Redis clients."""
+        return self.topology.addresses("resp")
 
     def shared(self, kind: Callable[[Backend], _Shared]) -> _Shared:
         """The node's only object of class ``kind``, such as its ``SlowLog``; made at the first
@@ -131,7 +134,7 @@ class Backend:
 
     def replicas_of_a_write(self) -> int:
         """Least number of nodes beside the leader that have an acknowledged write."""
-        return len(self.topology.placement[0]) // 2
+        return min(map(len, self.topology.placement)) // 2
 
     # -- operations
 

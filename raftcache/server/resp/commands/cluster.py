@@ -145,7 +145,8 @@ class Layout:
         ]
         """The nodes of each group, the advertised leader first; none while the group has no
         leader."""
-        self.fingerprint = (self._nodes, [(m.id, m.connected) for m in status.members])
+        connected = [(m.id, m.connected) for m in status.members]
+        self.fingerprint = (self._nodes, connected, self._addresses)
 
     def _advertised(self, service: Service, group: int) -> str | None:
         leader = service.advertised_leader(group)

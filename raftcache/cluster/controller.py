@@ -1,0 +1,325 @@
+"""``Controller``: the leader of group 0 keeps the list of members, and has groups moved.
+
+The log of group 0 says which nodes belong to the cluster; the log of each group says which of them
+have it. Nothing else is stored. So when the controller dies, the next one looks at what is there
+(``reports``) and goes on, and two at a time can only waste a copy. Without one nothing moves, and
+everything else goes on.
+
+A node that is connected and not on the list joins, unless this very process was removed. One that
+is leaving or lost is taken off the list when it holds nothing. One group moves at a time
+(``planner``). A node's memory is divided into more shares before it gets another group, and into
+fewer when all moves are done.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from raftcache.cache.ops import Configure
+from raftcache.cluster import planner
+from raftcache.cluster.messages import MoveStatus, Order, Plan, Remove, RemoveReply, tell_all
+from raftcache.cluster.planner import Move, NodeState, Situation
+from raftcache.cluster.removals import lost_majority, refusal
+from raftcache.cluster.replica import Replica
+from raftcache.cluster.reports import FRESH_S, Reports
+from raftcache.cluster.topology import Topology
+from raftcache.raft.member_list import MAX_LIST_BYTES, Listed, MemberList, decode_member_list
+from raftcache.raft.peers import Peers
+from raftcache.runtime.buggify import mark
+from raftcache.runtime.effects import Runtime
+
+MAX_REMOVED: Final = 32
+"""Removed nodes that the list remembers. An earlier one that still runs joins again."""
+PLANNED_GROUPS: Final = 64 * 1024
+"""Moves that are planned ahead, times the number of groups, each of which is looked at for each."""
+
+_IDLE: Final = Plan()
+_log = structlog.get_logger()
+
+
+class Controller:
+    """The controller on one node: at work while that leads group 0. Elsewhere it only knows the
+    plan. ``replicas``: the replicas on this node, by group; ``heal_after_s``: the setting."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        topology: Topology,
+        replicas: Mapping[int, Replica],
+        reports: Reports,
+        heal_after_s: float,
+    ) -> None:
+        self._runtime = runtime
+        self._peers = peers
+        self._topology = topology
+        self._replicas = replicas
+        self._reports = reports
+        self._heal_after_s = heal_after_s
+        self._plan, self._plan_at = _IDLE, 0.0
+        self._logged = b"", MemberList()
+        """The list in the state of group 0, as bytes and decoded."""
+        self._proposed: tuple[int, MemberList] | None = None
+        """A term in which this node has led, and the list that it wants in the log."""
+        self._reports_seen = 0
+        self._moves: tuple[Situation | None, list[Move]] = (None, [])
+        """The last situation for which moves were planned, and these."""
+        self._began: tuple[float, int, int] | None = None
+        """When the present moves began, how many they were at most, and with how many bytes."""
+
+    @property
+    def plan(self) -> Plan:
+        """What the controller has said lately."""
+        return self._plan if self._runtime.now() - self._plan_at < FRESH_S else _IDLE
+
+    def on_plan(self, plan: Plan) -> None:
+        """A controller has said what it does."""
+        if plan.revision >= self.plan.revision:
+            self._plan, self._plan_at = plan, self._runtime.now()
+
+    def on_timer(self) -> None:
+        """Called every half heartbeat."""
+        first = self._replicas.get(0)
+        if first is not None:
+            self._read_log(first.machine.settings)
+        if not self._at_work:
+            self._began = None
+        elif self._reports_seen != self._reports.count:
+            self._reports_seen = self._reports.count
+            self._look()
+        order = self.plan.order
+        for replica in self._replicas.values():
+            replica.aim = order.voters if order and self._obeys(replica, order) else None
+
+    def _obeys(self, replica: Replica, order: Order) -> bool:
+        """Whether the order is for this replica, and not from a controller that is behind."""
+        listed, raft = self._topology.listed, replica.raft
+        if order.group != replica.id or not raft.is_leader:
+            return False
+        new = [node for node in order.voters if node not in raft.voters]
+        if any(node not in listed or listed[node].leaving for node in new):
+            return False
+        current = order.version >= raft.log.configurations.committed.version
+        knows_list = self._topology.member_list.revision >= self._plan.revision
+        return order.voters == replica.aim or (current and knows_list)
+
+    # -- the log of group 0
+
+    def _read_log(self, settings: Configure) -> None:
+        if settings.members != self._logged[0]:
+            self._logged = settings.members, decode_member_list(settings.members)
+        elif self._peers.membership.cluster_id:
+            return
+        self._peers.join_cluster(settings.cluster_id, self._logged[1])
+
+    @property
+    def _at_work(self) -> bool:
+        first = self._replicas.get(0)
+        return bool(first and first.raft.leader_ready and self._peers.membership.cluster_id)
+
+    @property
+    def _pending(self) -> MemberList | None:
+        """The list that this leader wants in the log, and that is not there yet."""
+        if self._proposed is None or self._proposed[0] != self._replicas[0].raft.log.term:
+            return None
+        wanted = self._proposed[1]
+        return wanted if wanted.revision > self._topology.member_list.revision else None
+
+    def for_log(self, settings: Configure) -> tuple[str, bytes]:
+        """``Host.cluster``. A new cluster gets a random id once all members are up: who comes later
+        without data has to hear it from a majority."""
+        peers, pending = self._peers, self._pending
+        cluster_id = settings.cluster_id or peers.membership.cluster_id
+        if not cluster_id and all(map(peers.connected, peers.others)):
+            cluster_id = self._runtime.random.randbytes(8).hex()
+        return cluster_id, settings.members if pending is None else pending.encode()
+
+    def _propose(self, members: MemberList) -> None:
+        revision = self._topology.member_list.revision + 1
+        self._proposed = self._replicas[0].raft.log.term, replace(members, revision=revision)
+
+    # -- the list
+
+    def _look(self) -> None:
+        before, situation = self._topology.member_list, self._situation()
+        moves = self._planned(situation)
+        if self._pending is None:
+            members = self._with_agreed(self._without_gone(self._with_news(before)))
+            members = self._with_shares(members, moves)
+            if members != before or before != self._logged[1]:
+                self._propose(members)
+        plan = self._next_plan(situation, moves)
+        if any(each.move or each.waits_for for each in (plan, self.plan)):
+            tell_all(self._peers, plan)
+            self.on_plan(plan)
+
+    def _incarnation(self, node: str) -> int:
+        """The latest start of ``node`` that this one has heard of."""
+        own = node == self._topology.node
+        return self._peers.membership.incarnation if own else self._peers.known.get(node, 0)
+
+    def _with_news(self, members: MemberList) -> MemberList:
+        """The list with what nodes say of themselves, and with those that join."""
+        listed, removed = {**self._topology.listed}, dict(members.removed)
+        for node, report in self._reports.nodes.items():
+            if (entry := listed.get(node)) is not None:
+                stays = self._incarnation(node) > entry.leaving
+                listed[node] = Listed(report.profile, entry.shares, 0 if stays else entry.leaving)
+            elif self._incarnation(node) > removed.get(node, 0):
+                longer = replace(members, members=(*listed.values(), Listed(report.profile)))
+                if len(longer.encode()) > MAX_LIST_BYTES:
+                    _log.error("the list of members is full, no node can join", node=node)
+                    continue
+                mark("node joins")
+                listed[node] = longer.members[-1]
+                removed.pop(node, None)
+        return replace(members, members=(*listed.values(),), removed=(*removed.items(),))
+
+    def _without_gone(self, members: MemberList) -> MemberList:
+        """The list without nodes that are leaving or lost, and hold nothing. Every leader has to
+        know this list by now, so that none of them is about to add one."""
+        topology, staying, removed = self._topology, [], members.removed
+        reports = [led[1] for led in map(self._reports.led, range(topology.groups)) if led]
+        if any(x.revision < members.revision or not x.settled for x in reports):
+            return members
+        needed = {*planner.hosted(topology.placement), *(each.learner for each in reports)}
+        for entry in members.members:
+            node = entry.profile.id
+            if node in needed or not (entry.leaving or self._is_lost(node)):
+                staying.append(entry)
+                continue
+            mark("node removed")
+            if entry.leaving:  # a lost one is welcome back
+                removed = (*removed, (node, min(entry.leaving, self._incarnation(node))))
+        return replace(members, members=(*staying,), removed=removed[-MAX_REMOVED:])
+
+    def _with_shares(self, members: MemberList, moves: Sequence[Move]) -> MemberList:
+        """The list with enough shares for all ``moves``; without any, with no more than needed."""
+        hosted = planner.hosted(self._topology.placement)
+        shares = hosted.copy()
+        for move in moves:
+            hosted.update(filter(None, [move.adds]))
+            hosted.subtract(filter(None, [move.drops]))
+            shares |= hosted
+        if any(move.adds or move.drops for move in moves):
+            shares |= Counter({each.profile.id: each.shares for each in members.members})
+        entries = (replace(x, shares=max(1, shares[x.profile.id])) for x in members.members)
+        return replace(members, members=(*entries,))
+
+    def _with_agreed(self, members: MemberList) -> MemberList:
+        """The list with the ``replication`` that most members have, and the highest level that all
+        speak. It stays while one is away: that may be on its way back to an earlier release."""
+        profiles = [each.profile for each in members.members]
+        replication, count = Counter(each.replication for each in profiles).most_common(1)[0]
+        if replication and 2 * count > len(profiles):
+            members = replace(members, replication=replication)
+        if all(each.id in self._reports.nodes for each in profiles):
+            members = replace(members, level=max(members.level, min(x.level for x in profiles)))
+        return members
+
+    # -- moves
+
+    def _is_lost(self, node: str) -> bool:
+        return 0 < self._heal_after_s < self._peers.away_s(node)
+
+    def _situation(self) -> Situation:
+        topology, reports = self._topology, self._reports
+        nodes: dict[str, NodeState] = {}
+        for name in (*topology.listed, *planner.hosted(topology.placement)):
+            entry, report = topology.listed.get(name), reports.nodes.get(name)
+            alive = name == topology.node or self._peers.living(name) > 0
+            nodes[name] = NodeState(
+                topology.memory_bytes(name),
+                "" if entry is None else entry.profile.zone,
+                up=alive and report is not None and report.has_room,
+                leaving=entry is None or entry.leaving > 0,
+                lost=self._is_lost(name),
+            )
+        groups = range(topology.groups)
+        return Situation(
+            (*topology.placement,),
+            nodes,
+            topology.member_list.replication,
+            [reports.size_of(group) for group in groups],
+            frozenset(group for group in groups if reports.led(group) is None),
+        )
+
+    def _planned(self, situation: Situation) -> list[Move]:
+        if not self._topology.member_list.revision:
+            return []  # nothing is known yet of memories and zones
+        if not any(node.lost for node in situation.nodes.values()):
+            situation = situation._replace(sizes=())  # they matter only then, and always change
+        if situation != self._moves[0]:
+            most = PLANNED_GROUPS // self._topology.groups
+            self._moves = situation, [*islice(planner.plan(situation), most)]
+        return self._moves[1]
+
+    def _next_plan(self, situation: Situation, moves: Sequence[Move]) -> Plan:
+        revision = self._topology.member_list.revision
+        if not moves:
+            self._began = None
+            reason = lost_majority(situation) or planner.obstacle(situation)
+            return Plan(revision, waits_for=reason if revision else None)
+        move, ordered = moves[0], self.plan.order
+        order = Order(move.group, self._topology.configurations[move.group].version, move.voters)
+        begun = ordered and (ordered.group, ordered.voters) == (move.group, move.voters)
+        go = begun or move.adds is None or self._has_made_room(move.adds)
+        return Plan(revision, order if go else None, self._progress(situation, moves))
+
+    def _has_made_room(self, node: str) -> bool:
+        """Whether the groups on ``node`` have budgets that leave room for one more."""
+        topology = self._topology
+        there = [group for group, voters in enumerate(topology.placement) if node in voters]
+        reports = [led[1] for led in map(self._reports.led, there) if led]
+        known = all(each.revision >= topology.member_list.revision for each in reports)
+        return known and topology.listed[node].shares > len(there)
+
+    def _progress(self, situation: Situation, moves: Sequence[Move]) -> MoveStatus:
+        move, now = moves[0], self._runtime.now()
+        leader, report = self._reports.led(move.group) or (None, None)
+        size = situation.sizes[move.group]
+        copied = size if move.adds is None else 0
+        if report is not None and move.adds is not None and report.learner == move.adds:
+            copied = report.copied_bytes
+        copies = [each for each in moves if each.adds or each is move]
+        left = sum(situation.sizes[each.group] for each in copies) - copied
+        began, count, total = self._began or (now, 0, 0)
+        self._began = began, count, total = began, max(count, len(copies)), max(total, left)
+        seconds = round(left * (now - began) / (total - left), 1) if left < total else None
+        return MoveStatus(
+            move.group, leader, move.adds, move.drops, copied, size, len(copies), count, seconds
+        )
+
+    # -- removals
+
+    def on_remove(self, asked: Remove) -> RemoveReply | None:
+        """Some node asks that members leave. ``None``: no answer yet; it asks again."""
+        members, listed = self._topology.member_list, self._topology.listed
+        if not self._at_work or self._pending is not None or not members.revision:
+            return None
+        gone = dict(members.removed) if asked.again else {}
+        nodes = [
+            node
+            for node in asked.nodes
+            if node not in gone and not (node in listed and listed[node].leaving >= asked.leaving)
+        ]
+        if not nodes:
+            return RemoveReply(asked.id)
+        situation = self._situation()
+        if situation.leaderless and not lost_majority(situation):
+            return None
+        reason = refusal(situation, [*listed], replace(asked, nodes=(*nodes,)))
+        if reason is not None:
+            return RemoveReply(asked.id, reason)
+        _log.info("removing from the cluster", nodes=nodes)
+        entries = [
+            replace(x, leaving=asked.leaving) if n in nodes else x for n, x in listed.items()
+        ]
+        self._propose(replace(members, members=(*entries,)))
+        return None

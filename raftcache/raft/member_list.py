@@ -1,0 +1,92 @@
+"""``MemberList``: the nodes that belong to a cluster.
+
+The log of group 0 decides about it (``cluster.controller``). Every node keeps the newest one that
+it has heard of with its data, and passes it on (``peers``). Which of these nodes have a group is in
+the log of that group (``configuration``).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+import msgspec
+
+MAX_LIST_BYTES: Final = 24 * 1024
+"""No node joins whose entry would make the encoded list longer: it has to fit into the file
+``members``. Enough for 200 nodes with IP addresses, or 60 with the long names of Kubernetes."""
+FOR_GOOD: Final = 2**63
+"""Above all incarnations."""
+
+
+class Founding(msgspec.Struct, frozen=True):
+    """The settings with which a cluster begins. All of its first ``members`` have to agree on
+    them, since the first replicas of each group follow from them."""
+
+    members: tuple[str, ...]
+    groups: int
+    replication: int
+
+    @property
+    def digest(self) -> str:
+        """A hash of all of it."""
+        agreed = msgspec.json.encode([self.members, self.groups, self.replication])
+        return hashlib.blake2b(agreed, digest_size=16).hexdigest()
+
+
+class Profile(msgspec.Struct, array_like=True, frozen=True):
+    """A node as it describes itself. Addresses are ``host:port``; numbers are 0 until it has."""
+
+    id: str
+    peer: str
+    http: str
+    resp: str | None = None
+    memcached: str | None = None
+    own_address: bool = False
+    """Whether the addresses count although the setting ``members`` of others has different ones:
+    they are not from this node's own ``members``."""
+    zone: str = ""
+    memory_bytes: int = 0
+    """Memory for the entries of all its groups."""
+    replication: int = 0
+    """The setting of this name."""
+    release: str = ""
+    level: int = 0
+    """The highest level that it speaks (``runtime.levels``)."""
+
+
+class Listed(msgspec.Struct, array_like=True, frozen=True):
+    """A member. Its memory is divided into ``shares``, at least as many as it has groups.
+    ``leaving``: its incarnations up to this one are being removed; 0: it stays."""
+
+    profile: Profile
+    shares: int = 1
+    leaving: int = 0
+
+
+class MemberList(msgspec.Struct, array_like=True, frozen=True):
+    """``revision`` rises with every change; 0: there is no list yet, and the members are those in
+    the settings. ``replication``: the copies that each group should have. ``level``: the one at
+    which the cluster works. ``removed``: the nodes that were removed last, each with the
+    incarnation that it had; a later one joins again."""
+
+    revision: int = 0
+    members: tuple[Listed, ...] = ()
+    replication: int = 0
+    level: int = 0
+    removed: tuple[tuple[str, int], ...] = ()
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    def newer_than(self, other: MemberList) -> bool:
+        """Whether this list replaces ``other``. Two with the same revision differ only after group
+        0 has lost its data; all nodes have to choose the same one then."""
+        if self.revision != other.revision or not self.revision:
+            return self.revision > other.revision
+        return self.encode() > other.encode()
+
+
+def decode_member_list(data: bytes) -> MemberList:
+    """The list of which ``encode`` has made ``data``; without data, that of revision 0."""
+    return msgspec.msgpack.decode(data, type=MemberList) if data else MemberList()
