@@ -9,8 +9,10 @@ in the terminal reaches only the starter, which stops them in order.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -20,7 +22,7 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -40,6 +42,7 @@ _OWN: Final = frozenset(
     {
         "node",
         "members",
+        "address",
         "data_dir",
         "memory",
         "config",
@@ -116,7 +119,11 @@ class Cluster:
             if plan.directory is None
             else plan.directory.absolute()
         )
+        self.shared_config = self.directory / "cluster.toml"
+        """The settings that all nodes have in common: enough for another one to join."""
         self._plan = plan
+        self._settings: dict[str, object] = {}
+        self._members: list[tuple[str, ...]] = []
 
     def __enter__(self) -> Cluster:
         try:
@@ -132,7 +139,8 @@ class Cluster:
         self.stop()
 
     def start(self) -> None:
-        """Start all nodes, without waiting until they are ready."""
+        """Start all nodes, without waiting until they are ready. Also those that joined an earlier
+        demo in the directory: they have some of its groups."""
         self.directory.mkdir(parents=True, exist_ok=True)
         earlier = _earlier_demo(self.directory) if not self.memory else {}
         count = _number_of("nodes", self._plan.nodes, earlier, 3)
@@ -142,25 +150,46 @@ class Cluster:
         memcached_ports = self._usual_ports(MEMCACHED_PORT, count)
         peer_ports = free_ports(count)
         (self.directory / "demo.toml").write_text(f"nodes = {count}\ngroups = {groups}\n")
-        members = [
+        self._members = [
             (f"n{i + 1}", *(f"{HOST}:{port}" for port in ports))
             for i, ports in enumerate(
                 zip(peer_ports, http_ports, resp_ports, memcached_ports, strict=True)
             )
         ]
-        settings = {
+        self._settings = {
+            **({"memory": True} if self.memory else {}),
             "groups": groups,
             "leaders": "first",
             "secret": secrets.token_urlsafe(32),
             **self._plan.settings,
         }
-        for name, _, address, resp, memcached in members:
-            where = {"memory": True} if self.memory else {"data_dir": str(self.directory / name)}
-            config = self.directory / f"{name}.toml"
-            write_private(config, settings_toml({"node": name, **where, **settings}, members))
+        write_private(self.shared_config, settings_toml(self._settings, self._members))
+        for name, _, *addresses in self._members:
             # These nodes are all that there is, so no running cluster will call them.
-            places = f"http://{address}", resp, memcached
-            self.nodes.append(self._launch(name, *places, config, "--founding-delay=0"))
+            self._start_node(name, addresses, {}, "--founding-delay=0")
+        for name in _with_data(self.directory) if earlier else ():
+            if name not in self.names:
+                self.add_node(name=name)
+
+    def add_node(
+        self, settings: Mapping[str, object] | None = None, *, name: str | None = None
+    ) -> Process:
+        """Start a further node, which joins the cluster, without waiting for that. ``settings``:
+        those in which it differs from the others; ``name``: by default ``next_name``."""
+        peer, *addresses = (f"{HOST}:{port}" for port in free_ports(len(_ADDRESSES)))
+        own = {"address": "/".join((peer, *addresses)), **(settings or {})}
+        return self._start_node(name or self.next_name, addresses, own)
+
+    def _start_node(
+        self, name: str, addresses: Sequence[str], own: Mapping[str, object], *flags: str
+    ) -> Process:
+        where = {} if self.memory else {"data_dir": str(self.directory / name)}
+        settings = {"node": name, **where, **self._settings, **own}
+        config = self.directory / f"{name}.toml"
+        write_private(config, settings_toml(settings, self._members))
+        http, resp, memcached = addresses
+        self.nodes.append(self._launch(name, f"http://{http}", resp, memcached, config, *flags))
+        return self.nodes[-1]
 
     def _resp_ports(self, count: int) -> list[int]:
         asked = self._plan.resp_port
@@ -205,6 +234,16 @@ class Cluster:
         self.nodes[position] = self._launch(old.id, old.url, old.resp, old.memcached, old.config)
 
     @property
+    def names(self) -> list[str]:
+        """Ids of the nodes."""
+        return [node.id for node in self.nodes]
+
+    @property
+    def next_name(self) -> str:
+        """An id for a further node."""
+        return next(f"n{i}" for i in itertools.count(1) if f"n{i}" not in self.names)
+
+    @property
     def urls(self) -> list[str]:
         """Base URLs of the nodes."""
         return [node.url for node in self.nodes]
@@ -238,7 +277,7 @@ class Cluster:
             self._check(deadline)
         while True:
             status = cluster_status(self.urls[0])
-            if status is not None and all(group["leader"] for group in status["groups"]):
+            if status is not None and all(group["leader"] for group in status["placement"]):
                 self.keep = False
                 return status
             self._check(deadline)
@@ -331,6 +370,12 @@ def _earlier_demo(directory: Path) -> dict[str, Any]:
         return {}
     except tomllib.TOMLDecodeError as error:
         raise DemoError(f"{directory / 'demo.toml'} is not what a demo wrote: {error}") from None
+
+
+def _with_data(directory: Path) -> list[str]:
+    """The nodes ``n1``, ``n2`` and so on that have data in this directory."""
+    names = (path.parent.name for path in directory.glob("*/identity.json"))
+    return sorted((x for x in names if re.fullmatch(r"n\d+", x)), key=lambda x: int(x[1:]))
 
 
 def _number_of(name: str, asked: int | None, earlier: dict[str, Any], default: int) -> int:
