@@ -99,7 +99,9 @@ class Client(Protocol):
 class Target(Protocol):
     """A cluster as its clients see it."""
 
-    nodes: tuple[str, ...]
+    @property
+    def nodes(self) -> tuple[str, ...]: ...
+
     operations: frozenset[str]
     """Supported ``OPERATIONS``."""
     protocols: tuple[str, ...]

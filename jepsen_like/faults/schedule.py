@@ -11,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+MEMBERS: Final = ("join", "leave", "replace", "heal", "stale", "copies")
+"""The families that change the members of the cluster. ``--faults members`` means all of them."""
 FAMILIES: Final = (
     "partition-halves",
     "partition-one",
@@ -43,6 +45,7 @@ FAMILIES: Final = (
     "reconfigure",
     "misconfigure",
     "force-recovery",
+    *MEMBERS,
     "disk-slow",
     "disk-full",
     "disk-error",
@@ -90,7 +93,7 @@ LEAST_S: Final = {
 """Shortest duration of families that need some time to have their effect."""
 WEIGHTS: Final = {
     **dict.fromkeys(("partition-leaders", "ambush", "disk-error"), 4),
-    **dict.fromkeys(("force-recovery", "reconfigure"), 2),
+    **dict.fromkeys(("force-recovery", "reconfigure", "join", "leave", "replace"), 2),
     **dict.fromkeys(("delay", "slow", "crash-loop", "stop", "amnesia", "disk-restore"), 2),
 }
 """Families that are drawn so many times as often as others, since more mistakes need them."""
@@ -102,6 +105,7 @@ def expand(names: Iterable[str], known: Sequence[str] = FAMILIES) -> tuple[str, 
     wanted: dict[str, None] = {}
     for name in names:
         found = [family for family in known if family == name or family.startswith(name + "-")]
+        found += [family for family in MEMBERS if family in known and name == "members"]
         if not found:
             raise ValueError(f"unknown faults {name}; known: {', '.join(known)}")
         wanted.update(dict.fromkeys(found))

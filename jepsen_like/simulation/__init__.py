@@ -33,6 +33,7 @@ Checkers that see inside the cluster:
                     no replica forgets an entry that it has acknowledged
 ``rehearsals``      a copy of a disk that loses power has all that is taken for durable
 ``questions``       answers reach who has asked; a leader reads only with a majority
+``members``         the voters of groups change by the rules, and all moves end
 ``commits``         the changes of all groups in one order; transactions end as they were voted
 ``freshness``       every read sees enough of the log
 ``at_most_once``    no write is applied more often than clients asked for it
@@ -49,6 +50,7 @@ Faults:
                     the families of faults
 ``setting_faults``  restarts with other settings, allowed ones and wrong ones
 ``force_recovery``  a majority loses its data, and an operator has the rest go on
+``member_faults``   nodes join, leave, die for good, and come back all the same
 ``injector``        begins each fault of a schedule, and repairs everything at the end
 
 Runs:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from msgspec.structs import replace
+
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.raft import messages as wire
 from raftcache.raft.group import RaftGroup
@@ -24,34 +26,40 @@ class Acknowledgements:
         self._acknowledged: dict[tuple[str, int], tuple[int, int, int]] = {}
         """(node, group) -> of the last entry that it has acknowledged in its highest term: that
         term, the term of the entry, and its index."""
-        self._phases: dict[tuple[str, int], dict[str, int]] = {}
-        """(node, group) -> the replicas that have answered its present process when it asked for
-        their state, each with its highest ``Phase``."""
+        self._answers: dict[tuple[str, int], dict[str, list[wire.RecoveryReply]]] = {}
+        """(node, group) -> the nodes that have answered its present replica when it asked for their
+        state, each with its different answers."""
 
-    def on_node(self, node: SimNode) -> None:
-        """A process has started: watch how its replicas recover."""
-        for group, journal in node.journals.items():
-            self._phases[node.name, group] = {}
-            ending = partial(self._end_recovery, node, group, journal.end_recovery)
-            journal.end_recovery = ending  # type: ignore[method-assign]
+    def on_replica(self, node: SimNode, group: int) -> None:
+        """A replica was opened or made: watch how it recovers."""
+        journal = node.journals[group]
+        self._answers[node.name, group] = {}
+        ending = partial(self._end_recovery, node, group, journal.end_recovery)
+        journal.end_recovery = ending  # type: ignore[method-assign]
 
     def _end_recovery(self, node: SimNode, group: int, end: Callable[[], bool]) -> bool:
         """A replica that votes again has to have on its disk what it has acknowledged."""
         ended = end()
-        if ended and not node.replicas[group].raft.recovery.survivor:
+        if ended and not node.hosted[group].raft.recovery.survivor:
             self._check_log(node, group, node.journals[group].durable_index)
         return ended
 
     def _on_recovery_reply(self, node: SimNode, sender: str, message: wire.RecoveryReply) -> None:
         """Fewer than a majority may all be of a deposed leader's side ("Viewstamped Replication
         Revisited", section 4.3)."""
-        raft, phases = node.replicas[message.group].raft, self._phases[node.name, message.group]
-        phases[sender] = max(message.phase, phases.get(sender, 0))
-        follows = raft.recovery.active and not raft.recovery.deaf
-        if follows and len(phases) < raft.majority and Phase.SURVIVOR not in phases.values():
+        raft, answers = node.hosted[message.group].raft, self._answers[node.name, message.group]
+        said = replace(message, round=0, term=0, last_index=0)
+        if said not in answers.setdefault(sender, []):
+            answers[sender].append(said)
+        if not raft.recovery.active or raft.recovery.deaf:
+            return
+        replies = [reply for each in answers.values() for reply in each]
+        leaders = [reply.latest for reply in replies if reply.leader]
+        confirmed = any(len(answers.keys() & each.voters) >= each.majority for each in leaders)
+        if not confirmed and all(reply.phase != Phase.SURVIVOR for reply in replies):
             self._cluster.scheduler.violation(
                 "a replica recovers from a minority",
-                f"group {message.group}: {node.name} has heard only {', '.join(phases)}",
+                f"group {message.group}: {node.name} has heard only {', '.join(answers)}",
             )
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
@@ -61,7 +69,7 @@ class Acknowledgements:
         if type(message) is not wire.AppendReply or not message.success:
             return
         group, index = message.group, message.next_index - 1
-        raft = node.replicas[group].raft
+        raft = node.hosted[group].raft
         if raft.is_leader and raft.log.term == message.term and index <= raft.log.last_index:
             place, term = (sender, group), node.journals[group].term_at(index) or 0
             said = (message.term, term, index)
@@ -69,7 +77,7 @@ class Acknowledgements:
 
     def check(self, node: SimNode, group: int) -> None:
         """Check one replica."""
-        name, raft = node.settings.node, node.replicas[group].raft
+        name, raft = node.settings.node, node.hosted[group].raft
         if raft.recovery.active or name in self._cluster.damaged():
             return
         self._check_log(node, group, raft.log.last_index)
@@ -78,7 +86,7 @@ class Acknowledgements:
 
     def _check_log(self, node: SimNode, group: int, last: int) -> None:
         """Check that the log up to ``last`` has what the replica has acknowledged."""
-        name, raft = node.name, node.replicas[group].raft
+        name, raft = node.name, node.hosted[group].raft
         term, *entry = self._acknowledged.get((name, group), (0, 0, 0))
         if raft.log.term <= term and [node.journals[group].term_at(last) or 0, last] < entry:
             self._cluster.scheduler.violation(
@@ -101,7 +109,7 @@ class Acknowledgements:
             name, other = node.settings.node, replica.raft
             if other is raft or other.log.term != raft.log.term or other.recovery.active:
                 continue
-            match = raft.followers[name].match
+            match = raft.followers[name].match if name in raft.followers else 0
             if match > other.log.last_index and name not in self._cluster.damaged():
                 self._cluster.scheduler.violation(
                     "a leader counts on entries that a follower lacks",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
 from jepsen_like.faults.partitions import both_ways
@@ -45,15 +46,19 @@ def strike(context: FaultContext, draw: random.Random, name: str, other: str) ->
         cluster.disks[name].crash_after(draw.randrange(6), crash)
 
 
-def _ambush(context: FaultContext, draw: random.Random, seconds: float) -> None:
-    """Strike nodes that reach a mark: the less often it was reached in this run, the likelier."""
+def lie_in_wait(
+    context: FaultContext, draw: random.Random, seconds: float, only: Sequence[str] = ()
+) -> None:
+    """Strike nodes that reach a mark, or one of ``only``: the less often it was reached in this
+    run, the likelier."""
     cluster, struck = context.cluster, Counter[str]()
 
     def on_mark(mark: str) -> None:
         node = context.scheduler.current
         if context.over or node is None or node.name not in cluster.names or struck[mark]:
             return
-        if draw.random() * context.marks.counts[mark] < 1.0:
+        chance = (mark in only) / 3 if only else 1 / context.marks.counts[mark]
+        if draw.random() < chance:
             struck[mark] += 1
             cluster.counts["ambushes"] += 1
             context.log(f"{node.name} has reached {mark!r}")
@@ -63,4 +68,4 @@ def _ambush(context: FaultContext, draw: random.Random, seconds: float) -> None:
     context.after(seconds, lambda: setattr(context.marks, "on_mark", None))
 
 
-ACTIONS: Final[dict[str, Action]] = {"ambush": _ambush}
+ACTIONS: Final[dict[str, Action]] = {"ambush": lie_in_wait}

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -37,9 +37,11 @@ from raftcache.node import Node
 from raftcache.raft import group as raft_group
 from raftcache.raft import messages as wire
 from raftcache.raft import peers as raft_peers
+from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CorruptJournalError
+from raftcache.raft.log_entries import CONFIGURATION, CorruptJournalError
+from raftcache.raft.member_list import Listed
 from raftcache.raft.membership import Remembered
 from raftcache.raft.proposals import Done, Outcome
 from raftcache.server.front_ends import FrontEnds
@@ -55,6 +57,7 @@ RESP_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 PORTS: Final = {"http": HTTP_PORT, "resp": RESP_PORT, "memcached": MEMCACHED_PORT}
 """The ports for clients, by protocol."""
+_ALL_PORTS: Final = (PEER_PORT, *PORTS.values())
 REQUEST_S: Final = 1.0
 """Time limit of requests without one of their own, as in Redis's protocol."""
 READONLY_S: Final = 0.1
@@ -70,6 +73,8 @@ SECRET: Final = "a secret of the simulation"
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
 """A node without disk never stops while that would lose data."""
+SPARE_MACHINES: Final = 4
+"""So many more nodes may join a cluster."""
 DUPLICATES_AFTER_S: Final = (0.0, 0.001, 0.02, 0.3, 2.0)
 """Delays with which a duplicated message is delivered."""
 
@@ -84,8 +89,12 @@ def settings_of(
     replication: int,
     more: tuple[tuple[str, Any], ...],
 ) -> Settings:
-    """The settings of a node. Cached, since creating them takes 1 ms."""
+    """The settings of a node; ``names`` have begun the cluster. Cached, since creating them takes 1
+    ms."""
     chosen: dict[str, Any] = {
+        "address": None if node in names else "/".join(f"{node}:{port}" for port in _ALL_PORTS),
+        "replication": replication,
+        "recovery_grace": RECOVERY_GRACE_S,
         "max_memory": SMALL_MEMORY if small_memory else USUAL_MEMORY,
         "keep": (Kind.KEPT.prefix,) if small_memory else (),
         **dict(more),
@@ -104,13 +113,11 @@ def settings_of(
             for name in names
         ),
         groups=groups,
-        replication=replication,
         secret=SECRET,
         open=True,
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
         readonly_staleness=READONLY_S,
-        recovery_grace=RECOVERY_GRACE_S,
         max_value_bytes=MAX_VALUE_BYTES,
         default_timeout_s=REQUEST_S,
         **chosen,
@@ -127,6 +134,20 @@ class Observer:
 
     def on_node(self, node: SimNode) -> None:
         """``node`` was created."""
+
+    def on_replica(self, node: SimNode, group: int) -> None:
+        """``node`` has opened or made a replica, perhaps while it is being created."""
+
+    def on_deleting(self, node: SimNode, group: int, had_data: bool) -> None:
+        """``node`` deletes a replica. ``had_data``: that was not recovering."""
+
+    def on_configuration(
+        self, node: SimNode, group: int, index: int, configuration: Configuration
+    ) -> None:
+        """``node`` has appended a configuration to its log."""
+
+    def on_learner(self, node: SimNode, group: int, learner: str) -> None:
+        """``node`` begins to send its group to a new node."""
 
     def on_started(self, node: SimNode) -> None:
         """``node`` has opened its ports."""
@@ -167,11 +188,13 @@ class SimReplica(Replica):
     observer: Observer
 
     def take(self, batch: Batch) -> None:
-        self.observer.on_read(self.node, self.id, batch)
+        if not self.raft.closed:
+            self.observer.on_read(self.node, self.id, batch)
         super().take(batch)
 
     def _answer(self, batch: Batch, now_ms: int) -> None:
-        self.observer.on_answer(self.node, self.id, batch)
+        if not self.raft.closed:
+            self.observer.on_answer(self.node, self.id, batch)
         super()._answer(batch, now_ms)
 
     def apply(
@@ -198,6 +221,7 @@ class SimNode(Node):
         cluster: Cluster,
     ) -> None:
         self.journals: dict[int, Log] = {}
+        self._rafts: dict[int, RaftGroup] = {}
         self.process: Process = runtime.process
         self._retention_bytes = retention_bytes
         self._sim = cluster
@@ -209,15 +233,36 @@ class SimNode(Node):
         self._entries = 0
         super().__init__(settings, runtime)
         self.process.progress = self._entries_applied
-        for group, replica in self.replicas.items():
-            self.peers.groups[group] = self._with_faults(self.peers.groups[group])
-            self._tell_proposals(group, replica.raft)
-            assert isinstance(replica, SimReplica)
-            replica.node, replica.observer = self, cluster.observer
         for handler in ("on_forward", "on_reply"):
             handle = partial(self._forwarding, getattr(self.router, handler))
             setattr(self.router, handler, handle)
         cluster.observer.on_node(self)
+
+    @property
+    def cluster_names(self) -> tuple[str, ...]:
+        """All nodes that there ever were."""
+        return self._sim.names
+
+    @property
+    def hosted(self) -> dict[int, Replica]:
+        """All replicas, also those of learners and those that are not deleted yet."""
+        return self.hosting.replicas
+
+    def make_replica(self, group: int) -> Replica:
+        replica = super().make_replica(group)
+        assert isinstance(replica, SimReplica)
+        replica.node, replica.observer = self, self._sim.observer
+        self.peers.groups[group] = self._with_faults(replica.raft)
+        self._tell_proposals(group, replica.raft)
+        self._sim.observer.on_replica(self, group)
+        self._rafts[group] = replica.raft
+        return replica
+
+    def delete_replica(self, group: int) -> None:
+        self._sim.counts["replicas deleted"] += 1
+        self._sim.observer.on_deleting(self, group, not self._rafts.pop(group).recovery.active)
+        del self.journals[group]
+        super().delete_replica(group)
 
     def _forwarding(
         self, handle: Callable[[str, Any], None], sender: str, message: Forward | ForwardReply
@@ -245,7 +290,7 @@ class SimNode(Node):
     def _entries_applied(self) -> int:
         """Number of entries that were applied so far, which takes time on a slow machine. Entries
         that came with a snapshot do not count; it moves the index further than one turn does."""
-        for group, replica in self.replicas.items():
+        for group, replica in self.hosted.items():
             before, now = self._applied.get(group, 0), replica.raft.applied_index
             self._applied[group] = now
             if before < now <= before + self._sim.apply_entries:
@@ -254,8 +299,9 @@ class SimNode(Node):
 
     def _tell_proposals(self, group: int, raft: RaftGroup) -> None:
         """Record the times of proposals: a leader appends them at once. Report proposals that end
-        as not applied."""
+        as not applied, configurations and learners."""
         propose, journal = raft.propose, self.journals[group]
+        reconfigure = raft.replication.reconfigure
         append = journal.append
 
         def appending(command: bytes, term: int) -> int:
@@ -263,7 +309,17 @@ class SimNode(Node):
             if raft.is_leader:
                 self.proposed_at[group, index, term] = self.process.scheduler.now
                 self._sim.leaders[group, term] = self.settings
+            if command[:1] == CONFIGURATION:
+                self._sim.observer.on_configuration(
+                    self, group, index, decode_configuration(command)
+                )
             return index
+
+        def reconfiguring(learner: str | None) -> None:
+            if learner is not None and learner not in raft.followers:
+                self._sim.changing = True
+                self._sim.observer.on_learner(self, group, learner)
+            reconfigure(learner)
 
         def proposing(payload: bytes, proposed: Any, done: Done) -> None:
             before, place = journal.last_index, (0, 0)
@@ -279,6 +335,7 @@ class SimNode(Node):
 
         journal.append = appending  # type: ignore[method-assign]
         raft.propose = proposing  # type: ignore[method-assign]
+        raft.replication.reconfigure = reconfiguring  # type: ignore[method-assign]
 
     def _journal(self, group: int) -> Log:
         return self.watched(group, super()._journal(group))
@@ -289,7 +346,7 @@ class SimNode(Node):
         truncate = journal.truncate
 
         def truncating(index: int) -> None:
-            if group in self.replicas:
+            if group in self.hosted:
                 self._sim.observer.on_truncate(self, group, index)
             truncate(index)
 
@@ -328,39 +385,40 @@ class SimNode(Node):
 
     # -- faults of messages
 
-    def _with_faults(self, hear: Hear) -> Hear:
+    def _with_faults(self, raft: RaftGroup) -> Hear:
         """Wrap a group's handler of messages, so that faults can duplicate them and interrupt
         snapshots."""
         sim = self._sim
 
         def heard(node: str, message: wire.GroupMessage) -> None:
-            hear(node, message)
+            raft.on_message(node, message)
             sim.observer.on_message(self, node, message)
             if sim.duplication:
-                self._maybe_duplicate(hear, node, message)
+                self._maybe_duplicate(raft, node, message)
             if sim.on_snapshot_chunk is not None and isinstance(message, wire.SnapshotChunk):
                 sim.on_snapshot_chunk(self, node)
 
         return heard
 
-    def _maybe_duplicate(self, hear: Hear, node: str, message: wire.GroupMessage) -> None:
+    def _maybe_duplicate(self, raft: RaftGroup, node: str, message: wire.GroupMessage) -> None:
         draw = self._sim.draw
         if draw.random() < self._sim.duplication:
             connection = self._connections[node]
 
             def again() -> None:
-                if not self._sim.duplication:
+                if not self._sim.duplication or raft.closed:
                     return  # or a dead leader would still be heard when all faults are over
                 if self._connections[node] == connection and not self.balancer.stopping:
                     self._sim.counts["duplicates"] += 1
-                    hear(node, message)
+                    raft.on_message(node, message)
 
             self.runtime.call_later(draw.choice(DUPLICATES_AFTER_S), again)
 
 
 class Cluster:
     """Nodes ``n1`` to ``nN`` on one network. A node's name is also its host's. ``nodes`` has the
-    incarnations that are up."""
+    incarnations that are up. ``founders`` begin the cluster; ``names`` has those that have joined
+    it, too, even if they have left since."""
 
     def __init__(
         self,
@@ -372,24 +430,35 @@ class Cluster:
         replication: int | None = None,
         settings: tuple[tuple[str, Any], ...] = (),
     ) -> None:
-        """``replication`` is the number of nodes that have each group; by default all. ``settings``
-        has more settings of the nodes."""
+        """``replication`` is the number of nodes that have each group; by default all, and three
+        when there are more. ``settings`` has more settings of the nodes."""
         self.scheduler = scheduler
         self.network = Network(scheduler)
-        self.names = tuple(f"n{i + 1}" for i in range(size))
+        machines = tuple(f"n{i + 1}" for i in range(size + SPARE_MACHINES))
+        self.names = self.founders = machines[:size]
         self.groups = groups
-        self.replication = size if replication is None else replication
+        self.replication = max(3, size) if replication is None else replication
+        self.fewest_copies = min(size, self.replication)
+        """Groups may have so few, as operators have allowed."""
+        self.changing = False
+        """Whether members or their groups have begun to change."""
+        self.gone: set[str] = set()
+        """Nodes that are down for good: nobody starts them, unless ``bring_back`` does."""
         self.durable_mode = durable_mode
-        self.disks = {name: SimDisk(scheduler.generator(f"disk/{name}")) for name in self.names}
+        self.disks = {name: SimDisk(scheduler.generator(f"disk/{name}")) for name in machines}
         self.nodes: dict[str, SimNode] = {}
+        self.last: dict[str, SimNode] = {}
+        """The last process of each node, which may have ended."""
+        self._committed: dict[int, Configuration] = {}
+        self._founded = False
         self.starting: dict[str, SimRuntime] = {}
         self.clients: Process | None = None
         """The process that has all clients, if there are any."""
-        self.wall_errors = dict.fromkeys(self.names, 0.0)
+        self.wall_errors = dict.fromkeys(machines, 0.0)
         """Error of each machine's wall clock in seconds, which restarts do not change."""
         self.wall_jumped = False
         """Whether some wall clock has ever jumped."""
-        self._costs = dict.fromkeys(self.names, (0.0, 0.0))
+        self._costs = dict.fromkeys(machines, (0.0, 0.0))
         self.observer = Observer()
         self.counts: Counter[str] = Counter()
         """The coverage counters of the run (``coverage.py``)."""
@@ -401,7 +470,7 @@ class Cluster:
         self._damaged = dict.fromkeys(self.names, False)
         """Nodes whose disks have lost data that they have not got back yet, or never had any, and
         whether bits were flipped: only then may they refuse to start."""
-        self._atlas = FaultAtlas(self.names, place_groups(groups, self.names, self.replication))
+        self._atlas = FaultAtlas(self._quorums)
         self._stopping: dict[str, None] = {}
         self._refused: dict[str, None] = {}
         self.unaware_of_restore: set[str] = set()
@@ -431,8 +500,11 @@ class Cluster:
         """Size from which writes take turns with smaller ones."""
         self.append_bytes = draw.choice((100, 1_000, 4 * 1024 * 1024))
         """Most bytes of entries in one message of a leader."""
+        for name in machines[size:]:  # of the kinds that ``leaks`` has seen new
+            self._rates[name] = self._rates[other := draw.choice(self.names)]
+            self.in_python |= {name} if other in self.in_python else set()
         self._settings = settings
-        self.changed: dict[str, dict[str, Any]] = {name: {} for name in self.names}
+        self.changed: dict[str, dict[str, Any]] = {name: {} for name in machines}
         """Node -> the settings that it has got since its first start."""
         self.surviving = False
         """Whether a majority has lost its data, and not all have got the survivor's yet."""
@@ -452,7 +524,7 @@ class Cluster:
 
     def start(self, name: str) -> None:
         """Start a new incarnation of ``name``, which is down."""
-        if name in self.starting:
+        if name in self.starting or name in self.gone:
             return
         self.scheduler.log(name, "starts")
         runtime = SimRuntime(
@@ -472,15 +544,16 @@ class Cluster:
             process.slow(seconds, entry_seconds)
 
     def settings(self, name: str) -> Settings:
-        """The settings with which a node starts next."""
+        """The settings with which a node starts next. At first no other cluster could call it."""
+        first = () if self.changing else (("founding_delay", 0.0),)
         return settings_of(
             name,
-            self.names,
+            self.founders,
             self.groups,
             self.durable_mode,
             self.small_memory,
             self.replication,
-            (*self._settings, *self.changed[name].items()),
+            (*first, *self._settings, *self.changed[name].items()),
         )
 
     def _boot(self, name: str, runtime: SimRuntime) -> None:
@@ -500,7 +573,7 @@ class Cluster:
         self._refused.pop(name, None)
         if len(node.peers.membership.starts) == 1:
             self.unaware_of_restore.discard(name)  # its disk is empty, as it sees
-        self.nodes[name] = node
+        self.nodes[name] = self.last[name] = node
         runtime.spawn(node.start(), f"start {name}")
 
     def _not_started(self, name: str, error: Exception) -> None:
@@ -522,6 +595,87 @@ class Cluster:
             details = "".join(traceback.format_exception(error))
             self.scheduler.violation("a node cannot start", f"{name}: {details}")
 
+    # -- members
+
+    def join(self, name: str, settings: dict[str, Any] | None = None) -> None:
+        """Start a node on a spare machine. ``settings``: those that it has of its own."""
+        self.names, self.changing = (*self.names, name), True
+        self.changed[name] |= settings or {}
+        self._damaged[name] = False
+        self.counts["nodes started to join"] += 1
+        self.start(name)
+
+    def lose_for_good(self, name: str, *, power: bool) -> None:
+        """End a node, and start it no more."""
+        self.scheduler.log(name, "is gone for good")
+        self.crash(name, power=power)
+        self.gone.add(name)
+        self._atlas.note(name, ())
+
+    def bring_back(self, name: str, *, empty: bool) -> None:
+        """Start a node that was gone, with its disk or an ``empty`` one."""
+        self.gone.remove(name)
+        self.counts["nodes back from the dead"] += 1
+        if empty and self.durable_mode:
+            self.wipe(name)
+        self.replace_disk(name)
+        self.start(name)
+
+    @property
+    def founded(self) -> bool:
+        """Whether there was a time at which all founders had their first data and the list."""
+        if not self._founded and not self.damaged() and len(self.nodes) >= len(self.founders):
+            nodes = self.nodes.values()
+            self._founded = all(x.topology.member_list.revision and x.id_stored() for x in nodes)
+        return self._founded
+
+    def member_list(self) -> dict[str, Listed]:
+        """The members on the newest list that any node has."""
+        known = [node.topology for node in self.last.values()]
+        return max(known, key=lambda each: each.member_list.revision).listed if known else {}
+
+    def _rafts(self, group: int) -> Iterator[tuple[Replica, RaftGroup]]:
+        """The replicas of a group that are up, or on a disk."""
+        for name, node in self.last.items():
+            if group in node.hosted and (name in self.nodes or self.durable_mode):
+                yield node.hosted[group], node.hosted[group].raft
+
+    def committed(self, group: int) -> Configuration:
+        """The last configuration of a group that any replica has known to be committed."""
+        known = [raft.log.configurations.committed for _, raft in self._rafts(group)]
+        first = place_groups(self.groups, self.founders, min(len(self.founders), self.replication))
+        known.append(self._committed.get(group, Configuration(0, first[group])))
+        self._committed[group] = max(known, key=lambda each: each.version)
+        return self._committed[group]
+
+    def configurations(self, group: int) -> list[tuple[str, ...]]:
+        """The voters that a group has, and that some replica has appended since."""
+        committed = self.committed(group)
+        latest = (raft.log.configurations.latest for _, raft in self._rafts(group))
+        return [committed.voters, *(x.voters for x in latest if x.version > committed.version)]
+
+    def _quorums(self) -> Iterator[tuple[int, Collection[str]]]:
+        yield CLUSTER_ID, self.member_list() or self.names
+        for group in range(self.groups):
+            yield from ((group, voters) for voters in self.configurations(group))
+            for replica, raft in self._rafts(group):
+                if replica.aim is not None:  # and each step on the way there
+                    yield group, replica.aim
+                    yield group, {*replica.aim, *raft.voters}
+                    yield group, {*replica.aim} & {*raft.voters}
+
+    def has_data(self, name: str, group: int) -> bool:
+        """Whether a node has all that it has acknowledged of a group, at least on its disk."""
+        if name in self.nodes:
+            self._note_data(name)
+        return self._atlas.has(name, group)
+
+    def keeps_cluster(self, name: str) -> bool:
+        """Whether no second cluster can begin if ``name`` starts without data: another founder
+        knows of the first."""
+        others = [other for other in self.founders if other != name]
+        return name not in self.founders or any(self.has_data(x, CLUSTER_ID) for x in others)
+
     # -- damaged disks
 
     def damage(self, name: str) -> None:
@@ -537,18 +691,23 @@ class Cluster:
                 self._owed.pop(name, None)
         return self._damaged
 
-    def may_lose_data(self, name: str) -> bool:
-        """Whether the others can do without all that is on the disk of ``name``."""
+    def may_lose_data(self, name: str, *, for_good: bool = False) -> bool:
+        """Whether the others can do without all that is on the disk of ``name``. ``for_good``: it
+        will not be started again."""
         for other in self.nodes:
             self._note_data(other)
-        return self._atlas.may_lose(name)
+        only_cluster = for_good or not self.changing or self.keeps_cluster(name)
+        return only_cluster and self._atlas.may_lose(name)
 
     def _note_data(self, name: str) -> None:
         """Note which data a node that is up has on its disk."""
-        node, groups = self.nodes[name], []
+        node, groups = self.nodes[name], list[int]()
+        if name in self._stopping and not self.durable_mode:
+            self._atlas.note(name, ())
+            return
         if name not in self.unaware_of_restore:
             owed = self._owed.get(name, {})
-            for group, replica in node.replicas.items():
+            for group, replica in node.hosted.items():
                 if not replica.raft.recovery.active and replica.raft.log.last_index >= owed.get(
                     group, 0
                 ):
@@ -569,6 +728,7 @@ class Cluster:
         self.scheduler.log(name, "gets an empty disk")
         self.crash(name, power=True)
         self._refused.pop(name, None)
+        self.last.pop(name, None)
         self._damaged[name] = False
         self._atlas.note(name, ())
         self.disks[name].wipe()
@@ -609,10 +769,18 @@ class Cluster:
             return True
         replicas = self.nodes[name].replicas
         owed = self._owed.get(name, {})
-        return any(replicas[group].raft.log.last_index < index for group, index in owed.items())
+        return any(
+            each.raft.log.last_index < owed.get(group, 0) for group, each in replicas.items()
+        )
 
     def _recovering(self, name: str) -> bool:
-        return any(replica.raft.recovery.active for replica in self.nodes[name].replicas.values())
+        """Whether a node lacks the data of a group in which it is a voter."""
+        hosted = self.nodes[name].hosted
+        return any(
+            group not in hosted or hosted[group].raft.recovery.active
+            for group in range(self.groups)
+            if name in self.committed(group).voters
+        )
 
     def without_cluster_id(self) -> list[str]:
         """The nodes that are up and do not know yet which cluster they belong to. A majority of the
@@ -625,6 +793,10 @@ class Cluster:
         self.damaged()  # note what it has got back
         if name in self.nodes:
             self._note_data(name)
+        for group in range(self.groups):
+            self.committed(group)  # note what it knows
+        if not self.durable_mode:
+            self._atlas.note(name, ())
         runtime = self.starting.pop(name, None)
         self.nodes.pop(name, None)
         self._stopping.pop(name, None)
@@ -674,8 +846,8 @@ class Cluster:
 
     @property
     def absent(self) -> int:
-        """Number of nodes that are down or stopping."""
-        return len(self.names) - len(self.nodes) + len(self._stopping)
+        """Number of nodes that are down or stopping, but not for good."""
+        return len(self.names) - len(self.gone) - len(self.nodes) + len(self._stopping)
 
     def process(self, name: str) -> Process | None:
         """The process of a node; ``None``: it is down."""
@@ -697,7 +869,7 @@ class Cluster:
         return None if best is None else best[1]
 
     def replicas(self, group: int) -> list[tuple[SimNode, Replica]]:
-        """The replicas of a group that are up."""
+        """The replicas of a group that are up, without those of learners."""
         pairs = [(node, node.replicas.get(group)) for node in self.nodes.values()]
         return [(node, replica) for node, replica in pairs if replica is not None]
 

@@ -133,7 +133,9 @@ def _restore(context: FaultContext, draw: random.Random, seconds: float) -> None
     """Replace the disk's content by a copy that was made before the node's last start. Nodes that
     have heard of that start notice it; it is done only when all others have had to."""
     victim, cluster = context.victim(draw), context.cluster
-    if not context.may_crash():
+    if cluster.changing:
+        return  # the copy might be a majority of the voters that a group had then
+    if not context.may_crash(victim):
         return  # without another start nobody could tell the copy from what the node has
     if cluster.damaged().get(victim):
         return  # the copy would have the flipped bits, too
@@ -145,7 +147,7 @@ def _restore(context: FaultContext, draw: random.Random, seconds: float) -> None
         return
 
     def restore() -> None:
-        if context.may_damage(victim) and cluster.others_know(victim):
+        if context.may_damage(victim) and cluster.others_know(victim) and not cluster.changing:
             cluster.restore(victim, copy)
             cluster.start(victim)
 
@@ -174,7 +176,7 @@ def _restore_among_few(
         context.after(seconds * draw.uniform(0.2, 0.5), restore)
 
     def restore() -> None:
-        if victim in cluster.nodes and context.may_damage(victim):
+        if victim in cluster.nodes and context.may_damage(victim) and not cluster.changing:
             cluster.restore(victim, copy)
             for name in rest:
                 cluster.crash(name, power=False)

@@ -48,7 +48,7 @@ class Durability:
         group, index, place = message.group, message.next_index - 1, (sender, message.group)
         if not message.success or index <= self._acknowledged.get(place, 0):
             return
-        raft = node.replicas[group].raft
+        raft = node.hosted[group].raft
         if raft.is_leader and raft.log.term == message.term and index <= raft.log.last_index:
             self._acknowledged[place] = index
             if not self._has(sender, node, group, index):
@@ -64,21 +64,18 @@ class Durability:
                 "two votes in a term", group, f"{sender} in term {term}: {first} and {name}"
             )
         written = _RECORD + _encode(group) + _encode(term) + _encode(name)
-        if self._cluster.disks[sender].would_keep(written) or not self._counts(sender):
+        if self._cluster.disks[sender].would_keep(written) or not self._counts(sender, group):
             return
-        if self._cluster.nodes[sender].replicas[group].raft.log.term == term:
+        if self._cluster.nodes[sender].hosted[group].raft.log.term == term:
             self._violation("a vote is not on disk", group, f"{sender} in term {term} for {name}")
 
     def on_applied(self, node: SimNode, group: int, index: int) -> None:
         """``node`` is the first that has applied the entry at ``index``."""
-        raft = node.replicas[group].raft
-        # Those that say they have it come first, since a search that finds nothing takes long.
-        replicas = sorted(raft.voters, key=lambda name: not self._claims(name, group, index))
-        lacking = []
-        for name in replicas:
-            if not self._has(name, node, group, index):
-                lacking.append(name)
-            elif replicas.index(name) + 1 - len(lacking) == raft.majority:
+        own = node.hosted[group].raft.log.configurations.committed.voters
+        # It was committed by one of these.
+        for voters in dict.fromkeys((own, *self._cluster.configurations(group))):
+            lacking = self._lacking(voters, node, group, index)
+            if not lacking:
                 return
         self._violation(
             "an applied entry is not on a majority of disks",
@@ -86,9 +83,23 @@ class Durability:
             f"entry {index} is not on {', '.join(lacking)}",
         )
 
+    def _lacking(self, voters: tuple[str, ...], node: SimNode, group: int, index: int) -> list[str]:
+        """Those of ``voters`` whose disks lack the entry; none if a majority has it."""
+        lacking: list[str] = []
+        # Those that say they have it come first, since a search that finds nothing takes long.
+        for place, name in enumerate(
+            sorted(voters, key=lambda x: not self._claims(x, group, index))
+        ):
+            if not self._has(name, node, group, index):
+                lacking.append(name)
+            elif 2 * (place + 1 - len(lacking)) > len(voters):
+                return []
+        return lacking
+
     def _claims(self, name: str, group: int, index: int) -> bool:
         node = self._cluster.nodes.get(name)
-        return node is not None and node.journals[group].durable_index >= index
+        log = None if node is None else node.journals.get(group)
+        return log is not None and log.durable_index >= index
 
     def _has(self, name: str, node: SimNode, group: int, index: int) -> bool:
         """Whether the disk of ``name`` has the entry that is at ``index`` in the log of ``node``,
@@ -99,8 +110,11 @@ class Durability:
             return True
         files = [path.rpartition("/") for path in disk.durable_paths()]
         names = [file for directory, _, file in files if directory.endswith(f"/group-{group:04d}")]
-        return max(SNAPSHOTS.numbers(names), default=0) >= index or not self._counts(name)
+        return max(SNAPSHOTS.numbers(names), default=0) >= index or not self._counts(name, group)
 
-    def _counts(self, name: str) -> bool:
-        """Whether a node is up, and its disk was not damaged."""
-        return name in self._cluster.nodes and name not in self._cluster.damaged()
+    def _counts(self, name: str, group: int) -> bool:
+        """Whether a node is up, has not deleted the replica, and its disk was not damaged. That of
+        a learner begins anew after a restart."""
+        cluster = self._cluster
+        there = name in cluster.nodes and name not in cluster.damaged()
+        return there and cluster.has_data(name, group)

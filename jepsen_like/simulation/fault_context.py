@@ -9,9 +9,10 @@ until the cluster has survived that, no more data are lost.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
+from jepsen_like.faults.partitions import both_ways
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.marks import Marks
 from raftcache.cache.ops import Delete
@@ -64,7 +65,7 @@ class FaultContext:
     @property
     def minority(self) -> int:
         """Number of nodes that every group can do without, whichever they are."""
-        return (self.cluster.replication - 1) // 2
+        return (self.cluster.fewest_copies - 1) // 2
 
     def write_at(self, name: str, draw: random.Random) -> None:
         """Have clients who reach only ``name`` write there: a leader that is cut off appends
@@ -79,28 +80,38 @@ class FaultContext:
                 self.scheduler.now + number * 0.002, node.write, (op, deadline), None
             )
 
-    def may_crash(self) -> bool:
-        """Whether one more node may crash: with disks always, in memory mode only while the nodes
-        without their state are fewer than a minority."""
-        cluster = self.cluster
-        return cluster.durable_mode or (
-            cluster.without_state < self.minority and not cluster.surviving
-        )
+    def cut_off(self, side: Sequence[str], seconds: float) -> None:
+        """Let these nodes reach only each other for a while."""
+        pairs = both_ways(side, [name for name in self.cluster.names if name not in side])
+        self.log(f"{', '.join(side)} are alone")
+        self.cluster.network.block_all(pairs)
+        self.after(seconds, lambda: self.cluster.network.unblock(*pairs))
 
-    def may_stop(self) -> bool:
-        """Whether one more node may stop gracefully: it takes care itself that no data is lost."""
+    def may_crash(self, name: str) -> bool:
+        """Whether a node may crash: with disks always, in memory mode only while the nodes without
+        their state are fewer than a minority."""
         cluster = self.cluster
-        return cluster.durable_mode or (cluster.absent < self.minority and not cluster.surviving)
+        if cluster.durable_mode or cluster.changing:
+            return cluster.durable_mode or self.may_damage(name)
+        return cluster.without_state < self.minority and not cluster.surviving
 
-    def may_damage(self, name: str) -> bool:
-        """Whether the disk of ``name`` may lose data."""
-        return self.cluster.may_lose_data(name) and not self.cluster.surviving
+    def may_stop(self, name: str) -> bool:
+        """Whether a node may stop gracefully. It takes care itself that no data is lost, but not
+        that a group is about to have only one other voter."""
+        cluster = self.cluster
+        if cluster.durable_mode or cluster.changing:
+            return cluster.durable_mode or (cluster.fewest_copies >= 3 and self.may_damage(name))
+        return cluster.absent < self.minority and not cluster.surviving
+
+    def may_damage(self, name: str, *, for_good: bool = False) -> bool:
+        """Whether the disk of ``name`` may lose data. ``for_good``: it is not started again."""
+        return self.cluster.may_lose_data(name, for_good=for_good) and not self.cluster.surviving
 
     def lose_data(self, name: str) -> bool:
         """Let a node lose all of its data, if the others can do without it. It is down then."""
         if self.cluster.durable_mode and self.may_damage(name):
             self.cluster.wipe(name)
-        elif not self.cluster.durable_mode and self.may_crash():
+        elif not self.cluster.durable_mode and self.may_crash(name):
             self.cluster.crash(name, power=True)
         else:
             return False
@@ -110,7 +121,7 @@ class FaultContext:
         """A function that crashes ``name`` and has it start again ``seconds`` later."""
 
         def crash() -> None:
-            if not self.over and self.may_crash():
+            if not self.over and self.may_crash(name):
                 self.cluster.crash(name, power=power)
                 self.start_after(seconds, name)
 

@@ -58,7 +58,7 @@ class Disaster:
         every entry that anybody counts as committed. Of the nodes that stay, that may soon be any
         entry: acknowledgements are on their way."""
         cluster = self._cluster
-        if cluster.surviving or cluster.without_state or cluster.damaged():
+        if cluster.surviving or cluster.changing or cluster.without_state or cluster.damaged():
             return False
         for group, own in cluster.nodes[self._survivor].replicas.items():
             log, rafts = own.raft.log, [replica.raft for _, replica in cluster.replicas(group)]

@@ -50,7 +50,7 @@ class Freshness:
 
     def ask(self, node: SimNode, group: int) -> None:
         """Have a replica read. Whether it can does not matter, only what it reads from."""
-        replica, bound_s = node.replicas[group], self._draw.choice(STALENESS_S)
+        replica, bound_s = node.hosted[group], self._draw.choice(STALENESS_S)
 
         def take(kind: Kind, ended: AttemptEnded = lambda *_: None) -> None:
             batch = Batch(group, kind, ended, max_staleness_s=bound_s)
@@ -93,7 +93,7 @@ class Freshness:
 
     def on_answer(self, node: SimNode, group: int, batch: Batch) -> None:
         """A replica answers a batch from its present state."""
-        least, index = self._least.pop(batch, 0), node.replicas[group].raft.applied_index
+        least, index = self._least.pop(batch, 0), node.hosted[group].raft.applied_index
         if index < least:
             what = batch.kind.name.lower().replace("_", " ")
             self._scheduler.violation(

@@ -11,6 +11,7 @@ from jepsen_like.simulation import (
     ambush,
     disk_faults,
     force_recovery,
+    member_faults,
     network_faults,
     process_faults,
     raft_faults,
@@ -28,6 +29,7 @@ ACTIONS: Final[dict[str, Action]] = {
     **ambush.ACTIONS,
     **setting_faults.ACTIONS,
     **force_recovery.ACTIONS,
+    **member_faults.ACTIONS,
 }
 """Family of faults -> the function that carries it out."""
 
@@ -50,7 +52,8 @@ class Injector:
         ACTIONS[fault.family](self._context, random.Random(fault.seed), fault.seconds)
 
     def end(self) -> None:
-        """End all faults: heal the network, repair the disks, and start every node that is down."""
+        """End all faults: heal the network, repair the disks, and start every node that is down,
+        but not for good."""
         context, cluster = self._context, self._context.cluster
         context.over = True
         context.log("all faults end")

@@ -10,6 +10,7 @@
   twice are sent again when it is not known whether they were applied.
 - What is acknowledged is on disk (``durability``), would be found there (``rehearsals``), and is
   never forgotten (``acknowledgements``).
+- The voters of a group change by the rules (``members``).
 - Answers reach who has asked, and a leader reads only with a majority (``questions``).
 - No replica ever removes an entry from its log that it knows to be committed, not even for a
   moment.
@@ -35,6 +36,7 @@ from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
 from jepsen_like.simulation.durability import Durability
 from jepsen_like.simulation.freshness import Freshness
 from jepsen_like.simulation.leaks import Leaks
+from jepsen_like.simulation.members import Members
 from jepsen_like.simulation.monotonic_time import MonotonicTime
 from jepsen_like.simulation.questions import Questions
 from jepsen_like.simulation.rehearsals import Rehearsals
@@ -44,6 +46,7 @@ from raftcache.cluster.batches import SAME_DEADLINE_S, Batch
 from raftcache.cluster.messages import Forward, ForwardReply, Kind
 from raftcache.cluster.replica import Replica
 from raftcache.raft import messages as wire
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
 
@@ -73,8 +76,7 @@ class InvariantChecker(Observer):
         self.state_checker = StateChecker(cluster, self.budgets)
         self.elections = 0
         self.freshness = Freshness(cluster)
-        self._last: dict[str, SimNode] = {}
-        """The last process of each node, which may have ended."""
+        self.members = Members(cluster)
         self._disturbed: dict[str, float] = {}
         """Node -> the time at which it was paused or slow last."""
         self._found: dict[tuple[int, str], int] = {}
@@ -111,13 +113,26 @@ class InvariantChecker(Observer):
 
     def on_node(self, node: SimNode) -> None:
         self._questions.on_node(node)
-        self._acknowledgements.on_node(node)
-        self._last[node.settings.node] = node
-        for group, journal in node.journals.items():
-            self._found[group, node.settings.node] = journal.last_index
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
         forwarder.send = partial(self._forward, forwarder.send)  # type: ignore[method-assign]
+
+    def on_replica(self, node: SimNode, group: int) -> None:
+        self._acknowledgements.on_replica(node, group)
+        self._found[group, node.name] = node.journals[group].last_index
+        self._seen.pop((node.name, node.process.incarnation, group), None)
+
+    def on_deleting(self, node: SimNode, group: int, had_data: bool) -> None:
+        self.members.on_deleting(node, group, had_data)
+
+    def on_configuration(
+        self, node: SimNode, group: int, index: int, configuration: Configuration
+    ) -> None:
+        self.members.on_appended(node, group, index, configuration)
+        self._questions.on_configuration(group, configuration.voters)
+
+    def on_learner(self, node: SimNode, group: int, learner: str) -> None:
+        self.members.on_learner(node, group, learner)
 
     def on_started(self, node: SimNode) -> None:
         self.leaks.on_started(node)
@@ -148,8 +163,8 @@ class InvariantChecker(Observer):
         return send(leader, batch)
 
     def on_group_change(self, node: SimNode, group: int) -> None:
-        raft = node.replicas[group].raft if group in node.replicas else None
-        if raft is None or not raft.is_leader:
+        raft = node.hosted[group].raft
+        if not raft.is_leader:
             return
         who = f"{node.settings.node}/{node.process.incarnation}"
         key = (group, raft.log.term)
@@ -192,16 +207,16 @@ class InvariantChecker(Observer):
         lacks it would get the votes of a majority if all machines lost power now (Raft, section
         5.4)."""
         ends: dict[str, tuple[int, int]] = {}
-        lacking = []
+        lacking = {}
         for name, log in self._electable(group):
             last = min(log.last_index, max(log.durable_index, self._found[group, name]))
             ends[name] = (log.term_at(last) or 0, last)
-            if last < index or (index > log.first_index and log.term_at(index) != term):
-                lacking.append(name)
-        raft = node.replicas[group].raft
-        for name in lacking:
-            votes = sum(end <= ends[name] for end in ends.values())
-            if votes >= raft.majority:
+            lacks = last < index or (index > log.first_index and log.term_at(index) != term)
+            if lacks and (last == log.last_index or log.configurations.settled):
+                lacking[name] = log.configurations.latest
+        for name, own in lacking.items():
+            votes = sum(end <= ends[name] for voter, end in ends.items() if voter in own.voters)
+            if votes >= own.majority and name in own.voters:
                 self._scheduler.violation(
                     "an applied entry can still be lost",
                     f"group {group} index {index} of term {term}: {name}, which lacks it, could"
@@ -212,9 +227,9 @@ class InvariantChecker(Observer):
     def _electable(self, group: int) -> Iterator[tuple[str, Log]]:
         """The replicas that may vote, also after a restart, and their logs."""
         cluster = self._cluster
-        for name, node in self._last.items():
+        for name, node in cluster.last.items():
             kept = name in cluster.nodes or cluster.durable_mode
-            replica = node.replicas.get(group)
+            replica = node.hosted.get(group)
             if replica is None or replica.raft.recovery.active or name in cluster.damaged():
                 continue
             if kept:
@@ -223,7 +238,7 @@ class InvariantChecker(Observer):
     def on_truncate(self, node: SimNode, group: int, index: int) -> None:
         place = (group, node.settings.node)
         self._found[place] = min(self._found[place], index - 1)
-        commit = node.replicas[group].raft.commit_index
+        commit = node.hosted[group].raft.commit_index
         if index <= commit:
             self._scheduler.violation(
                 "a committed entry was cut off",
@@ -233,7 +248,7 @@ class InvariantChecker(Observer):
     def on_refused(self, node: SimNode, group: int, index: int, term: int) -> None:
         """Check that the node can know that: only if a later leader's entry was committed in that
         place or before it, or any other entry in that place."""
-        commit = node.replicas[group].raft.commit_index
+        commit = node.hosted[group].raft.commit_index
         found = node.journals[group].term_at(min(index, commit))
         if found is not None and (found == term if commit >= index else found <= term):
             self._scheduler.violation(
@@ -253,6 +268,7 @@ class InvariantChecker(Observer):
                 commit = replica.raft.commit_index
                 self._check_commit(node, group, commit)
                 self._acknowledgements.check(node, group)
+                self.members.check(node, group)
                 self._compare_log(group, node, commit)
                 self.on_group_change(node, group)
 
@@ -274,7 +290,7 @@ class InvariantChecker(Observer):
     def _check_commit(self, node: SimNode, group: int, commit: int) -> None:
         """Check that a leader commits only entries of its own term, and earlier ones with them
         (Raft, section 5.4.2)."""
-        raft = node.replicas[group].raft
+        raft = node.hosted[group].raft
         if not raft.is_leader:
             return
         term, known = raft.log.term, self._elected_at.get((group, raft.log.term), commit)
@@ -307,12 +323,13 @@ class InvariantChecker(Observer):
         """Why the replicas of some groups are not equal and idle now, in words; empty when all
         are."""
         problems = [f"{name} has not got its data back" for name in self._cluster.damaged()]
+        problems += self.members.unsettled()
         for group in range(self._cluster.groups):
             applied = {
                 node.settings.node: replica.raft.applied_index
                 for node, replica in self._cluster.replicas(group)
             }
-            if len(set(applied.values())) > 1 or len(applied) < self._cluster.replication:
+            if len(set(applied.values())) > 1:
                 problems.append(f"group {group}: applied {applied}")
             for node, replica in self._cluster.replicas(group):
                 if not replica.machine.settings.budget_bytes:

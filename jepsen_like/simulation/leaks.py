@@ -42,7 +42,7 @@ from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.sessions import record_cost
 from raftcache.cluster import scans, script_cache, service_names
 from raftcache.native import core
-from raftcache.raft import log_trimming, membership
+from raftcache.raft import batching, log_trimming, membership
 from raftcache.runtime import counters
 from raftcache.server.http import origins
 from raftcache.server.memcached import connection as memcached
@@ -69,7 +69,7 @@ file that is the disk."""
 
 
 def _members(node: SimNode, _: Any) -> int:
-    return len(node.settings.members)
+    return len(node.cluster_names)
 
 
 def _groups(node: SimNode, _: Any) -> int:
@@ -81,7 +81,7 @@ def _any(node: SimNode, _: Any) -> float:
 
 
 def _log_bytes(node: SimNode, log: Any) -> float:
-    most = max(replica.raft.options.log_retention_bytes for replica in node.replicas.values())
+    most = max(replica.raft.options.log_retention_bytes for replica in node.hosted.values())
     return float(most * log_trimming.SLACK + sum(len(entry[0]) for entry in log.entries[-2:]))
 
 
@@ -133,7 +133,11 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"connection to a node": lambda node, _: _members(node, _) - 1,
     r"Peers\._all|Thrifty\._asked|SyncObj\._SyncObj__(raft\w+Index|lastResponseTime)": _members,
     r"Peers\._refusals": lambda node, _: _members(node, _) + 1,
-    r"Load\.led|Front\.led": _groups,
+    r"AskOrder\.nodes|Followers\.voters|Report\.led|Reports\._told": lambda n, _: max(
+        _members(n, _), _groups(n, _)
+    ),
+    r"(Load|Front)\.led|Report\.placement|DataDirectory\.groups": _groups,
+    r"DispatchWindow\._orders": lambda *_: batching.MAX_ORDERS,
     r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS + 1,
     # A setting, which may have changed since the first start.
     r"BatchLimits\.in_flight": lambda node, _: node.settings.max_in_flight,
@@ -153,7 +157,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Backend\.settings": lambda *_: len(configuration.UNUSED),
     r"timer Pause\._go_on_in_time|Backend\._clearing|timer Backend\._clear": lambda *_: 1,
     # Nothing is held by these: figures that nodes tell each other, allowances, the last message.
-    r"(Group)?Load\.bytes|Seal\._left|Engine\._answer": _any,
+    r"(Group)?(Load|Report)\.bytes|Seal\._left|Engine\._answer": _any,
     # The simulator's own list of what the last entry has evicted.
     r"Table\.evicted": _any,
 }

@@ -40,7 +40,7 @@ ALONE: Final = 0.06
 """Share of runs with no other client than the one that asks every command. It also deletes all keys
 and counts them there."""
 NODES: Final = (1, 3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 5)
-REPLICATION: Final = {1: (0,), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
+REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
 """Nodes of each group (0: all), by the number of nodes."""
 GROUPS: Final = (1, 1, 2, 2, 2, 3, 4)
 CLIENTS: Final = (1, 3, 6, 6, 6, 12, 24)

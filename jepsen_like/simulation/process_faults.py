@@ -65,9 +65,9 @@ def _all(context: FaultContext, draw: random.Random, seconds: float) -> None:
 def _stop(context: FaultContext, draw: random.Random, seconds: float) -> None:
     """SIGTERM: the node transfers its leaderships, answers what is under way, and ends. Without
     disks, it waits first until the others have got their data back."""
-    if context.may_stop():
+    if context.may_stop(victim := context.victim(draw)):
         grace = draw.choice((0.1, 0.5, 2.0))
-        context.cluster.stop(context.victim(draw), grace, partial(context.start_after, seconds))
+        context.cluster.stop(victim, grace, partial(context.start_after, seconds))
 
 
 def _pause(context: FaultContext, draw: random.Random, seconds: float) -> None:

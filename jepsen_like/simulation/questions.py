@@ -31,8 +31,8 @@ class Questions:
         for a ``Forward``), and the number."""
         self._confirmed: dict[tuple[int, int], dict[str, float]] = defaultdict(dict)
         """(group, term) -> replica -> the time until which it has confirmed the leader."""
-        self._began: dict[Batch, tuple[int, float]] = {}
-        """Reads that a leader has got: its term then, and the time."""
+        self._began: dict[Batch, tuple[int, float, list[tuple[str, ...]]]] = {}
+        """Reads that a leader has got: its term then, the time, and the voters since."""
 
     def on_node(self, node: SimNode) -> None:
         """A process has started."""
@@ -61,19 +61,25 @@ class Questions:
                 f"{node.name} gets {message!r:.200} from {question[0]}",
             )
 
+    def on_configuration(self, group: int, voters: tuple[str, ...]) -> None:
+        """Some replica has appended a configuration."""
+        for batch, (_, _, known) in self._began.items():
+            if batch.group == group and voters not in known:
+                known.append(voters)
+
     def on_read(self, node: SimNode, group: int, batch: Batch) -> None:
         """A replica has got a batch."""
-        raft = node.replicas[group].raft
+        raft = node.hosted[group].raft
         self._began.pop(batch, None)
         if batch.kind in _LINEARIZABLE and raft.is_leader:
-            self._began[batch] = raft.log.term, self._scheduler.now
+            self._began[batch] = raft.log.term, self._scheduler.now, [raft.voters]
 
     def on_answer(self, node: SimNode, group: int, batch: Batch) -> None:
         """A replica answers a batch from its present state."""
         if batch in self._began:
-            term, began = self._began.pop(batch)
+            term, began, voters = self._began.pop(batch)
             able = [name for name, until in self._confirmed[group, term].items() if until >= began]
-            if len(able) + 1 < node.replicas[group].raft.majority:
+            if not any(2 * len({node.name, *able} & {*each}) > len(each) for each in voters):
                 self._scheduler.violation(
                     "a leader reads without a majority",
                     f"group {group} at {node.name} in term {term}: a read of {began:.6f} s is"

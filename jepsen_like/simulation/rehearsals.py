@@ -74,21 +74,24 @@ def _missing(node: SimNode, disk: SimDisk) -> str:
     runtime = SimRuntime(elsewhere, Network(elsewhere), disk, node.name)
     try:
         data = DataDirectory(runtime, str(node.settings.data_dir), node.identity)
-        logs = {group: data.group_log(group) for group in node.journals}
+        logs = {group: data.group_log(group) for group in data.groups}
     except (StorageError, CorruptJournalError) as error:
         return f"it could not start: {error}"
     if _older(data.members.remembered, node.members_on_disk):
         return f"it would know {data.members.remembered}, not {node.members_on_disk}"
-    for group, found in logs.items():
-        recovering = node.replicas[group].raft.recovery.active
-        if not recovering and (problem := _lost(found, node.journals[group])):
+    for group, replica in node.hosted.items():
+        found = logs.get(group, Log())
+        if not replica.raft.recovery.active and (problem := _lost(found, node.journals[group])):
             return f"group {group}: {problem}"
     return ""
 
 
 def _older(found: Remembered, durable: Remembered) -> bool:
     """Whether something of ``durable`` is missing."""
-    forgotten = any(found.known.get(name, 0) < start for name, start in durable.known.items())
+    members = {each.profile.id for each in found.member_list.members} or durable.known
+    known = [(name, start) for name, start in durable.known.items() if name in members]
+    forgotten = any(found.known.get(name, 0) < start for name, start in known)
+    forgotten |= durable.member_list.newer_than(found.member_list)
     latest = max(found.starts, default=0) >= max(durable.starts, default=0)
     return forgotten or not latest or durable.cluster_id not in ("", found.cluster_id)
 

@@ -1,10 +1,11 @@
 """One simulated run, from the first start of the nodes to the verdict.
 
 The order of events: all nodes start. Faults happen until second ``seconds``. Everything
-is repaired, and nodes that are down are started. Within a few seconds every node has to serve
-writes and linearizable reads of every group, and operations that begin later have to succeed. The
-clients stop, all keys are read through every node, and all replicas have to be equal. Finally the
-history has to be linearizable, and stale reads fresh enough.
+is repaired, and nodes that are down are started. If the members have changed, all moves have to
+end, first without the nodes that are gone for good, then with them. Within a few seconds every node
+has to serve writes and linearizable reads of every group, and operations that begin later have to
+succeed. The clients stop, all keys are read through every node, and all replicas have to be equal.
+Finally the history has to be linearizable, and stale reads fresh enough.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ from jepsen_like.simulation.leaks import NativeMemory
 from jepsen_like.simulation.links import WINDOW
 from jepsen_like.simulation.load import drawn_workloads
 from jepsen_like.simulation.marks import Marks
+from jepsen_like.simulation.member_faults import HEAL_AFTER_S
 from jepsen_like.simulation.options import SLOWNESS, Options
 from jepsen_like.simulation.scheduler import Scheduler, StandstillError, Violation
 from jepsen_like.simulation.self_checking import Filler, ScanClient, TtlClient
@@ -65,6 +67,8 @@ STOPPED_S: Final = 10.0
 """A node that was told to stop has ended after so long."""
 FORCED_S: Final = 5.0
 """Further time for a recovery that an operator has to force."""
+SETTLE_S: Final = 15.0
+"""Time until all moves have to end."""
 DRIFT: Final = 0.05
 """A time to live may end early by this share: clocks run up to 2 % fast or slow."""
 SLACK_NS: Final = 2_000_000
@@ -164,13 +168,17 @@ class Run:
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
         self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
         scheduler.trace = trace
+        self.faults = drawn(seed, options) if faults is None else faults
+        settings = options.settings
+        if any(fault.family == "heal" for fault in self.faults):
+            settings += (("heal_after", scheduler.generator("heal").choice(HEAL_AFTER_S)),)
         self.cluster = Cluster(
             scheduler,
             options.nodes,
             options.groups,
             durable_mode=options.durable,
             replication=options.replication or None,
-            settings=options.settings,
+            settings=settings,
         )
         self.cluster.slow_hardware(options.slowness)
         network, draw = self.cluster.network, scheduler.generator("network settings")
@@ -178,7 +186,6 @@ class Run:
         if options.branch is not None:
             scheduler.call_at(options.branch.at, network.random.seed, f"{seed}/{options.branch}")
         scheduler.together = network.beat > 0.0
-        self.faults = drawn(seed, options) if faults is None else faults
         if any(fault.family == "replay" for fault in self.faults):
             self.cluster.network.recorded_port = PEER_PORT
         self.invariants = InvariantChecker(self.cluster)
@@ -242,11 +249,14 @@ class Run:
             filler.stop()
         scheduler.run_until(lambda: not cluster.stopping, scheduler.now + STOPPED_S)
         scheduler.run_until(lambda: not cluster.surviving, scheduler.now + FORCED_S)
-        if (left := self._lose_one()) is not None:
+        if cluster.changing:
+            self._settle()
+        elif (left := self._lose_one()) is not None:
             self._recover([name for name in cluster.names if name != left])
             cluster.network.heal()
             cluster.start(left)
         self._recover(cluster.names)
+        self._until_settled()
         # On the slowest hardware, transactions that wait for each other may take too long.
         for client in self.strict if self.options.slowness < max(SLOWNESS) else ():
             client.expect_success()
@@ -267,6 +277,24 @@ class Run:
             self.invariants.state_checker.end_snapshots()
             self.invariants.leaks.check()
 
+    def _settle(self) -> None:
+        """The cluster has to do without the nodes that are gone, and to take them in again."""
+        cluster, draw = self.cluster, self.scheduler.generator("back")
+        if cluster.gone:
+            self._recover([name for name in cluster.names if name in cluster.nodes])
+            self._until_settled()
+        for name in sorted(cluster.gone):
+            cluster.bring_back(name, empty=draw.random() < 0.3)
+
+    def _until_settled(self) -> None:
+        scheduler, unsettled = self.scheduler, self.invariants.members.unsettled
+        ends, rest_until = scheduler.now + SETTLE_S, self.target.rest_until
+        while unsettled() and scheduler.now < ends:
+            self.target.rest_until = max(rest_until, scheduler.now + BUSY_S)
+            scheduler.run(scheduler.now + BUSY_S)
+        for problem in unsettled():
+            scheduler.violation("the members do not settle", problem)
+
     def _lose_one(self) -> str | None:
         """Keep one node cut off or down in some runs when all other faults end, if the others can
         do without it. Returns its name."""
@@ -274,9 +302,9 @@ class Run:
         name = cluster.leader(draw.randrange(cluster.groups)) if draw.random() < 0.8 else None
         name = name or draw.choice(cluster.names)
         others = [other for other in cluster.names if other != name]
-        able = cluster.replication > 1 and cluster.damaged().keys() <= {name}
+        able = cluster.fewest_copies > 1 and cluster.damaged().keys() <= {name}
         # A new cluster needs all its members.
-        able = able and len(self._ready) == len(cluster.names)
+        able = able and self._ready.issuperset(cluster.founders)
         if not cluster.durable_mode:
             able = able and cluster.without_state <= (name not in cluster.nodes)
         # Nodes without a replica have to find the new leader by themselves.
@@ -307,7 +335,7 @@ class Run:
     def _recover(self, names: Sequence[str]) -> None:
         """All of these nodes have to serve when the time for recovery has passed, or that for the
         first start."""
-        started = len(self._ready) == len(self.cluster.names)
+        started = self._ready.issuperset(self.cluster.founders)
         patience_s = RECOVERY_S if started else START_S
         probe_at = self.scheduler.now + patience_s - PROBE_S
         self.scheduler.run(self.scheduler.now + BUSY_S)
@@ -320,16 +348,15 @@ class Run:
     def _check(self) -> None:
         self.target.note_calm()
         self.invariants.check()
-        if len(self._ready) < len(self.cluster.names):
+        if not self._ready.issuperset(self.cluster.founders):
             nodes = self.cluster.nodes.items()
             self._ready.update(name for name, node in nodes if node.not_ready() is None)
         self.scheduler.call_later(CHECK_EVERY_S, self._check)
 
     def _all_ready(self) -> bool:
-        nodes = self.cluster.nodes
-        return len(nodes) == len(self.cluster.names) and all(
-            node.not_ready() is None for node in nodes.values()
-        )
+        cluster, nodes = self.cluster, self.cluster.nodes
+        up = len(nodes) == len(cluster.names)
+        return cluster.changing or (up and all(node.not_ready() is None for node in nodes.values()))
 
     def _not_ready(self, kind: str) -> None:
         for name in self.cluster.names:

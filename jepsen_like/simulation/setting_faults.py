@@ -20,6 +20,7 @@ from jepsen_like.clients.keys import Kind
 from jepsen_like.reference.model import RULES
 from jepsen_like.simulation.cluster import SMALL_MEMORY, USUAL_MEMORY, Cluster
 from jepsen_like.simulation.fault_context import POLL_S, Action, FaultContext
+from jepsen_like.simulation.member_faults import ZONES
 from jepsen_like.simulation.options import SETTINGS
 from jepsen_like.simulation.runtime import SimRuntime
 from raftcache.cache.ops import Result, Set, Status
@@ -38,6 +39,7 @@ VARIED: Final[Mapping[str, tuple[Any, ...]]] = {
     "election_timeout": (0.3, 0.3, 0.4),
     "max_clock_drift": (0.045, 0.05),
     "max_frame": (64 * MB, 128 * MB),
+    "zone": ZONES,
 }
 """Settings in which nodes may differ, and their values."""
 WHERE_FULL: Final[Mapping[str, tuple[Any, ...]]] = {
@@ -47,9 +49,7 @@ WHERE_FULL: Final[Mapping[str, tuple[Any, ...]]] = {
 }
 """Other values for clusters that evict: their clients rely on protected keys, and on room."""
 AGREED: Final[Mapping[str, Callable[[Settings], Any]]] = {
-    "members": lambda usual: usual.members[::-1],
     "groups": lambda usual: usual.groups + 1,
-    "replication": lambda usual: usual.replication - 1,
     "cluster": lambda usual: "another",
     "secret": lambda usual: "the secret of another cluster",
 }
@@ -60,6 +60,14 @@ FIXED: Final[Mapping[str, Sequence[str]]] = {
         "data_dir",
         "memory",
     ),
+    "they change with the members (``member_faults``)": (
+        "address",
+        "replication",
+        "heal_after",
+        "leave_on_stop",
+        "founding_delay",
+    ),
+    "they say which cluster a node without data belongs to": ("members",),
     "a simulated host has one address": ("peer_bind", "http_bind", "resp_bind", "memcached_bind"),
     "they act on the node's own clients alone, and the simulated ones rely on their values": (
         *Limits.model_fields,
@@ -96,9 +104,9 @@ def _reconfigure(context: FaultContext, draw: random.Random, seconds: float) -> 
         name = left.pop(0)
         if name not in cluster.nodes:
             return
-        if draw.random() < 0.5 and context.may_stop():
+        if draw.random() < 0.5 and context.may_stop(name):
             cluster.stop(name, 0.5, start)
-        elif context.may_crash():
+        elif context.may_crash(name):
             cluster.crash(name, power=False)
             start(name)
 
@@ -153,9 +161,10 @@ def _misconfigure(context: FaultContext, draw: random.Random, seconds: float) ->
     right one. Not one without data, whose directory would keep the wrong value, nor one that has
     groups alone, which needs nobody for them."""
     cluster, name, setting = context.cluster, context.victim(draw), draw.choice(list(AGREED))
-    able = name in cluster.nodes and name not in cluster.damaged() and cluster.replication > 1
+    able = name in cluster.nodes and name not in cluster.damaged() and context.minority > 0
+    able = able and cluster.founded and not cluster.changing
     only_one = len(cluster.starting) == len(cluster.nodes)  # two could agree with each other
-    if not (able and only_one and context.may_crash()):
+    if not (able and only_one and context.may_crash(name)):
         return
     usual = cluster.settings(name)
     wrong = usual.model_copy(update={setting: AGREED[setting](usual)})

@@ -53,7 +53,6 @@ from raftcache.cache.ops import (
 from raftcache.cache.participant import all_keys
 from raftcache.cache.table import BEST, Table
 from raftcache.cluster.batches import key_of
-from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica import Replica
 from raftcache.cluster.service import Consistency
 from raftcache.config import Settings
@@ -258,7 +257,7 @@ class _Group:
         """A replica has applied the entry at ``index``."""
         if self._reported:
             return
-        machine = node.replicas[self._group].machine
+        machine = node.hosted[self._group].machine
         found = effects_of(machine, results)
         if index > self.index:
             self.index = index
@@ -276,7 +275,7 @@ class _Group:
     def _follow(self, node: SimNode, data: bytes | memoryview, found: Effects) -> str:
         """Let the model apply an entry that no other replica has applied yet. Returns how the
         machine differs from it."""
-        model, index, machine = self._model, self.index, node.replicas[self._group].machine
+        model, index, machine = self._model, self.index, node.hosted[self._group].machine
         try:
             command = decode_command(data)
         except msgspec.MsgspecError:
@@ -335,9 +334,9 @@ class _Group:
             if type(op) is Configure:
                 term = node.journals[self._group].term_at(self.index) or 0
                 leader = self._cluster.leaders[self._group, term]
-                if replace(op, cluster_id="") != configure_of(leader):
+                if _own(op) != configure_of(leader):
                     return f"{leader.node} has written {op} instead of {configure_of(leader)}"
-        found, expected = node.replicas[self._group].machine.settings, self._model.settings
+        found, expected = node.hosted[self._group].machine.settings, self._model.settings
         return "" if found == expected else f"the settings are {found} instead of {expected}"
 
     def _state(self, machine: Machine) -> State:
@@ -484,13 +483,10 @@ def effects_of(machine: Machine, results: Sequence[Result]) -> Effects:
 
 
 def configure_of(settings: Settings) -> Configure:
-    """What a leader with these settings writes into the log. The groups of the fullest node share
-    the memory that the log leaves, which is half at least."""
-    placement = place_groups(settings.groups, settings.member_ids, settings.replication)
-    hosted = max(sum(name in nodes for nodes in placement) for name in settings.member_ids)
-    available = settings.max_memory - min(settings.log_retention, settings.max_memory // 2)
+    """What a leader with these settings writes into the log, but for what follows from the members
+    (``members``)."""
     return Configure(
-        budget_bytes=available // hosted,
+        budget_bytes=0,
         policy=settings.policy,
         session_ttl_ms=round(settings.session_ttl * 1000),
         max_sessions=settings.max_sessions,
@@ -499,12 +495,14 @@ def configure_of(settings: Settings) -> Configure:
     )
 
 
+def _own(written: Configure) -> Configure:
+    return replace(written, budget_bytes=0, cluster_id="", revision=0, members=b"")
+
+
 def in_force(settings: Settings, found: Configure) -> bool:
     """Whether a machine has the settings of a node, but for what an operator has adjusted."""
-    budget, policy = found.given_budget_bytes or found.budget_bytes, found.given_policy
-    given = replace(found, budget_bytes=budget, policy=policy or found.policy)
-    given = replace(given, cluster_id="", given_budget_bytes=0, given_policy="")
-    return given == configure_of(settings)
+    given = replace(found, policy=found.given_policy or found.policy)
+    return _own(replace(given, given_budget_bytes=0, given_policy="")) == configure_of(settings)
 
 
 def eviction_difference(machine: Machine) -> str:

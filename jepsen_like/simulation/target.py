@@ -62,13 +62,17 @@ class SimTarget:
         """Number of clients with requests that have not ended."""
         self.rest_until = 0.0
         """Clients begin no requests before this time."""
-        self._calm_since = dict.fromkeys(cluster.names, 0.0)
+        self._calm_since = dict.fromkeys(cluster.disks, 0.0)
         self._processes: dict[str, Process | None] = {}
         self.by_token: dict[bytes, Operation] = {}
         """Writes with an idempotency token, as operations of unknown outcome."""
-        self.nodes = cluster.names
         self.process = cluster.clients = Process(cluster.scheduler, CLIENTS)
         cluster.network.attach(self.process)
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """All nodes that there ever were."""
+        return self._cluster.names
 
     def now(self) -> int:
         """The true time in nanoseconds. No two are the same, since the simulation runs one callback

@@ -41,9 +41,10 @@ class Reconfiguration:
         self._log = group.log
         self.learner: str | None = None
         """The node that is sent the log, and is no voter yet."""
+        self._target: tuple[str, ...] | None = None
         self._goal, self._goal_at = 0, NEVER
-        """The end of the log at the start of the present round, and when that was. A follower that
-        gets there within an election timeout has caught up (section 4.2.1)."""
+        """The entry with which the present round has begun, and when. A follower that gets there
+        within an election timeout has caught up (section 4.2.1)."""
 
     @property
     def possible(self) -> bool:
@@ -56,14 +57,14 @@ class Reconfiguration:
         group = self._group
         if not self.possible or not group.accepts:
             return
-        voters = group.voters
+        voters, another, self._target = group.voters, target != self._target, target
         if target is None or target == voters:
             self.stop()
             return
         new = next((node for node in target if node not in voters), None)
         if new != self.learner:
             self._teach(new)
-        elif group.runtime.now() - self._goal_at > group.options.election_timeout_s:
+        elif another or group.runtime.now() - self._goal_at > group.options.election_timeout_s:
             self._begin_round()
         elif new is None or self._caught_up(new):
             self._step(voters, target, new)
@@ -76,16 +77,17 @@ class Reconfiguration:
 
     def _teach(self, node: str | None) -> None:
         self.stop()
+        self._goal_at = NEVER
         if node is not None and self._group.network.connected(node):
             mark("learner begins")
             self.learner = node
             self._group.on_configuration()
-            # It may have had a replica a moment ago, whose acknowledgements are still on their
-            # way. None of them can be for this entry.
-            self._append(NO_OP)
             self._begin_round()
 
     def _begin_round(self) -> None:
+        """With a new entry: who has acknowledged earlier ones may have lost or deleted its replica
+        since."""
+        self._append(NO_OP)
         self._goal, self._goal_at = self._log.last_index, self._group.runtime.now()
 
     def _caught_up(self, node: str) -> bool:
