@@ -162,17 +162,17 @@ def test_data_on_disk_can_be_read(cluster: Cluster) -> None:
 # -- between nodes
 
 
-def options(node: str, other: str, secret: str) -> HandshakeOptions:
+def options(node: str, secret: str) -> HandshakeOptions:
     key = authentication.stretched(secret.encode(), "cluster")
-    return HandshakeOptions("cluster", node, frozenset({other}), key)
+    return HandshakeOptions("cluster", node, key)
 
 
 def test_who_is_dialed_in_a_members_place_can_try_guesses() -> None:
     """The impostor gets a proof, and can compare it with what a guess gives: a tenth of a second
     each."""
     impostor_key = b"i" * 32
-    node = Handshake(options("a", "b", "hunter2"), "b", b"n" * 32)
-    impostor = Handshake(options("b", "a", ""), None, impostor_key)
+    node = Handshake(options("a", "hunter2"), "b", b"n" * 32)
+    impostor = Handshake(options("b", ""), None, impostor_key)
     hello = node.hello("b")
     answer = impostor.on_hello(hello)
     proof = wire.decode_proof(node.on_hello(answer)).mac
@@ -189,7 +189,7 @@ def test_who_is_dialed_in_a_members_place_can_try_guesses() -> None:
 
 
 def test_a_proof_before_the_hello_proves_nothing() -> None:
-    acceptor = Handshake(options("b", "a", "secret"), None, b"a" * 32)
+    acceptor = Handshake(options("b", "secret"), None, b"a" * 32)
     with pytest.raises(wire.WireError):
         acceptor.on_proof(wire.encode_body(wire.Proof(b"")))
     assert not acceptor.proven
@@ -198,8 +198,8 @@ def test_a_proof_before_the_hello_proves_nothing() -> None:
 def test_a_recording_is_of_no_use_to_who_learns_the_secret_later() -> None:
     """What is sealed depends on private keys, which are made for each connection and never sent:
     the secret and both hellos give nothing without one of them."""
-    dialer = Handshake(options("a", "b", "secret"), "b", b"d" * 32)
-    acceptor = Handshake(options("b", "a", "secret"), None, b"a" * 32)
+    dialer = Handshake(options("a", "secret"), "b", b"d" * 32)
+    acceptor = Handshake(options("b", "secret"), None, b"a" * 32)
     hello = dialer.hello("b")
     answer = acceptor.on_hello(hello)
     acceptor.on_proof(dialer.on_hello(answer))

@@ -91,10 +91,11 @@ class Construction:
 
 CONSTRUCTIONS: Final = (
     Construction(
-        "fixed-members",
+        "own-members",
         ("overlapping-changes", "foreign-membership", "members-after-restart"),
         (3,),
-        "the members are those of the configuration; no log entry and no node can change them",
+        "PySyncObj knows one other node, which stands for all; its own entries that change members"
+        " enter no log",
     ),
     Construction(
         "commits-nothing",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from jepsen_like.guards.catalogue import Guard
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.storage import format as disk_format
-from raftcache.storage import replay, segments
-from raftcache.storage.data_directory import DataDirectory
+from raftcache.storage import group_log, replay, segments
+from raftcache.storage.data_directory import DataDirectory, Identity
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.segments import Segment
 
@@ -29,9 +30,9 @@ def _covered_for_one(segment: Segment, snapshots: Mapping[int, int]) -> bool:
     return any(last <= snapshots.get(group, 0) for group, last in segment.last_index.items())
 
 
-def _claim_unseen(*_arguments: Any) -> int:
+def _claim_unseen(self: DataDirectory, identity: Identity) -> Identity:
     """Ask nobody whose directory it is. Every log has the same seed."""
-    return 0
+    return identity
 
 
 GUARDS: Final = (
@@ -75,7 +76,7 @@ GUARDS: Final = (
         ("amnesia",),
         (5, 6),
         "a node that crashed during its recovery takes an incomplete log for a complete one",
-        ((GroupLog, "_state", lambda self, names: None),),
+        ((group_log, "read_state", lambda disk, directory: (None, Configuration())),),
     ),
     Guard(
         "data-directory",

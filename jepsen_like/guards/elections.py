@@ -8,17 +8,25 @@ from typing import Any, Final
 from jepsen_like.guards.catalogue import Guard
 from raftcache.raft import messages as wire
 from raftcache.raft.election import Election
-from raftcache.raft.group import RaftGroup
 from raftcache.raft.recovery import Recovery
 from raftcache.raft.replication import Replication
 
 STOCK_FALLBACK_S: Final = 30.0
 
+_on_append_reply = Replication.on_append_reply
+
 
 def _count_messages(self: Election, node: str, message: wire.Vote) -> None:
     self._network.learn(message.known)
-    if message.term == self._log.term and self._remembers(node, self._network.incarnation_of(node)):
-        self._engine.count_vote(node)
+    term, votes = self._votes
+    if message.term == term and self._remembers(node, self._network.incarnation_of(node)):
+        votes[f"{node} {len(votes)}"] = 0
+        if term == self._log.term and len(votes) + 1 >= self._group.majority:
+            self._engine.win()
+
+
+def _from_a_follower(self: Replication, node: str, message: wire.AppendReply) -> None:
+    _on_append_reply(self, self._followers[node].node, message)
 
 
 def _campaign_at_once(self: Election) -> None:
@@ -44,10 +52,10 @@ GUARDS: Final = (
     ),
     Guard(
         "members-only",
-        ("foreign-membership", "raising-strangers"),
+        ("raising-strangers",),
         (3, 11),
-        "a message of a node that is no member raises an exception",
-        ((RaftGroup, "_check_member", _nothing),),
+        "a late message of a node that is no member any more raises an exception",
+        ((Replication, "on_append_reply", _from_a_follower),),
     ),
     Guard(
         "pre-vote",

@@ -70,7 +70,7 @@ GUARDS: Final = (
         "clusters made from the same template mix",
         (
             (Membership, "check_cluster", _nothing),
-            (Peers, "hear_cluster_id", _nothing),
+            (Peers, "hear_cluster", _nothing),
         ),
     ),
     Guard(

@@ -96,7 +96,7 @@ def test_pysyncobj_applies_no_entry_whatever_is_in_it(
         core = member.group.engine._core
         assert member.state == [b"after"] and member.commit == 5
         assert core.raftCommitIndex == core.raftLastApplied == 1
-        assert {node.id for node in core.otherNodes} == set("abc") - {member.name}
+        assert [node.id for node in core.otherNodes] == ["*"] and member.group.voters == c.names
     assert not os.path.exists(mark)
 
 
@@ -176,28 +176,28 @@ def test_pysyncobj_unpickles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     eventful(c)
 
 
-@construction("fixed-members")
-def test_no_entry_and_no_peer_changes_who_the_members_are() -> None:
-    """The members are those of the configuration, before and after a restart. Of
-    every kind of entry only no-ops and our own commands enter a log, by append or by snapshot."""
+@construction("own-members")
+def test_no_entry_and_no_peer_changes_pysyncobjs_members() -> None:
+    """It has one other node, before and after a restart. Of every kind of entry only no-ops and our
+    own commands and configurations enter a log, by append or by snapshot."""
     c = Cluster("abc", options=TINY_LOG)
     c.elect("a")
     b, before = c["b"], c["b"].log
     last, term = b.journal.last_index, b.term
     for kind in (b"", b"\x00", b"\x02", b"\x03", b"\x41", b"\x01more"):
         append = wire.Append(GROUP, term, last, term, 0, [(kind + b"...", term)], 0)
-        with pytest.raises(wire.WireError, match="command of type"):
+        with pytest.raises(wire.WireError, match=r"command of type|malformed configuration"):
             b.group.on_message("a", append)
         chunk = wire.SnapshotChunk(
             GROUP, term, last + 9, term, term, kind + b"...", 0, b"state", True
         )
-        with pytest.raises(wire.WireError, match="command of type"):
+        with pytest.raises(wire.WireError, match=r"command of type|malformed configuration"):
             b.group.on_message("a", chunk)
     assert b.log == before
     eventful(c)
     for member in c.members.values():
         others = {node.id for node in member.group.engine._core.otherNodes}
-        assert others == set("abc") - {member.name}
+        assert others == {"*"} and member.group.voters == c.names
         assert member.group.engine._core.conf.dynamicMembershipChange is False
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from jepsen_like.simulation.runtime import SimRuntime
 from raftcache.raft.log_entries import COMMAND, CorruptJournalError, SnapshotHeader
+from raftcache.raft.member_list import Founding
 from raftcache.raft.proposals import Outcome
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
@@ -183,7 +184,7 @@ class InDataDirectories(Cluster):
     """Journals in data directories that say whose they are."""
 
     def make_journal(self, runtime: SimRuntime) -> GroupLog:
-        identity = Identity(1, "cluster", runtime.process.name, "topology")
+        identity = Identity(1, "cluster", runtime.process.name, Founding(self.names, GROUP + 1, 3))
         return DataDirectory(runtime, "/data", identity).group_log(GROUP)
 
 

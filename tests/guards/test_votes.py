@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
 
 import pytest
 
@@ -101,23 +101,13 @@ def test_a_request_for_votes_waits_for_the_candidates_own_vote(guarded: bool) ->
 
 
 @scenario("members-only")
-def test_a_stranger_is_not_heard(guarded: bool) -> None:
-    """Nothing of a node that is not a replica of this group is heard, or it would raise
-    KeyError out of the group. Such a connection is closed."""
+def test_the_late_answer_of_a_node_that_is_no_member_is_ignored(guarded: bool) -> None:
+    """It was one when it answered. A KeyError would come out of the group."""
     c = cluster("abc", guarded=guarded)
     leader = c.elect("a")
-    term = leader.term
-    strange: list[Any] = [
-        wire.AppendReply(GROUP, term, 2, True, False),
-        wire.RequestVote(GROUP, term + 10, 99, term, False),
-        wire.Append(GROUP, term + 10, 1, 0, 0, [], 0),
-    ]
-    for message in strange:
-        for stranger in ("z", "a"):
-            expected = wire.WireError if guarded else (KeyError, AssertionError)
-            if guarded or stranger == "z":
-                with pytest.raises(expected):
-                    leader.group.on_message(stranger, message)
+    (proposal,) = leader.propose(b"x")
+    late = wire.AppendReply(GROUP, leader.term, leader.journal.last_index + 1, True, False)
+    with contextlib.nullcontext() if guarded else pytest.raises(KeyError):
+        leader.group.on_message("z", late)
     c.turn()
-    if guarded:
-        assert leader.leads and leader.term == term
+    assert leader.leads and proposal.outcome is None

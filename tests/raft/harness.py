@@ -25,6 +25,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft import messages as wire
 from raftcache.raft.batching import Batching
 from raftcache.raft.clock import GroupClock
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
@@ -131,14 +132,15 @@ class Member:
         self.runtime = cluster.make_runtime(name)
         self.incarnation = self.runtime.process.incarnation
         self.known: dict[str, int] = {}
-        self.start_known = True
+        self.start_known = self.knows_members = True
+        self.others = tuple(other for other in cluster.names if other != name)
         self.batching = Batching(self.runtime)
         self.journal = cluster.make_journal(self.runtime)
         self.clock = GroupClock(self.runtime.now, cluster.options.max_clock_drift)
         self.machine = cluster.machine_type(cluster, self.clock)
         self.machine.on_leadership = self._changed  # type: ignore[method-assign]
         self.group = RaftGroup(
-            GROUP, cluster.names, cluster.options, self.journal, self.machine, self
+            GROUP, Configuration(0, cluster.names), cluster.options, self.journal, self.machine, self
         )
         self.runtime.call_soon(self._timer)
 
@@ -158,6 +160,10 @@ class Member:
     def hear(self, node: str, message: wire.Message) -> None:
         """A message that ``node`` sent."""
         self.group.on_message(node, message)  # type: ignore[arg-type]
+
+    @property
+    def nodes(self) -> list[str]:
+        return [node for node in self.others if self.connected(node)]
 
     def connected(self, node: str) -> bool:
         return self.cluster.joined(self.name, node)

@@ -20,7 +20,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, NO_OP, SnapshotHeader
+from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SnapshotHeader
 from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.pysyncobj.journal import Journal
 
@@ -28,16 +28,12 @@ from raftcache.raft.pysyncobj.journal import Journal
 class Rig:
     """One engine; what it has told of leaders is in ``leaders``."""
 
-    def __init__(self, members: str = "abc", node: str = "a", log: Log | None = None) -> None:
+    def __init__(self, log: Log | None = None) -> None:
         self.log = log or Log()
         self.leaders: list[tuple[str | None, int]] = []
         """Each leader, with the last index of the log at that time."""
-        self.members = members
         self.engine = Engine(
-            node,
-            list(members),
-            self.log,
-            lambda leader: self.leaders.append((leader, self.log.last_index)),
+            "a", self.log, lambda leader: self.leaders.append((leader, self.log.last_index))
         )
 
     @property
@@ -45,10 +41,8 @@ class Rig:
         return self.leaders[-1][0] if self.leaders else None
 
     def lead(self) -> None:
-        """Win an election with the first other's vote (or alone)."""
         self.engine.campaign()
-        for other in self.members[1 : len(self.members) // 2 + 1]:
-            self.engine.count_vote(other)
+        self.engine.win()
         assert self.leader == "a"
 
     def append(self, leader: str, term: int, *commands: bytes) -> tuple[int, bool]:
@@ -148,24 +142,28 @@ def test_a_deposed_leader_campaigns_again() -> None:
     assert rig.log.term == 6
 
 
-def test_votes_make_a_leader_that_appends_a_noop_of_its_term() -> None:
-    rig = Rig("abcde")
+def test_who_wins_leads_and_appends_a_noop_of_its_term() -> None:
+    rig = Rig()
     rig.engine.campaign()
-    rig.engine.count_vote("b")
-    assert rig.leader is None
-    rig.engine.count_vote("c")
+    assert rig.leader is None, "its own vote is never enough for PySyncObj"
+    rig.engine.win()
     assert rig.log.at(2) == (NO_OP, 2, 1)
     assert rig.leaders == [("a", 1)], "told before it appends anything"
 
 
-def test_a_leader_of_one_needs_only_its_own_vote_on_disk() -> None:
-    rig = Rig("a")
-    rig.log.vote_durable = False
+def test_who_follows_another_one_meanwhile_wins_no_more() -> None:
+    rig = Rig()
     rig.engine.campaign()
-    assert rig.leader is None
-    rig.log.vote_durable = True
-    rig.engine.look()
-    assert rig.leader == "a"
+    rig.engine.follow("b", rig.log.term)
+    rig.engine.win()
+    assert rig.leader == "b"
+
+
+def test_leaders_are_told_apart_although_pysyncobj_takes_them_for_one_node() -> None:
+    rig = Rig()
+    for term, leader in enumerate("bcb", 1):
+        rig.engine.follow(leader, term)
+        assert rig.leader == leader
 
 
 def test_step_down_adopts_a_term_and_grants_nothing() -> None:
@@ -230,10 +228,9 @@ def test_the_leaders_entries_replace_others() -> None:
     assert rig.engine.replace("c", 3, 3, 2, []) == (3, False), "entry 3 is of another term"
 
 
-@pytest.mark.parametrize("members", ["abc", "a"])
-def test_the_log_may_lose_its_prefix_at_any_time(members: str) -> None:
+def test_the_log_may_lose_its_prefix_at_any_time() -> None:
     """PySyncObj asks for the first index anew, each time; its own compaction never runs."""
-    rig = Rig(members)
+    rig = Rig()
     for _ in range(50):
         rig.lead()
         for i in range(9):
@@ -255,34 +252,24 @@ def test_a_stored_log_is_taken_up_where_it_ended() -> None:
     assert not rig.engine.grant("c", 7, 9, 9), "it has voted for b in this term"
 
 
-def test_a_node_without_others_leads_at_once_however_long_its_log_was() -> None:
+def test_a_node_leads_at_once_however_long_its_log_was() -> None:
     """PySyncObj looks at every entry after its commit index."""
     log = Log()
     log.install(SnapshotHeader(10**12, 4, 3, COMMAND + b"last"))
     log.vote(4, None)
-    rig = Rig("a", log=log)
+    rig = Rig(log)
     rig.lead()
     assert rig.log.at(10**12 + 1) == (NO_OP, 10**12 + 1, 5)
-
-
-def test_members_are_visited_in_the_same_order_in_every_process() -> None:
-    """Sets of nodes hash by position, not by a string hash that is salted per process."""
-    names = [f"node-{i}" for i in range(9)]
-    random.Random(5).shuffle(names)
-    engine = Engine(names[0], names, Log(), lambda _leader: None)
-    nodes = [engine._nodes[name] for name in names]
-    assert [hash(node) for node in nodes] == list(range(1, 10))
-    assert nodes[3] == Node(names[3]) and nodes[3] != nodes[4]
 
 
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=200))
 def test_no_payload_of_ours_is_ever_unpickled(payload: bytes) -> None:
-    """Type 0x40 is unknown to PySyncObj, which, alone, commits what it finds in the log."""
+    """Our types are unknown to PySyncObj, which, never alone, commits nothing anyway."""
     known = {v for k, v in vars(core_module._COMMAND_TYPE).items() if not k.startswith("_")}
-    assert COMMAND[0] not in known
-    rig = Rig("a")
+    assert not {COMMAND[0], CONFIGURATION[0]} & known
+    rig = Rig()
     rig.lead()
     rig.log.append(COMMAND + payload, 1)
     rig.engine.resign()
-    assert rig.engine._core.raftLastApplied == 3
+    assert rig.engine._core.raftLastApplied == 1

@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 
 from raftcache.raft import messages as wire
 from raftcache.raft.encryption import Seal, connection_keys, public_key, stretched
+from raftcache.raft.configuration import Configuration
+from raftcache.raft.member_list import Listed, MemberList, Profile
 from raftcache.raft.messages import WireError
 from raftcache.raft.replication import check_commands
 
@@ -22,6 +24,7 @@ from .harness import GROUP, Cluster
 
 MESSAGES: tuple[type, ...] = typing.get_args(wire.Message)
 NUMBERS = st.integers(0, 2**63)
+NAMES = st.text(max_size=10)
 FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     int: NUMBERS,
     bool: st.booleans(),
@@ -31,6 +34,14 @@ FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     list[tuple[int, int]]: st.lists(st.tuples(NUMBERS, NUMBERS), max_size=5),
     list[tuple[bytes, int]]: st.lists(st.tuples(st.binary(max_size=50), NUMBERS), max_size=5),
     dict[str, int]: st.dictionaries(st.text(max_size=10), NUMBERS, max_size=5),
+    tuple[int, int]: st.tuples(NUMBERS, NUMBERS),
+    tuple[str, int] | None: st.none() | st.tuples(NAMES, NUMBERS),
+    Configuration: st.builds(Configuration, NUMBERS, st.lists(NAMES, max_size=3).map(tuple)),
+    MemberList: st.builds(
+        MemberList,
+        NUMBERS,
+        st.lists(st.builds(Listed, st.builds(Profile, NAMES, NAMES, NAMES)), max_size=2).map(tuple),
+    ),
 }
 
 

@@ -23,6 +23,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft import messages as wire
 from raftcache.raft import peers as peers_module
 from raftcache.raft.encryption import Keys, Seal, connection_keys, public_key, stretched
+from raftcache.raft.member_list import MemberList
 from raftcache.raft.membership import Membership, Remembered
 from raftcache.raft.messages import Message, Payload, WireError
 from raftcache.raft.peers import (
@@ -33,6 +34,7 @@ from raftcache.raft.peers import (
     Peers,
 )
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
+from raftcache.runtime.levels import ReleaseError
 
 PORT = 7000
 SECRET = b"a secret of the cluster"
@@ -44,13 +46,27 @@ class Events:
 
     def __init__(self) -> None:
         self.story: list[tuple[Any, ...]] = []
-        self.refuse: type | None = None
+        self.refuse: Message | None = None
         self.lost_state = 0
+        self.unfit: list[object] = []
+        """Why this node cannot go on as it is."""
 
     def on_message(self, node: str, message: Message) -> None:
-        if self.refuse is not None and isinstance(message, self.refuse):
+        if message == self.refuse:
             raise WireError("not to me")
         self.story.append(("message", node, message))
+
+    def on_absent_group(self, node: str, message: wire.GroupMessage) -> None:
+        self.story.append(("absent", node, message))
+
+    def on_member_list(self) -> None:
+        """Tests ask ``Peers.membership``."""
+
+    def on_other_groups(self, groups: int) -> None:
+        self.unfit.append(groups)
+
+    def on_wrong_release(self, error: ReleaseError) -> None:
+        self.unfit.append(str(error))
 
     def on_up(self, node: str) -> None:
         self.story.append(("up", node))
@@ -77,7 +93,7 @@ class Events:
 
 def options(node: str, names: str, **changed: Any) -> PeerOptions:
     addresses = {name: (name, PORT) for name in names if name != node}
-    made = PeerOptions(node, "cluster", "topology", addresses, SECRET, LIMIT)
+    made = PeerOptions(node, "cluster", "founding", addresses, SECRET, LIMIT)
     return made._replace(**changed)
 
 
@@ -180,7 +196,7 @@ def frame(body: bytes) -> bytes:
 
 PRIVATE_KEY = b"p" * 32
 HELLO = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, "cluster", "a", "b", public_key(PRIVATE_KEY))
-INTRODUCTION = wire.Introduction("topology", "", 1 << 60, {}, 0)
+INTRODUCTION = wire.Introduction("founding", "", 1 << 60, {}, 0)
 
 
 def hello(**changed: Any) -> bytes:
@@ -253,7 +269,7 @@ def test_nodes_of_one_cluster_connect_once_each() -> None:
         ({"secret": b"another"}, "the cluster secret is different there"),
         ({"secret": b""}, "the cluster secret is different there"),
         ({"cluster": "other"}, "cluster is "),
-        ({"topology": "other"}, "members, groups or replication are configured differently there"),
+        ({"founding": "other"}, "members, groups or replication are configured differently there"),
     ],
 )
 @pytest.mark.parametrize("odd", ["a", "c"])
@@ -289,9 +305,8 @@ def test_without_a_secret_nodes_connect_unsealed() -> None:
         ({"version": 99}, "protocol 'raftcache' version 99"),
         ({"cluster": "other"}, "cluster is 'other' there"),
         ({"receiver": "c"}, "connection from 'a' to 'c'"),
-        ({"sender": "z"}, "connection from 'z' to 'b'"),
+        ({"sender": "no name"}, "connection from 'no name' to 'b'"),
         ({"sender": "b"}, "connection from 'b' to 'b'"),
-        ({"sender": "c"}, "'c' must be dialed, not dial"),
     ],
 )
 def test_a_wrong_hello_is_refused_and_nobody_notices(
@@ -547,9 +562,9 @@ def test_a_message_that_the_receiver_refuses_ends_the_connection(
     logs: list[dict[str, Any]],
 ) -> None:
     net = Net("ab").start_all()
-    net.events["b"].refuse = wire.ClusterId
+    net.events["b"].refuse = Payload(b"refused")
     net.peers["a"].send("b", Payload(b"before"))
-    net.peers["a"].send("b", wire.ClusterId("refused"))
+    net.peers["a"].send("b", Payload(b"refused"))
     net.peers["a"].send("b", Payload(b"after"))
     net.run(0.01)
     assert net.events["b"].messages("a") == [Payload(b"before")]
@@ -557,9 +572,7 @@ def test_a_message_that_the_receiver_refuses_ends_the_connection(
     assert "not to me" in reasons(logs)
 
 
-def test_groups_hear_their_own_messages_and_one_for_another_group_ends_the_connection(
-    logs: list[dict[str, Any]],
-) -> None:
+def test_groups_hear_their_own_messages_and_the_node_those_of_other_groups() -> None:
     net = Net("ab").start_all()
     heard: list[tuple[str, wire.Message]] = []
 
@@ -573,8 +586,8 @@ def test_groups_hear_their_own_messages_and_one_for_another_group_ends_the_conne
     assert net.events["b"].changes("a") == ["up"]
     net.peers["a"].send("b", wire.TimeoutNow(2, 1))
     net.run(0.01)
-    assert net.events["b"].changes("a") == ["up", "down"]
-    assert "group 2 is not here" in reasons(logs) and len(heard) == 1
+    assert net.events["b"].story[-1] == ("absent", "a", wire.TimeoutNow(2, 1))
+    assert len(heard) == 1
 
 
 def test_messages_of_one_turn_share_a_frame() -> None:
@@ -753,7 +766,7 @@ async def test_the_same_over_real_sockets() -> None:
     events = {name: Events() for name in "ab"}
     low = Peers(runtime, options("b", "ab"), events["b"])
     port = await low.start("127.0.0.1", 0)
-    high = Peers(runtime, options("a", "ab", addresses={"b": ("127.0.0.1", port)}), events["a"])
+    high = Peers(runtime, options("a", "ab", seeds={"b": ("127.0.0.1", port)}), events["a"])
     await high.start("127.0.0.1", 0)
     await wait_for(lambda: high.connected("b") and low.connected("a"))
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -801,12 +814,13 @@ def test_only_who_comes_back_without_data_has_lost_them() -> None:
     """At the first start no member knows the cluster yet. An operator who read later that they had
     lost their data would force a recovery, which gives up acknowledged writes."""
     membership = Membership("a", {"b", "c"}, 1, Remembered(), lambda _: None)
-    membership.check_cluster("b", "")
-    membership.check_cluster("c", "")
-    membership.join("id")
+    for node in "bc":
+        membership.believes(node, INTRODUCTION)
+    membership.join("id", MemberList())
     assert membership.without_data == []
+    membership.believes("c", INTRODUCTION)
     with pytest.raises(WireError, match="it has no data"):
-        membership.check_cluster("c", "")
+        membership.check_cluster("")
     assert membership.without_data == ["c"]
 
 
@@ -814,7 +828,6 @@ def test_a_node_without_the_cluster_id_believes_who_has_begun_the_cluster_with_i
     """The only node that has stored the id may have told it to nobody: then there is no majority
     that could. (Found by the simulator.)"""
     membership = Membership("a", {"b", "c"}, 100, Remembered(starts=[10, 20]), lambda _: None)
-    with pytest.raises(WireError, match="from a majority"):
-        membership.check_cluster("b", "of strangers", latest=15)
-    membership.check_cluster("b", "id", latest=20)
-    assert membership.cluster_id == "id"
+    said = msgspec.structs.replace(INTRODUCTION, cluster_id="id")
+    assert not membership.believes("b", msgspec.structs.replace(said, known={"a": 15}))
+    assert membership.believes("b", msgspec.structs.replace(said, known={"a": 20}))

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.raft.log import Log
+from raftcache.raft.log_entries import NO_OP
 from raftcache.raft.progress import Followers
 
 NODES = "bcde"
@@ -16,13 +17,14 @@ def journal(*terms: int) -> Log:
     log = Log()
     log.vote(terms[-1], None)
     for term in terms:
-        log.append(b"", term)
+        log.append(NO_OP, term)
     return log
 
 
-def leader(log: Log, nodes: str = "bc") -> Followers:
+def leader(log: Log, nodes: str = "bc", learner: str | None = None) -> Followers:
     """This node was elected when the log was as it is."""
-    followers = Followers(log, nodes)
+    followers = Followers(log)
+    followers.reconfigure(nodes, learner)
     followers.begin_term()
     return followers
 
@@ -58,8 +60,8 @@ def test_acknowledgements_of_an_earlier_term_count_no_more() -> None:
     ack(followers, "b", 4)
     log.truncate(3)
     log.vote(3, None)
-    log.append(b"", 3)
-    log.append(b"", 3)
+    log.append(NO_OP, 3)
+    log.append(NO_OP, 3)
     followers.begin_term()
     ack(followers, "c", 0)
     assert followers.committed(2) == 2, "nobody else has entries 3 and 4"
@@ -78,7 +80,7 @@ def test_who_may_have_lost_its_memory_counts_once_it_says_so_again() -> None:
 def test_alone_a_node_commits_what_its_disk_has() -> None:
     log = journal(1, 1, 1)
     log.durable_index = 2
-    assert Followers(log, "").committed(1) == 2
+    assert leader(log, "").committed(1) == 2
 
 
 @given(

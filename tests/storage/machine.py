@@ -11,6 +11,7 @@ from jepsen_like.simulation.network import Network
 from jepsen_like.simulation.runtime import SimRuntime
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft.log_entries import SnapshotHeader
+from raftcache.raft.member_list import Founding
 from raftcache.runtime.disk import Disk
 from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
 from raftcache.storage.format import SEGMENTS, read_blocks
@@ -20,7 +21,7 @@ from raftcache.storage.wal import WriteAheadLog
 
 LOG = "/data/log"
 DIRECTORY = "/data/group-0001"
-IDENTITY = Identity(DATA_FORMAT, "cluster", "n1", "topology")
+IDENTITY = Identity(DATA_FORMAT, "cluster", "n1", Founding(("n1",), 8, 1))
 
 
 class PowerCutError(BaseException):

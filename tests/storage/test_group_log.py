@@ -27,6 +27,7 @@ from structlog.testing import capture_logs
 from jepsen_like.simulation.runtime import SimRuntime
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader
 from raftcache.runtime import disk
+from raftcache.raft.member_list import Founding
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage import group_log, segments, snapshot_files
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
@@ -1137,7 +1138,7 @@ async def test_the_same_over_real_files(tmp_path: Path) -> None:
     wal.close()
 
 
-IDENTITY = Identity(format=1, cluster="c", node="n1", topology="t")
+IDENTITY = Identity(format=1, cluster="c", node="n1", layout=Founding(("n1",), 4, 1))
 
 
 async def test_a_second_process_cannot_open_the_same_directory(tmp_path: Path) -> None:
@@ -1147,8 +1148,10 @@ async def test_a_second_process_cannot_open_the_same_directory(tmp_path: Path) -
         "import asyncio, sys\n"
         "from raftcache.runtime.effects import AsyncioRuntime\n"
         "from raftcache.storage.data_directory import DataDirectory, Identity\n"
+        "from raftcache.raft.member_list import Founding\n"
         "async def main():\n"
-        "    identity = Identity(format=1, cluster='c', node='n1', topology='t')\n"
+        "    layout = Founding(('n1',), 4, 1)\n"
+        "    identity = Identity(format=1, cluster='c', node='n1', layout=layout)\n"
         "    DataDirectory(AsyncioRuntime(), sys.argv[1], identity)\n"
         "asyncio.run(main())\n"
     )
@@ -1200,28 +1203,6 @@ def test_a_directory_of_another_format_is_refused_with_what_to_do(machine: Machi
     identity = msgspec.structs.replace(IDENTITY, format=2)
     with pytest.raises(StorageError, match=r"format 1, this release needs 2. .*stop all nodes"):
         DataDirectory(machine.runtime, "/data", identity)
-
-
-def test_a_directory_of_another_layout_is_refused_with_the_difference(machine: Machine) -> None:
-    """Its groups are others, and so are the keys in each."""
-    four = msgspec.structs.replace(
-        IDENTITY, topology="four", layout={"members": ["n1"], "groups": 4, "replication": 1}
-    )
-    two = msgspec.structs.replace(four, topology="two", layout={**four.layout, "groups": 2})
-    DataDirectory(machine.runtime, "/data", four).close()
-    with pytest.raises(StorageError, match="belongs to a cluster with groups 4, not 2; use"):
-        DataDirectory(machine.runtime, "/data", two)
-
-
-def test_a_directory_of_an_earlier_release_learns_its_layout(machine: Machine) -> None:
-    DataDirectory(machine.runtime, "/data", IDENTITY).close()
-    known = msgspec.structs.replace(IDENTITY, layout={"groups": 4})
-    other = msgspec.structs.replace(IDENTITY, topology="other", layout={"groups": 3})
-    with pytest.raises(StorageError, match=r"with other members, groups \(4 when not set"):
-        DataDirectory(machine.runtime, "/data", other)
-    DataDirectory(machine.runtime, "/data", known).close()
-    with pytest.raises(StorageError, match="with groups 4, not 3"):
-        DataDirectory(machine.runtime, "/data", other)
 
 
 def test_a_refused_directory_is_not_kept_locked(machine: Machine) -> None:

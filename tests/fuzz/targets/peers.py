@@ -12,10 +12,9 @@ from jepsen_like.simulation.network import Network
 from jepsen_like.simulation.runtime import SimRuntime
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft import messages as wire
-from raftcache.raft.messages import NodeMessage
 from raftcache.raft.peers import Link, PeerOptions, Peers
 
-OPTIONS = PeerOptions("b", "cluster", "topology", {"a": ("a", 1)}, b"a secret of the cluster", 5000)
+OPTIONS = PeerOptions("b", "cluster", "founding", {"a": ("a", 1)}, b"a secret of the cluster", 5000)
 
 
 class Events:
@@ -24,8 +23,19 @@ class Events:
     def __init__(self) -> None:
         self.heard: list[object] = []
 
-    def on_message(self, node: str, message: NodeMessage) -> None:
+    def on_message(self, node: str, message: wire.Payload) -> None:
         self.heard.append(message)
+
+    on_absent_group = on_message
+
+    def on_member_list(self) -> None:
+        self.heard.append("members")
+
+    def on_other_groups(self, groups: int) -> None:
+        self.heard.append(groups)
+
+    def on_wrong_release(self, error: Exception) -> None:
+        self.heard.append(error)
 
     def on_up(self, node: str) -> None:
         self.heard.append(node)
