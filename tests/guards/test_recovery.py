@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft import messages as wire
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
 from tests.raft.harness import GROUP, Cluster, Proposal, outcomes
@@ -514,7 +515,7 @@ def test_an_operator_can_declare_that_a_survivor_has_all_that_is_left() -> None:
         c.elect("a")
         proposals = c.write("a", b"x")
         c.converge()
-        assert not c["a"].group.recovery.survive(), "it has a leader"
+        assert not c["a"].group.recovery.survive(Configuration(0, c.names)), "it has a leader"
         for name in gone:
             c.crash(name)
         for name in gone:
@@ -523,7 +524,7 @@ def test_an_operator_can_declare_that_a_survivor_has_all_that_is_left() -> None:
         c.flow(2.0)
         assert all(c[name].group.recovery.active for name in gone)
         assert "finds a" in c[gone[0]].group.recovery.waits_for
-        assert c["a"].group.recovery.survive()
+        assert c["a"].group.recovery.survive(Configuration(0, c.names))
         c.until(lambda c=c: not any(m.group.recovery.active for m in c.members.values()))  # type: ignore[misc]
         c.write(c.elect().name, b"y")
         c.converge()
@@ -540,7 +541,7 @@ def test_a_survivor_waits_for_those_who_could_elect_it() -> None:
     for name in "bc":
         c.crash(name)
     c.until(lambda: c["a"].group.leader is None)
-    assert c["a"].group.recovery.survive()
+    assert c["a"].group.recovery.survive(Configuration(0, c.names))
     c.flow(0.3)
     c.start("b")
     c.held = {("b", "a")}
@@ -562,7 +563,7 @@ def with_a_survivor() -> tuple[Cluster, list]:
     for name in "bc":
         c.crash(name)
     c.until(lambda: c["a"].group.leader is None)
-    assert c["a"].group.recovery.survive()
+    assert c["a"].group.recovery.survive(Configuration(0, c.names))
     c.start("b")
     return c, proposals
 

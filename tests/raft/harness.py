@@ -31,6 +31,7 @@ from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
+from raftcache.raft.recovery import without_replica
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
 
@@ -124,7 +125,7 @@ class Read:
 
 
 class Member:
-    """One incarnation of a node with its one group. Also the group's ``Network``."""
+    """One incarnation of a node with its replica of one group. Also the group's ``Network``."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
@@ -135,17 +136,32 @@ class Member:
         self.start_known = self.knows_members = True
         self.others = tuple(other for other in cluster.names if other != name)
         self.batching = Batching(self.runtime)
+        self.aim: tuple[str, ...] | None = None
+        """The voters that it is to give the group while it leads."""
+        self.hosts = False
+        """Whether it has a replica."""
+        if name in cluster.voters or cluster.disks[name].contents():
+            self.make_replica()
+        self.runtime.call_soon(self._timer)
+
+    def make_replica(self) -> None:
+        cluster, self.hosts = self.cluster, True
         self.journal = cluster.make_journal(self.runtime)
         self.clock = GroupClock(self.runtime.now, cluster.options.max_clock_drift)
         self.machine = cluster.machine_type(cluster, self.clock)
         self.machine.on_leadership = self._changed  # type: ignore[method-assign]
-        self.group = RaftGroup(
-            GROUP, Configuration(0, cluster.names), cluster.options, self.journal, self.machine, self
-        )
-        self.runtime.call_soon(self._timer)
+        expected = Configuration(0, cluster.voters)
+        self.group = RaftGroup(GROUP, expected, cluster.options, self.journal, self.machine, self)
+
+    def delete_replica(self) -> None:
+        """As ``Hosting`` does, in a cluster without disks."""
+        self.hosts = False
+        self.group.close()
 
     def _timer(self) -> None:
-        self.group.on_timer()
+        if self.hosts:
+            self.group.on_timer()
+            self.group.reconfiguration.advance(self.aim)
         self.runtime.call_later(self.cluster.options.heartbeat_s / 2, self._timer)
 
     def _changed(self) -> None:
@@ -158,8 +174,21 @@ class Member:
         return self.cluster.post(self.name, node, message)
 
     def hear(self, node: str, message: wire.Message) -> None:
-        """A message that ``node`` sent."""
-        self.group.on_message(node, message)  # type: ignore[arg-type]
+        """A message that ``node`` sent. Without a replica, it does what ``Hosting`` does."""
+        if self.hosts:
+            self.group.on_message(node, message)  # type: ignore[arg-type]
+        elif isinstance(message, wire.RecoveryRequest):
+            self.send(node, without_replica(message, Configuration()))
+        elif isinstance(message, wire.Append | wire.SnapshotChunk):
+            self.make_replica()
+
+    def on_up(self, node: str) -> None:
+        if self.hosts:
+            self.group.on_up(node)
+
+    def on_down(self, node: str) -> None:
+        if self.hosts:
+            self.group.on_down(node)
 
     @property
     def nodes(self) -> list[str]:
@@ -180,7 +209,12 @@ class Member:
 
     @property
     def leads(self) -> bool:
-        return self.group.is_leader
+        return self.hosts and self.group.is_leader
+
+    @property
+    def voters(self) -> str:
+        """Those of the configuration that counts here."""
+        return "".join(self.group.voters) if self.hosts else ""
 
     @property
     def term(self) -> int:
@@ -228,12 +262,14 @@ class Member:
 
 class Cluster:
     """``names`` are one letter per node: ``Cluster("abc")``. All are up and connected. ``rates``:
-    how fast the clocks run, where not right. ``machine_type``: what is replicated."""
+    how fast the clocks run, where not right. ``machine_type``: what is replicated. ``voters``: the
+    nodes with which the group begins, if not all."""
 
     def __init__(
         self,
         names: str = "abc",
         *,
+        voters: str = "",
         durable: bool = False,
         options: RaftOptions | None = None,
         seed: int = 1,
@@ -248,6 +284,7 @@ class Cluster:
         """Promises broken so far, in words."""
         self.rates = rates or {}
         self.names = tuple(names)
+        self.voters = tuple(voters or names)
         self.durable = durable
         self.options = options or RaftOptions()
         self.scheduler = Scheduler(seed)
@@ -317,8 +354,8 @@ class Cluster:
         self._joined.add(frozenset((name, other)))
         for one, two in ((name, other), (other, name)):
             self.members[one].learn({two: self.members[two].incarnation})
-        self.members[name].group.on_up(other)
-        self.members[other].group.on_up(name)
+        self.members[name].on_up(other)
+        self.members[other].on_up(name)
         self.turn()
 
     def cut(self, name: str, other: str) -> None:
@@ -331,7 +368,7 @@ class Cluster:
             self.queues[other, name].clear()
             for one, two in ((name, other), (other, name)):
                 if one in self.members:
-                    self.members[one].group.on_down(two)
+                    self.members[one].on_down(two)
             self.turn()
 
     def hang_up(self, name: str, other: str) -> None:
@@ -339,7 +376,7 @@ class Cluster:
         self._hung_up.add((name, other))
         self.queues[name, other].clear()
         self.queues[other, name].clear()
-        self.members[name].group.on_down(other)
+        self.members[name].on_down(other)
         self.turn()
 
     def isolate(self, name: str) -> None:
@@ -469,17 +506,36 @@ class Cluster:
         assert all(p.outcome is Outcome.APPLIED for p in proposals), [p.outcome for p in proposals]
         return proposals
 
+    def aim(self, voters: str) -> None:
+        """Ask whoever leads for these voters from now on; empty: for no change."""
+        for member in self.members.values():
+            member.aim = tuple(voters) or None
+
+    def change(self, voters: str) -> Member:
+        """Wait until the group has these voters. Returns its leader."""
+
+        def done() -> bool:
+            leader = self.leader
+            return bool(
+                leader and leader.voters == voters and leader.group.reconfiguration.possible
+            )
+
+        self.aim(voters)
+        self.until(done)
+        self.aim("")
+        return self.elect()
+
     def converge(self, limit_s: float = 10.0) -> None:
-        """Wait until every replica has applied the same, and the leader has nothing more."""
+        """Wait until every voter has applied the same, and the leader has nothing more."""
         self.until(self._same, limit_s)
 
     def _same(self) -> bool:
-        states = [member.state for member in self.members.values()]
-        commits = {member.commit for member in self.members.values()}
         leader = self.leader
-        if leader is None or commits != {leader.journal.last_index}:
+        if leader is None:
             return False
-        return all(state == states[0] for state in states)
+        voters = [self[name] for name in leader.group.voters if name in self.members]
+        last = leader.journal.last_index
+        return all(x.hosts and (x.commit, x.state) == (last, leader.state) for x in voters)
 
 
 def outcomes(proposals: Sequence[Proposal]) -> list[Outcome | None]:

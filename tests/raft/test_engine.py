@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import inspect
-import random
 
 import pysyncobj.syncobj as core_module
 import pytest
@@ -16,7 +15,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.journal import Journal as CoreJournal
-from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from raftcache.raft.log import Log

@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.raft import messages as wire
-from raftcache.raft.encryption import Seal, connection_keys, public_key, stretched
 from raftcache.raft.configuration import Configuration
+from raftcache.raft.encryption import Seal, connection_keys, public_key, stretched
 from raftcache.raft.member_list import Listed, MemberList, Profile
 from raftcache.raft.messages import WireError
 from raftcache.raft.replication import check_commands
@@ -192,10 +192,11 @@ def test_a_pickle_as_a_snapshot_is_refused_unread(tmp_path: Any) -> None:
     c = Cluster()
     c.elect("a")
     term = c["b"].term
-    chunk = wire.SnapshotChunk(GROUP, term, 50, term, term, b"\x40x", 0, bomb, True)
+    voters = Configuration(1, c.names).encode()
+    chunk = wire.SnapshotChunk(GROUP, term, 50, term, term, b"\x40x", 0, bomb, True, voters)
     c["b"].group.on_message("a", chunk)
     c.flow(0.1)
-    regular = wire.SnapshotChunk(GROUP, term, 60, term, term, b"\x00" + bomb, 0, b"", True)
+    regular = wire.SnapshotChunk(GROUP, term, 60, term, term, b"\x00" + bomb, 0, b"", True, voters)
     with pytest.raises(WireError):
         c["b"].group.on_message("a", regular)
     c.flow(0.1)

@@ -26,8 +26,8 @@ from structlog.testing import capture_logs
 
 from jepsen_like.simulation.runtime import SimRuntime
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader
-from raftcache.runtime import disk
 from raftcache.raft.member_list import Founding
+from raftcache.runtime import disk
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage import group_log, segments, snapshot_files
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
