@@ -175,6 +175,7 @@ def _path_parameters(path: str, limits: Limits) -> list[Json]:
             "The group's number.",
             {"type": "integer", "minimum": 0, "maximum": 999_999_999},
         ),
+        "{ids}": ("Ids of members, separated by commas.", {"type": "string", "minLength": 1}),
     }
     return [
         {

@@ -26,6 +26,8 @@ from raftcache.cache.ops import (
     encode_keys,
 )
 from raftcache.cache.scan import matcher
+from raftcache.cluster.messages import Remove, RemoveReply
+from raftcache.cluster.removals import unknown
 from raftcache.cluster.service import (
     ClusterStatus,
     Consistency,
@@ -38,14 +40,17 @@ from raftcache.cluster.service import (
 )
 from raftcache.cluster.topology import Topology
 from raftcache.config import Member
+from raftcache.raft.member_list import Founding, Profile
 from raftcache.runtime.effects import AsyncioRuntime
 
 NOW_MS = 1_000_000
+NODES = ("n1", "n2", "n3")
 
 
 def topology(groups: int) -> Topology:
     """A cluster of one node."""
-    return Topology("n1", [Member(id="n1", peer="n1:1", http="n1:2")], groups, 1)
+    me, member = Profile("n1", "n1:1", "n1:2"), Member(id="n1", peer="n1:1", http="n1:2")
+    return Topology(me, [member], Founding(("n1",), groups, 1))
 
 
 class FakeService:
@@ -62,6 +67,8 @@ class FakeService:
         self.writes: list[tuple[Write, float]] = []
         self.batches: list[tuple[list[Get | Write], bool]] = []
         self.transfers: list[tuple[int, str | None]] = []
+        self.removals: list[Remove] = []
+        self.recoveries: list[tuple[Sequence[str], Sequence[int]]] = []
         self._loop = asyncio.get_event_loop()
         self.turn = AsyncioRuntime().turn
 
@@ -235,7 +242,17 @@ class FakeService:
     def cut_off(self) -> bool:
         return False
 
-    def force_recovery(self) -> list[int]:
+    def remove_nodes(self, asked: Remove, deadline: float) -> asyncio.Future[RemoveReply | None]:
+        self.removals.append(asked)
+        reply = RemoveReply(asked.id, unknown(asked.nodes, NODES))
+        future: asyncio.Future[RemoveReply | None] = self._loop.create_future()
+        future.set_result(reply if self.fail_with is None else None)
+        return future
+
+    def force_recovery(self, without: Sequence[str] = (), only: Sequence[int] = ()) -> list[int]:
+        if reason := unknown(without, NODES):
+            raise ValueError(reason)
+        self.recoveries.append((without, only))
         return [0, 2] if self.reason else []
 
     def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:

@@ -27,8 +27,10 @@ class Answer:
         document = self.json()
         assert document["status"] == self.code
         assert document["title"]
-        assert document["detail"].endswith(".")
-        return str(document["type"]).removeprefix("urn:raftcache:problem:")
+        kind = str(document["type"]).removeprefix("urn:raftcache:problem:")
+        # A refused change has the very words that the command line prints.
+        assert document["detail"].endswith(".") or kind == "change-refused"
+        return kind
 
 
 class Wire:

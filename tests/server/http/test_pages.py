@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from raftcache.cache.ops import Status
+from raftcache.cluster.messages import Remove
 from tests.server.http.front_end import Running
 
 CHROMIUM = shutil.which("chromium")
@@ -52,6 +53,38 @@ async def test_an_unknown_group_or_replica_is_404(http: Running, target: str) ->
 async def test_a_handover_that_was_not_done_is_503(http: Running) -> None:
     http.service.fail_with = Status.UNAVAILABLE
     assert (await http.send("POST", "/v1/cluster/groups/2/transfer")).code == 503
+
+
+async def test_members_are_removed(http: Running) -> None:
+    for target in ("n2", "n2,n3,n2?fewer_copies=true", "n2%2Cn3?evict=true"):
+        assert (await http.send("DELETE", f"/v1/cluster/members/{target}")).code == 202
+    both = ("n2", "n3")
+    expected = [Remove(("n2",)), Remove(both, fewer_copies=True), Remove(both, evict=True)]
+    assert http.service.removals == expected
+
+
+@pytest.mark.parametrize(
+    ("method", "target"), [("DELETE", "members/n2,n9"), ("POST", "force-recovery?without=n9")]
+)
+async def test_a_change_that_is_refused_is_409_with_the_reason(
+    http: Running, method: str, target: str
+) -> None:
+    answer = await http.send(method, f"/v1/cluster/{target}")
+    assert (answer.code, answer.problem) == (409, "change-refused")
+    assert answer.json()["detail"] == "no node is called n9; there are n1, n2 and n3"
+
+
+async def test_a_removal_without_an_answer_is_504(http: Running) -> None:
+    http.service.fail_with = Status.UNAVAILABLE
+    assert (await http.send("DELETE", "/v1/cluster/members/n2")).code == 504
+
+
+async def test_a_recovery_is_told_who_is_lost_and_for_which_groups(http: Running) -> None:
+    http.service.reason = "Group 0 has no leader."
+    answer = await http.send("POST", "/v1/cluster/force-recovery?without=n2,n3&groups=0,2")
+    assert answer.json() == {"groups": [0, 2]}
+    assert (await http.send("POST", "/v1/cluster/force-recovery?groups=x")).code == 400
+    assert http.service.recoveries == [(("n2", "n3"), [0, 2])]
 
 
 @pytest.mark.parametrize("page", PAGES)
