@@ -140,11 +140,15 @@ class _Planner:
         return all(self._nodes[node].up for node in self._placement[group] if node != drops)
 
     def _replacements(self, group: int, drops: str | None) -> list[Move]:
-        """The moves that give ``group`` another node, the best first."""
+        """The moves that give ``group`` another node, the best first. A lost voter goes before its
+        successor comes, and the same one has to be the best then: one with room."""
         takers = [node for node in self._takers if node not in self._placement[group]]
         takers.sort(key=lambda node: self._load(node, 1))
         moves = [self._move(group, node, drops) for node in takers]
-        return sorted(moves, key=lambda move: self._crowding(move.voters))
+        moves.sort(key=lambda move: self._crowding(move.voters))
+        if any(node.lost for node in self._nodes.values()):
+            moves.sort(key=self._fits, reverse=True)
+        return moves
 
     # -- the steps, each with the moves that it wants
 
@@ -155,7 +159,8 @@ class _Planner:
         short = [x for x in self._groups if len(self._placement[x]) < self._copies]
         # A group of two needs both, so it gets its third copy before the next one gets a second.
         for group in sorted(short, key=lambda group: len(self._placement[group]) % 2 == 1):
-            if self._others_up(group, None):
+            # An even number of voters needs as many for a majority as one more does.
+            if len(self._placement[group]) % 2 == 0 or self._others_up(group, None):
                 yield from self._replacements(group, None)
 
     def _dispensable(self, voters: Voters) -> str:
