@@ -167,6 +167,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     bytes: int
     budget_bytes: int
     copied_bytes: int
+    policy: str = "lru"
 
 
 class Report(msgspec.Struct, array_like=True, gc=False, tag=12):

@@ -60,6 +60,10 @@ class Reports:
         fresh = leader in self.nodes and self._now() - at < FRESH_S
         return (leader, report) if report is not None and fresh else None
 
+    def last(self, group: int) -> GroupReport | None:
+        """What the last leader of ``group`` has said, however long ago."""
+        return self._groups[group][1] if group in self._groups else None
+
     def size_of(self, group: int) -> int:
         """The bytes that ``group`` stores, as its last leader has said."""
         return self._groups[group][1].bytes if group in self._groups else 0
@@ -113,7 +117,9 @@ def _state(replica: Replica) -> tuple[object, ...]:
     raft = replica.raft
     configurations = raft.log.configurations
     change = configurations.committed.version, configurations.settled, raft.reconfiguration.learner
-    return replica.id, raft.log.term, *change, replica.machine.settings.revision
+    settings = replica.machine.settings
+    limits = settings.revision, settings.budget_bytes, settings.policy
+    return replica.id, raft.log.term, *change, *limits
 
 
 def _group_report(replica: Replica) -> GroupReport:
@@ -136,4 +142,5 @@ def _group_report(replica: Replica) -> GroupReport:
         stats.bytes,
         settings.budget_bytes,
         copied,
+        settings.policy,
     )

@@ -65,6 +65,8 @@ class Placement(msgspec.Struct, frozen=True):
     bytes: int
     shares_zone: bool
     """Whether two of its replicas are in one zone."""
+    budget_bytes: int = 0
+    policy: str = "lru"
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
@@ -125,6 +127,11 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     move: MoveStatus | None = None
     waits_for: str | None = None
     """Why groups that should move do not."""
+
+    @property
+    def policy(self) -> str:
+        """The eviction policy, also on a node that holds nothing."""
+        return self.groups[0].policy if self.groups else self.placement[0].policy
 
 
 class NodeOverview(msgspec.Struct, frozen=True):

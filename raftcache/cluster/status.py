@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from raftcache import __version__
 from raftcache.cluster.balancer import Balancer
 from raftcache.cluster.controller import Controller
@@ -65,6 +67,9 @@ class StatusPage:
                 return f"group {group} has a new leader that is not ready"
             if not raft.caught_up:
                 return f"group {group} has not caught up"
+        if not (self._replicas or any(map(self._node.reports.led, range(self._topology.groups)))):
+            missing = self._unreached(self._peers.others)
+            return f"the node holds no group, and hears the leader of none{missing}"
         if not self._clock.known:
             return "the node has not heard the cluster's time yet"
         return None
@@ -132,7 +137,12 @@ class StatusPage:
         voters, led = topology.placement[group], reports.led(group)
         zones = (topology.members[node].zone for node in voters if node in topology.members)
         leader = None if led is None else led[0]
-        return Placement(group, voters, leader, reports.size_of(group), crowding(zones) > 0)
+        found = Placement(group, voters, leader, reports.size_of(group), crowding(zones) > 0)
+        replica = self._replicas.get(group)
+        known = reports.last(group) if replica is None else replica.machine.settings
+        if known is None:
+            return found
+        return replace(found, budget_bytes=known.budget_bytes, policy=known.policy)
 
     def _group(self, group: int) -> GroupStatus:
         replica = self._replicas[group]

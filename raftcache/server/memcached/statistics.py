@@ -72,15 +72,15 @@ def general(backend: Backend) -> Statistics:
 
 
 def _settings(backend: Backend) -> Statistics:
-    groups, limits = backend.service.status().groups, backend.limits
+    status, limits = backend.service.status(), backend.limits
     guarded = "yes" if backend.context.access.guarded else "no"
     return {
-        "maxbytes": sum(group.budget_bytes for group in groups),
+        "maxbytes": sum(group.budget_bytes for group in status.groups),
         "maxconns": backend.context.clients.most,
         "tcpport": backend.counters.port,
         "udpport": 0,
         "verbosity": 0,
-        "evictions": "off" if groups and groups[0].policy == "noeviction" else "on",
+        "evictions": "off" if status.policy == "noeviction" else "on",
         "num_threads": 1,
         "stat_key_prefix": ":",
         "detail_enabled": "no",

@@ -14,12 +14,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from msgspec.structs import replace
-
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.eviction import RULES, name_for_redis
 from raftcache.cache.glob import glob
 from raftcache.cache.ops import Adjust, Status
+from raftcache.cluster.planner import hosted
 from raftcache.runtime.process import allow_clients
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.command import SERVER, InGroups, Plan, Session, Steps, declare
@@ -121,8 +120,7 @@ def config(session: Session, args: list[bytes]) -> Plan:
 def _configuration(backend: Backend) -> dict[str, Reply]:
     """All settings that ``CONFIG GET`` shows."""
     status, log = backend.service.status(), backend.shared(SlowLog)
-    limit = sum(group.budget_bytes for group in status.groups)
-    policy = status.groups[0].policy if status.groups else "lru"
+    limit = sum(status.placement[group].budget_bytes for group in _of_fullest(backend))
     slow = log.slower_than_s
     return {
         **UNUSED,
@@ -131,7 +129,7 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
         "port": str(backend.counters.port),
         "tcp-keepalive": str(round(backend.context.tcp_keepalive_s)),
         "maxmemory": str(limit),
-        "maxmemory-policy": name_for_redis(policy),
+        "maxmemory-policy": name_for_redis(status.policy),
         "maxmemory-clients": str(backend.context.clients.memory.most),
         "maxclients": str(backend.context.clients.most),
         "timeout": str(round(backend.idle_timeout_s)),
@@ -146,10 +144,18 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
     }
 
 
+def _of_fullest(backend: Backend) -> list[int]:
+    """The groups of a node that has most. ``maxmemory`` is what these may take together, so that it
+    means the same at every node."""
+    placement = backend.topology.placement
+    ((fullest, _),) = hosted(placement).most_common(1)
+    return [group for group, nodes in enumerate(placement) if fullest in nodes]
+
+
 # -- CONFIG SET
 
-Change = Callable[[], None] | Adjust
-"""A function for this node, or a change of all groups."""
+Change = Callable[[], None] | list[Adjust]
+"""A function for this node, or a change for each group."""
 
 
 def _set(backend: Backend, args: Sequence[bytes]) -> Plan:
@@ -167,25 +173,22 @@ def _set(backend: Backend, args: Sequence[bytes]) -> Plan:
             raise RedisError(
                 f"ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
             ) from None
-    adjust = Adjust()
+    adjusts = unchanged = [Adjust()] * backend.groups
     for change in changes.values():
-        if not isinstance(change, Adjust):
+        if callable(change):
             change()
-        elif change.policy:
-            adjust = replace(adjust, policy=change.policy)
         else:
-            adjust = replace(adjust, budget_bytes=change.budget_bytes)
-    return OK if adjust == Adjust() else _adjust(backend, adjust)
+            both = zip(adjusts, change, strict=True)
+            adjusts = [
+                Adjust(a.budget_bytes or b.budget_bytes, a.policy or b.policy) for a, b in both
+            ]
+    return OK if adjusts is unchanged else _adjust(backend, adjusts)
 
 
-def _adjust(backend: Backend, wanted: Adjust) -> Steps:
-    """Have every group change its memory or policy. ``budget_bytes`` is that of a whole node. The
-    reply comes when this node's replicas have changed, too, so that ``CONFIG GET`` shows it."""
-    hosted = backend.topology.most_hosted
-    share, rest = divmod(wanted.budget_bytes, hosted)
-    adjusts = [replace(wanted, budget_bytes=share + (at < rest)) for at in range(hosted)]
-    of_group = [adjusts[group % hosted] for group in range(backend.groups)]
-    for adjust in dict.fromkeys(adjusts):
+def _adjust(backend: Backend, of_group: Sequence[Adjust]) -> Steps:
+    """Have every group change its memory or policy. The reply comes when this node has heard of
+    that, so that ``CONFIG GET`` shows it."""
+    for adjust in dict.fromkeys(of_group):
         groups = [group for group, its in enumerate(of_group) if its == adjust]
         results = yield InGroups(adjust, groups)
         if any(result.status is not Status.OK for result in results):
@@ -195,8 +198,8 @@ def _adjust(backend: Backend, wanted: Adjust) -> Steps:
     until = backend.deadline()
     while backend.now() < until and not all(
         group.policy == (wanted.policy or group.policy)
-        and group.budget_bytes == (of_group[group.id].budget_bytes or group.budget_bytes)
-        for group in backend.service.status().groups
+        and group.budget_bytes == (wanted.budget_bytes or group.budget_bytes)
+        for group, wanted in zip(backend.service.status().placement, of_group, strict=True)
     ):
         yield APPLIED_S
     return OK
@@ -252,10 +255,11 @@ def _memory(value: bytes, least: int) -> int:
 
 def _max_memory(backend: Backend, value: bytes) -> Change:
     """0, no limit of its own in Redis, is what the settings of the nodes say."""
-    configured = sum(group.configured_bytes for group in backend.service.status().groups)
-    if configured and _memory(value, 0) == 0:
-        return Adjust(budget_bytes=configured)
-    return Adjust(budget_bytes=_memory(value, LEAST_MEMORY))
+    topology, fullest = backend.topology, _of_fullest(backend)
+    if _memory(value, 0) == 0:
+        return [Adjust(topology.budget_bytes(nodes)) for nodes in topology.placement]
+    share, rest = divmod(_memory(value, LEAST_MEMORY), len(fullest))
+    return [Adjust(share + (group in fullest[:rest])) for group in range(backend.groups)]
 
 
 def _policy(backend: Backend, value: bytes) -> Change:
@@ -263,7 +267,7 @@ def _policy(backend: Backend, value: bytes) -> Change:
     name = value.decode(errors="replace").lower()
     if name not in names:
         raise ValueError("argument(s) must be one of the following: " + ", ".join(names))
-    return Adjust(policy=names[name])
+    return [Adjust(policy=names[name])] * backend.groups
 
 
 def _max_clients(backend: Backend, value: bytes) -> Change:

@@ -270,7 +270,7 @@ def _flush(session: Session, database: int) -> Steps:
 def object_(session: Session, args: list[bytes]) -> Plan:
     name, resp3 = args[1].upper(), session.resp3
     if name == b"FREQ":
-        if any(group.policy.endswith("lfu") for group in session.backend.service.status().groups):
+        if session.backend.service.status().policy.endswith("lfu"):
             raise RedisError("ERR raftcache does not tell how often a key was used")
         raise RedisError(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"

@@ -91,7 +91,7 @@ class Announcements:
         missed, before = self._known - connected, self._missed
         self._missed = missed if service.not_ready() is None else frozenset()
         if gone := self._missed & before:
-            groups = [group.id for group in service.status().groups]
+            groups = [group.id for group in service.status().groups] or [0]
             deadline = service.now() + WATCHED_S
             ask_groups(service, Count(), groups, deadline, partial(self._confirmed, gone))
 

@@ -81,7 +81,7 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
             "uptime_in_days": uptime // 86400,
         },
         "Clients": _clients(session),
-        "Memory": _memory(backend, status.groups),
+        "Memory": _memory(backend, status.groups, status.policy),
         "Persistence": _persistence(backend, status.groups),
         "Stats": _statistics(backend, status.groups),
         "Replication": _replication(backend)
@@ -135,7 +135,7 @@ def _clients(session: Session) -> dict[str, object]:
     }
 
 
-def _memory(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object]:
+def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dict[str, object]:
     """``used_memory`` is what entries take, which ``maxmemory`` limits; ``used_memory_rss`` is the
     memory of the whole process."""
     used = sum(group.bytes for group in groups)
@@ -155,7 +155,7 @@ def _memory(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object
         shown["mem_fragmentation_ratio"] = f"{resident / used:.2f}"
     return shown | {
         "used_memory_dataset": used,
-        "maxmemory_policy": name_for_redis(groups[0].policy if groups else "lru"),
+        "maxmemory_policy": name_for_redis(policy),
         "mem_clients_normal": backend.context.clients.memory.held,
         "number_of_cached_scripts": len(backend.service.scripts),
     }
