@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -10,10 +11,11 @@ from typing import Any
 import pytest
 
 from raftcache.cache.eviction import RULES, name_for_redis
-from raftcache.config import Settings, SettingsError, exposure, load, split_address
+from raftcache.config import Member, Settings, SettingsError, exposure, load, split_address
 from raftcache.config.reference import settings_table
 
 KEEP = "at most 64 prefixes of keys, such as lock:,session: (none of them empty)"
+ADDRESSES = "peer-host:port/http-host:port; /redis-host:port and /memcached-host:port may follow"
 ONE = "n1=127.0.0.1:7001/127.0.0.1:8001"
 THREE = f"{ONE},n2=127.0.0.1:7002/127.0.0.1:8002,n3=127.0.0.1:7003/127.0.0.1:8003"
 
@@ -77,7 +79,7 @@ def test_numbers_in_toml_are_seconds_and_bytes(tmp_path: Path) -> None:
 
 def test_settings_made_in_code_read_no_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCACHE_GROUPS", "16")
-    assert Settings.model_validate({"node": "n1", "members": ONE, "memory": True}).groups == 1
+    assert Settings.model_validate({"node": "n1", "members": ONE, "memory": True}).groups == 6
 
 
 def test_empty_environment_variables_count_as_not_given(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,9 +92,56 @@ def test_settings_cannot_be_changed() -> None:
         loaded().groups = 5
 
 
-def test_replication_is_three_or_the_number_of_members_when_that_is_less() -> None:
-    assert loaded().replication == 3
-    assert loaded(members=ONE).replication == 1
+def test_replication_is_an_aim_that_may_be_above_the_number_of_members() -> None:
+    assert loaded().replication == loaded(members=ONE).replication == 3
+    assert loaded(replication=5).replication == 5
+
+
+@pytest.mark.parametrize(("count", "groups"), [(1, 6), (2, 6), (3, 6), (4, 8), (5, 10), (7, 7)])
+def test_groups_are_the_least_multiple_of_the_members_from_six(count: int, groups: int) -> None:
+    members = ",".join(f"n{i}=[::1]:700{i}/[::1]:800{i}" for i in range(1, count + 1))
+    assert loaded(members=members).groups == groups
+
+
+def test_groups_count_as_given_from_every_source_even_if_they_are_the_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not loaded().groups_given
+    assert loaded(groups="6").groups_given
+    assert loaded(toml(tmp_path, "groups = 6")).groups_given
+    monkeypatch.setenv("RAFTCACHE_GROUPS", "6")
+    assert loaded().groups_given
+
+
+def test_a_node_is_named_after_its_host() -> None:
+    given = {"members": ONE, "address": "[::1]:1/[::1]:2", "memory": True}
+    assert load(given).node == socket.gethostname()
+
+
+def test_a_node_that_joins_is_reached_at_the_usual_ports_of_its_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "pod-3")
+    given: dict[str, Any] = {"node": "n4", "members": "n1=n1:1/n1:2", "secret": "0123456789abcdef"}
+    assert "other machines can reach pod-3:8000" in refusal(**given)
+    settings = loaded(**given, open=True)
+    assert settings.me == Member(
+        id="n4",
+        peer="pod-3:7000",
+        http="pod-3:8000",
+        resp="pod-3:6379",
+        memcached="pod-3:11211",
+    )
+    assert settings.own_address
+
+
+@pytest.mark.parametrize("node", ["n1", "n4"])
+def test_an_address_counts_whether_the_node_is_one_of_the_members_or_not(node: str) -> None:
+    settings = loaded(node=node, address="localhost:1/localhost:2//localhost:4")
+    me = Member(id=node, peer="localhost:1", http="localhost:2", memcached="localhost:4")
+    assert (settings.me, settings.peer_listen) == (me, ("localhost", 1))
+    assert {node, "localhost"} <= {*settings.host_names}
+    assert settings.own_address and not loaded().own_address
 
 
 @pytest.mark.parametrize(
@@ -110,6 +159,10 @@ def test_replication_is_three_or_the_number_of_members_when_that_is_less() -> No
         ("peer_bind", "7001", "an address such as 10.0.0.1:7001 or [::1]:7001"),
         ("node", "no spaces", "1 to 63 letters, digits, dots, dashes and underscores"),
         ("memory", "perhaps", "true or false"),
+        ("zone", "rack 1", "1 to 63 letters, digits, dots, dashes and underscores"),
+        ("heal_after", "never", "a duration such as 200ms, 5s, 10m or 1h, at least 0ms"),
+        ("address", "10.0.0.4:7001", ADDRESSES),
+        ("address", "[::1]:1/[::1]:2/[::1]:3/[::1]:4/[::1]:5", ADDRESSES),
     ],
 )
 def test_a_wrong_value_is_refused_with_name_value_and_what_it_should_be(
@@ -146,10 +199,7 @@ def test_a_value_out_of_bounds_is_refused_with_the_bounds() -> None:
 def test_a_missing_setting_is_refused_with_what_it_should_be() -> None:
     with pytest.raises(SettingsError) as caught:
         load({"memory": True})
-    assert [problem.split(";")[0] for problem in caught.value.problems] == [
-        "node: not given",
-        "members: not given",
-    ]
+    assert [problem.split(";")[0] for problem in caught.value.problems] == ["members: not given"]
 
 
 def test_all_problems_are_told_at_once() -> None:
@@ -195,7 +245,14 @@ def test_a_file_that_is_missing_or_no_toml_is_refused(tmp_path: Path) -> None:
         ({"members": "n1=127.0.0.1:1/127.0.0.1:1"}, "for both peer and http; use two ports"),
         ({"members": "n1=[::1]:1/[::1]:2//[::1]:2"}, "for memcached and more; use two ports"),
         ({"members": ""}, "members: ''; it should be id=peer-host:port"),
-        ({"replication": 5}, "replication: 5; it should be at most the number of members (3)"),
+        ({"node": "n4"}, "To join them on this machine it needs an address"),
+        ({"address": "[::1]:1/[::1]:1"}, "address: n1 has [::1]:1 for both peer and http"),
+        ({"node": "n4", "address": "10.0.0.4:1/[::1]:2"}, "secret: not given"),
+        ({"node": "n4", "address": "[::1]:1/10.0.0.4:2"}, "password: not given"),
+        (
+            {"node": "n2", "members": ONE, "address": "[::1]:1/[::1]:2", "password": "x"},
+            "secret: not given; it should be, because there is a password",
+        ),
         ({"memory": False}, "data_dir, memory: neither is given"),
         ({"data_dir": "x", "memory": True}, "data_dir, memory: both are given"),
         ({"data_dir": "", "memory": False}, "data_dir: ''; it should be a directory"),
@@ -233,7 +290,7 @@ def test_no_port_is_open_to_others_unless_that_is_wanted(port: str) -> None:
 @pytest.mark.parametrize("door", [{"password": "x"}, {"open": "true"}])
 def test_a_secret_and_a_door_allow_addresses_beyond_this_machine(door: dict[str, str]) -> None:
     members = "n1=10.0.0.1:1/10.0.0.1:2/10.0.0.1:3"
-    assert loaded(members=members, secret="0123456789abcdef", **door).replication == 1
+    assert loaded(members=members, secret="0123456789abcdef", **door).me.peer == "10.0.0.1:1"
 
 
 def test_only_where_this_node_listens_counts_for_the_password() -> None:

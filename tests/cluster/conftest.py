@@ -17,6 +17,7 @@ from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config import Member
+from raftcache.raft.member_list import Founding, Profile
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
@@ -28,7 +29,9 @@ def topology_of(
     """As ``node`` sees it, by default the first one; all nodes have all groups unless
     ``replication`` is less."""
     members = [Member(id=name, peer=f"{name}:1", http=f"{name}:2") for name in names]
-    return Topology(node or names[0], members, groups, replication or len(names))
+    node = node or names[0]
+    me = Profile(node, f"{node}:1", f"{node}:2", memory_bytes=2**28)
+    return Topology(me, members, Founding(tuple(names), groups, replication or len(names)))
 
 
 class Stage:

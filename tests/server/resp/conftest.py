@@ -74,10 +74,10 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
     """A parameter is the number of groups, or other settings."""
     given = getattr(request, "param", GROUPS)
     more = given if isinstance(given, dict) else {"groups": given}
-    member = Member(
-        id="n1", peer=f"127.0.0.1:{free_port()}", http="127.0.0.1:1", resp="127.0.0.1:2"
-    )
-    settings = Settings(node="n1", members=(member,), memory=True, **({"groups": GROUPS} | more))
+    peer, resp = free_ports(2)
+    member = Member(id="n1", peer=f"127.0.0.1:{peer}", http="127.0.0.1:1", resp=f"127.0.0.1:{resp}")
+    more = {"groups": GROUPS, "founding_delay": 0} | more
+    settings = Settings(node="n1", members=(member,), memory=True, **more)
     runtime = AsyncioRuntime()
     node = Node(settings, runtime)
     await node.start()
@@ -88,7 +88,7 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
             await asyncio.sleep(0.001)
     context = ServerContext(node, SMALL, Clients(50))
     server = RespServer(context)
-    await server.start("127.0.0.1", 0)
+    await server.start("127.0.0.1", resp)
     running = Served(node, server)
     yield running
     running.close()

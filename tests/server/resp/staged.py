@@ -24,9 +24,7 @@ def front_end(
     asyncio._set_running_loop(node.process.loop)
     try:
         context = ServerContext(node, limits or Limits(), native=native)
-        server = RespServer(context)
-        server.backend.addresses = {x: ("host", int(x[1:])) for x in stage.cluster.names}
-        return server
+        return RespServer(context)
     finally:
         asyncio._set_running_loop(None)
 

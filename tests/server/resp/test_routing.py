@@ -25,9 +25,7 @@ def test_pipelines_of_a_client_that_knows_slots_are_moved_key_by_key() -> None:
         client.ask(("CLUSTER", "SLOTS"))
         advertised = [stage.node(name).advertised_leader(group) or "" for group in range(GROUPS)]
         moved = [
-            None
-            if name in (leader, named)
-            else f"-MOVED {slot_of(key)} host:{named[1:]}\r\n".encode()
+            None if name in (leader, named) else f"-MOVED {slot_of(key)} {named}:6379\r\n".encode()
             for key, leader, named in zip(keys, leaders, advertised, strict=True)
         ]
         total += sum(told is not None for told in moved)

@@ -20,7 +20,6 @@ NAME = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "any"
 
 async def test_redis_py_writes_and_reads_through_it(served: Served) -> None:
     server = served.server
-    server.backend.addresses = {"n1": ("127.0.0.1", server.traffic.port)}
     sentinel = Sentinel([("127.0.0.1", server.traffic.port)])
     assert await sentinel.discover_master("mymaster") == ("127.0.0.1", server.traffic.port)
     client = sentinel.master_for("mymaster", decode_responses=True)
@@ -35,7 +34,7 @@ async def test_redis_py_writes_and_reads_through_it(served: Served) -> None:
 def test_a_node_names_itself_and_when_it_is_cut_off_another_or_none() -> None:
     stage = Stage(durable=False)
     client = Client(stage, "n2")
-    assert client.ask(NAME) == [b"*2\r\n$4\r\nhost\r\n$1\r\n2\r\n"]
+    assert client.ask(NAME) == [b"*2\r\n$2\r\nn2\r\n$4\r\n6379\r\n"]
     stage.cluster.crash("n1", power=False)
     stage.cluster.crash("n3", power=False)
     stage.wait(3.0)
@@ -56,7 +55,7 @@ def test_subscribers_hear_which_node_has_gone() -> None:
     events = client.replies(3)
     head = b"*3\r\n$7\r\nmessage\r\n$14\r\n+switch-master\r\n"
     assert all(event.startswith(head) for event in events)
-    names = [event.splitlines()[-1].removesuffix(b" host 3 host 2") for event in events]
+    names = [event.splitlines()[-1].removesuffix(b" n3 6379 n2 6379") for event in events]
     assert names == [b"mymaster", b"raftcache", b"cache"]
 
 
@@ -87,8 +86,8 @@ def test_a_made_up_service_name_tells_others_no_other_address() -> None:
     client.ask(("SUBSCRIBE", "+switch-master"))
     stage.cluster.crash("n3", power=False)
     events = client.replies(2 + MOST_NAMES)
-    assert all(event.endswith(b" host 3 host 2\r\n") for event in events)
-    assert b"\nmymaster host" in events[0] and b"name64" in events[-1]
+    assert all(event.endswith(b" n3 6379 n2 6379\r\n") for event in events)
+    assert b"\nmymaster n3" in events[0] and b"name64" in events[-1]
     assert not any(b"10.0.0.2" in event for event in events)
 
 
@@ -109,9 +108,9 @@ def test_a_node_that_is_cut_off_announces_nothing_and_the_others_that_it_has_gon
     stage.wait(0.1)
     stage.isolate("n1")
     stage.wait(10.0)
-    for name, number in (("n2", b"2"), ("n3", b"3")):
+    for name in ("n2", "n3"):
         events = [event.splitlines()[-1] for event in listening[name].replies(3)]
-        addresses = b" host 1 host " + number
+        addresses = f" n1 6379 {name} 6379".encode()
         assert events == [each + addresses for each in (b"mymaster", b"raftcache", b"cache")]
     stage.cluster.network.heal()
     stage.until(stage.ready)
