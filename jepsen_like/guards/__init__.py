@@ -10,6 +10,7 @@ then.
   occur.
 - ``replication``: guards of appends, acknowledgements, durability and snapshots.
 - ``elections``: guards of votes, campaigns, and restarts without a disk.
+- ``members``: guards of changes of a group's voters.
 - ``service``: guards of reads, leases, the outcomes of proposals, and eviction.
 - ``disk``: guards of the log on disk.
 - ``peers``: guards of connections between nodes.
@@ -21,7 +22,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
 
-from jepsen_like.guards import disk, elections, peers, replication, service
+from jepsen_like.guards import disk, elections, members, peers, replication, service
 from jepsen_like.guards.catalogue import CONSTRUCTIONS, DEFECTS, GUARANTEES, Construction, Guard
 
 __all__ = [
@@ -39,7 +40,7 @@ __all__ = [
 
 GUARDS: Final = {
     guard.name: guard
-    for module in (replication, elections, service, disk, peers)
+    for module in (replication, elections, members, service, disk, peers)
     for guard in module.GUARDS
 }
 

@@ -61,6 +61,7 @@ GUARANTEES: Final = {
     10: "every proposal ends, and never with a wrong outcome",
     11: "nothing received is unpickled, nodes authenticate, frames have a limit",
     12: "clusters and nodes are recognized by their data, not by their configuration",
+    13: "all of this holds while the voters of a group change",
 }
 
 

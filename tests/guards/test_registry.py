@@ -47,7 +47,7 @@ def test_every_defect_and_every_guarantee_is_served() -> None:
     serving = [*GUARDS.values(), *CONSTRUCTIONS]
     assert {defect for each in serving for defect in each.defects} == set(DEFECTS)
     assert {number for each in serving for number in each.guarantees} == set(GUARANTEES)
-    assert set(GUARANTEES) == set(range(1, 13))
+    assert set(GUARANTEES) == set(range(1, 14))
 
 
 def test_names_are_unique() -> None:
