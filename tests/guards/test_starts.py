@@ -69,8 +69,10 @@ class Nodes:
         copy = cluster.disks["n3"].contents()
         if slow:
             cluster.disks["n2"].sync_seconds = SLOW_S
+        cluster.network.delay("n2", "n3", 0.05)  # so that n1 connects first
         cluster.start("n3")
         self.until_ready("n3")
+        cluster.network.heal()
         if away:
             cluster.start("n2")
             self.until_ready("n2")
@@ -92,7 +94,6 @@ class Nodes:
 
 @scenario("noted-start")
 def test_a_node_promises_nothing_until_the_others_know_that_it_has_started(guarded: bool) -> None:
-    """Which of the others connects first is chance."""
     kept = [Nodes(seed).start_stop_and_go_back() for seed in range(4)]
     assert all(kept) is guarded
 

@@ -118,9 +118,13 @@ class Net:
         name: str,
         remembered: Remembered | None = None,
         clock_error_s: float = 0.0,
+        host: str = "",
         **changed: Any,
     ) -> Peers:
-        runtime = self.runtime(name)
+        """``host``: where it is and says that it is, if not at its name."""
+        runtime = self.runtime(host or name)
+        if host:
+            changed["address"] = (host, PORT)
         runtime.process.clock.jump(clock_error_s)
         events = self.events[name] = Events()
         peers = Peers(runtime, options(name, self.names, **changed), events, remembered)
