@@ -94,7 +94,10 @@ class Recovery:
         self._asking = False
         self._bootstrapping = False
         """Whether the group starts from nothing, and this is not noted on disk yet."""
-        self._round = 0
+        self._relied_on = False
+        """The same after an operator has declared that this replica has all that is left."""
+        self._round = int(self._runtime.now() * 1e6)
+        """Beyond those of an earlier replica on this node, whose answers may still come."""
         self._asked_at = -1e18
         self._replies: dict[str, wire.RecoveryReply] = {}
         """Answers to the present round of questions."""
@@ -235,6 +238,7 @@ class Recovery:
             return False
         self.survivor, self._campaigned_at = len(following.voters) > 1, -1e18
         if self.active:
+            self._relied_on = True
             self._finish(bootstrap=False)
         skipped = self._runtime.random.randrange(SKIPPED_TERMS, 2 * SKIPPED_TERMS)
         self._engine.step_down(self._log.term + skipped)
@@ -327,13 +331,15 @@ class Recovery:
     def advance(self) -> None:
         """End the recovery if the log reaches far enough. If there is a newer term, ask the others
         again."""
-        if self._bootstrapping:
-            self._finish(bootstrap=True)
+        if self._bootstrapping or self._relied_on:
+            self._finish(bootstrap=self._bootstrapping)
         if not self.active or self._asking:
             return
         if self._log.term > self._followed_term:
             self._asking = True
             self._ask()
+        elif self._log.last_term < self._followed_term:
+            pass  # the end of an older copy is not the leader's, however long it is
         elif self._log.durable_index >= self._target and self._group.will_remember:
             self._finish(bootstrap=False)
 
@@ -342,7 +348,7 @@ class Recovery:
         self._log.configurations.on_committed(Configuration(1, self._group.voters))
         if not self._log.end_recovery():
             return  # it cannot be noted on disk yet
-        self.active = self._asking = self._bootstrapping = False
+        self.active = self._asking = self._bootstrapping = self._relied_on = False
         event = "no replica has state, starting anew" if bootstrap else "recovered"
         _logger.info(event, group=self._group.id, index=self._log.last_index)
         if bootstrap and self._group.is_voter:

@@ -142,7 +142,9 @@ def test_a_snapshot_brings_the_voters_along(guarded: bool) -> None:
 
 
 @scenario("snapshot-voters")
-def test_a_snapshot_on_disk_keeps_the_voters(guarded: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_on_disk_keeps_the_voters(
+    guarded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(group_log, "SNAPSHOT_AFTER_BYTES", 500)
     c = cluster("abcd", voters="abc", guarded=guarded, durable=True)
     c.elect("a")
@@ -396,7 +398,9 @@ def test_the_leader_dies_between_the_two_configurations() -> None:
 
 @pytest.mark.parametrize("as_voter", [False, True])
 @pytest.mark.parametrize("then", ["abd", "abe"])
-def test_the_new_one_dies_and_is_fed_again_or_another_in_its_place(as_voter: bool, then: str) -> None:
+def test_the_new_one_dies_and_is_fed_again_or_another_in_its_place(
+    as_voter: bool, then: str
+) -> None:
     c, a = replacing()
     c.until(lambda: a.voters == "abcd" if as_voter else c["d"].hosts and bool(c["d"].state))
     c.crash("d")
@@ -507,3 +511,70 @@ def test_the_only_one_with_an_uncommitted_configuration_is_back_after_two_more()
     c.heal()
     ends_with(c, "abe")
     assert steps(a) == ["abce", "abe"] and proposal.outcome is Outcome.NOT_APPLIED
+
+
+# -- what a recovering replica hears
+
+
+def test_answers_to_a_deleted_replica_do_not_count_for_the_next_one() -> None:
+    """They come on the same connections, and say too little: the earlier one may have been a voter
+    since."""
+    c = Cluster("abcd", voters="abc")
+    c.elect("a")
+    d = c["d"]
+    d.make_replica()
+    for name in "abc":
+        c.deliver("d", name)
+    d.delete_replica()
+    c.pass_time(0.001)
+    d.make_replica()
+    for name in "abc":
+        c.deliver(name, "d")
+    assert d.group.recovery.deaf
+    c.until(lambda: not d.group.recovery.deaf)
+
+
+def test_a_candidate_that_begins_to_recover_does_not_win_by_the_voters_that_it_hears_of() -> None:
+    """b is the only voter by now. a's own vote is one, too."""
+    c = Cluster("abc", durable=True)
+    c.elect("b")
+    c.isolate("a")
+    c.change("b")
+    campaign(c, "a")
+    c["a"].group.recovery.recover()
+    c["a"].journal.configurations.on_committed(c["b"].journal.configurations.committed)
+    c.flow(0.1)
+    assert [*c.leaders.values()][-1] == "b"
+
+
+def test_the_uncommitted_end_of_an_older_copy_does_not_pass_for_the_leaders_log() -> None:
+    """It is as long, has other voters, and lacks y."""
+    c, a = replacing(durable=True)
+    begin_change(c, "a", "abd")
+    c.aim("")
+    c.isolate("a")
+    a.propose(*[b"never"] * 20)
+    c.write(other_leader(c, a.term), b"y")
+    c.reconnect("a")
+    a.group.recovery.recover()
+    while a.group.recovery.deaf:
+        for name in "bc":
+            c.drop(name, "a", wire.Append)
+        c.hop()
+    c.isolate("a")
+    c.flow(0.1)
+    assert b"y" not in [payload for _, payload in a.log] and not a.group.may_vote
+    c.reconnect("a")
+    c.until(lambda: a.group.may_vote)
+    assert a.voters == "abc"
+
+
+def test_a_survivor_that_has_only_just_got_its_replica_leads() -> None:
+    """No replica of the group is left. The new one has to be on disk before its recovery ends."""
+    c = Cluster("abc", voters="ab", durable=True)
+    c.elect()
+    for name in "ab":
+        c.crash(name)
+    c["c"].make_replica()
+    assert c["c"].group.recovery.survive(Configuration(1, ("c",)))
+    c.write(c.elect().name, b"x")
