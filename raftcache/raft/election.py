@@ -308,8 +308,8 @@ class Election:
 
     def _count_votes(self) -> None:
         """Win the election if a majority has voted, without voters that have since lost their state
-        (``recovery``). This node's own vote counts once it is on disk, and not while it recovers: it
-        may have heard of other voters than those whom it has asked."""
+        (``recovery``). This node's own vote counts once it is on disk, and not while it recovers:
+        it may have heard of other voters than those whom it has asked."""
         group, (term, votes) = self._group, self._votes
         if term != self._log.term or not (group.will_remember and group.may_vote):
             return

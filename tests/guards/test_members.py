@@ -398,9 +398,7 @@ def test_the_leader_dies_between_the_two_configurations() -> None:
 
 @pytest.mark.parametrize("as_voter", [False, True])
 @pytest.mark.parametrize("then", ["abd", "abe"])
-def test_the_new_one_dies_and_is_fed_again_or_another_in_its_place(
-    as_voter: bool, then: str
-) -> None:
+def test_the_new_one_dies_and_it_or_another_is_fed_again(as_voter: bool, then: str) -> None:
     c, a = replacing()
     c.until(lambda: a.voters == "abcd" if as_voter else c["d"].hosts and bool(c["d"].state))
     c.crash("d")

@@ -148,7 +148,7 @@ def live_again(machine: NodeMachine, other: GroupLog, old: GroupLog) -> bool:
 
 
 @pytest.mark.parametrize("power", [True, False])
-def test_whenever_the_node_dies_a_replica_is_the_old_one_or_the_new_one_or_none(
+def test_whenever_the_node_dies_a_replica_is_the_old_or_the_new_one_or_none(
     power: bool,
 ) -> None:
     olds = [b"old" * 500] * 3
