@@ -60,6 +60,8 @@ class Shared:
     """Gets a description of each answer that the protocol does not allow."""
     token: str
     """A prefix that distinguishes the idempotency tokens of this run from those of any other."""
+    failed: Callable[[str, Refused | Unknown], None] | None = None
+    """Gets the node and the failure of each attempt that has failed."""
 
     def clock(self) -> float:
         """Seconds since the run began."""
@@ -166,6 +168,8 @@ class Worker:
                 part.take(result, end, pipeline)
                 if part.ok is not True:
                     shared.measurements.attempt_failed(result)
+                    if shared.failed is not None:
+                        shared.failed(node, result)
             if any(part.ok is not True for part in left):
                 self._avoid(node)
             left = [x for x in left if x.ok is False or (x.ok is None and token is not None)]

@@ -7,6 +7,7 @@ Two parts, and the run that puts them together; its clients are those of ``jepse
 
 ``system``          the protocols by which all of these know a system under test
 ``nemeses``         the families of faults, and the schedules that a seed draws
+``members``         the nemeses that change a cluster's members and their releases
 ``fault_context``   what every fault works with, and the limits that keep a system survivable
 ``program``         somebody else's program, run while all of this happens
 ``filler``          large writes, for faults that need full memory or full disks

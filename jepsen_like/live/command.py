@@ -81,7 +81,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--faults",
         default="all",
         help="all that the system supports, none, or some families; the part of a name before the"
-        f" first dash stands for all that begin so: {', '.join(nemeses.FAMILIES)}",
+        f" first dash stands for all that begin so: {', '.join(nemeses.FAMILIES)}. Full disks"
+        " and members only come when they are named, as in all,members",
+    )
+    parser.add_argument(
+        "--old",
+        type=Path,
+        metavar="DIR",
+        help="a checkout of another release, for --faults upgrade; all nodes begin with it",
     )
     parser.add_argument(
         "--workloads",
@@ -150,7 +157,8 @@ def named(text: str) -> tuple[str, ...]:
 def families_of(text: str, system: System, durable: bool) -> tuple[str, ...]:
     """The families that ``--faults`` selects. ``UsageError``."""
     able = nemeses.possible(system, durable=durable)
-    if text == "all":
+    if "all" in _split(text):
+        named(",".join(name for name in _split(text) if name != "all"))
         return able
     wanted = named(text)
     chosen = tuple(name for name in wanted if name in able)
@@ -200,6 +208,9 @@ def options_of(arguments: argparse.Namespace, scheduled: Sequence[Fault] | None)
     families = _split(arguments.faults)
     if scheduled is not None:
         families = [fault.family for fault in scheduled]
+    if "upgrade" in families and arguments.old is None:
+        raise UsageError("--faults upgrade needs --old DIR, a checkout of the other release")
+    elastic = any(name.partition("-")[0] == "members" for name in families)
     names = _split(arguments.workloads)
     chosen = names == ["all"] or any(name in workloads.NEED_PRESSURE for name in names)
     return Options(
@@ -210,6 +221,8 @@ def options_of(arguments: argparse.Namespace, scheduled: Sequence[Fault] | None)
         small_memory=chosen,
         small_disks=any(name == "disk" or name.startswith("disk-full") for name in families),
         settings=settings,
+        spares=arguments.nodes if elastic else 0,
+        old=arguments.old and arguments.old.absolute(),
     )
 
 

@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, cast
 
+from jepsen_like.clients.target import NoAnswer, Refused, Unknown
 from jepsen_like.faults.partitions import Cut, Pair
-from jepsen_like.live.system import HEALTHY, FaultKind, Link, System
+from jepsen_like.live.system import HEALTHY, Elastic, FaultKind, Link, System
 from jepsen_like.live.verdict.outcome import InjectedFault
 
 READY_TIMEOUT_S: Final = 120.0
@@ -70,19 +72,21 @@ class FaultContext:
         """Number of faults that want memory to be filled now."""
         self.over = False
         """Whether the time for faults has ended."""
+        self.operator = asyncio.Lock()
+        """Held by the fault that changes members or releases."""
         self.log = log
         self._clock = clock
         self._violation = violation
         self._links: dict[Pair, list[Link]] = {}
         """The faults of each direction."""
-        self._down: dict[str, int] = dict.fromkeys(system.nodes, 0)
+        self._down: Counter[str] = Counter()
         """Node -> number of faults that keep it down."""
-        self._falls: dict[str, int] = dict.fromkeys(system.nodes, 0)
+        self._falls: Counter[str] = Counter()
         """Node -> how often it was taken down. Waiting for a node to serve ends when this changes:
         another fault may take the node down, and start it, between two polls."""
-        self._paused: dict[str, int] = dict.fromkeys(system.nodes, 0)
+        self._paused: Counter[str] = Counter()
         """Node -> number of faults that pause it."""
-        self._full: dict[str, int] = dict.fromkeys(system.nodes, 0)
+        self._full: Counter[str] = Counter()
         """Node -> number of faults that fill its disk."""
         self._lost: set[str] = set()
         """Nodes that may not have all of their data."""
@@ -92,7 +96,7 @@ class FaultContext:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The names of all nodes."""
+        """The names of all nodes that should serve."""
         return self.system.nodes
 
     def supports(self, kind: FaultKind) -> bool:
@@ -147,7 +151,8 @@ class FaultContext:
         serve again. Needed for a kill in memory mode, and for a wipe."""
         taken = []
         for node in wanted:
-            if node not in self._lost and len(self._lost) < self.system.tolerated_losses:
+            whole = node in self.nodes and node not in self._lost
+            if whole and len(self._lost) < self.system.tolerated_losses:
                 self._lost.add(node)
                 taken.append(node)
         return taken
@@ -155,7 +160,8 @@ class FaultContext:
     @asynccontextmanager
     async def down(self, nodes: Sequence[str], *, gently: bool = False) -> AsyncIterator[None]:
         """Kill nodes (``gently``: terminate them). At the end of this context they are started
-        again, and it ends when they serve."""
+        again, and it ends when they serve. Those that are retired stay down."""
+        nodes = [node for node in nodes if node in self.nodes]
         for node in nodes:
             self._down[node] += 1
             self._falls[node] += 1
@@ -169,6 +175,7 @@ class FaultContext:
             for node in nodes:
                 self._down[node] -= 1
             up = [(node, self._falls[node]) for node in nodes if not self._down[node]]
+            up = [(node, fall) for node, fall in up if node in self.nodes]
             await asyncio.gather(*(self._launch(node, fall) for node, fall in up))
             await asyncio.gather(*(self._served(node, fall) for node, fall in up))
 
@@ -200,6 +207,20 @@ class FaultContext:
             self._away.discard(node)
             self._lost.discard(node)
             self._check_majorities()
+
+    async def until(self, obstacle: Callable[[], Awaitable[str | None]], poll_s: float) -> None:
+        """Wait until there is no ``obstacle``. One that stays although nothing is broken is a
+        violation."""
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        while (what := await obstacle()) is not None:
+            self._check_majorities()  # groups may have moved
+            if self._anything_broken():
+                deadline = time.monotonic() + READY_TIMEOUT_S
+            if time.monotonic() > deadline:
+                self._violation("no recovery", what)
+                return
+            await asyncio.sleep(poll_s)
+        self._check_majorities()
 
     def _anything_broken(self) -> bool:
         """Whether a link has a fault, or a node is down, paused or without space."""
@@ -252,6 +273,41 @@ class FaultContext:
             if not self._down[node] and node not in self._away and not self.system.running(node):
                 self._violation("a node ended", f"{node} ended by itself")
                 self._away.add(node)
+
+    def check_graceful(self, node: str, why: Refused | Unknown) -> None:
+        """Report a failed attempt in a run in which nodes are only restarted gracefully. A node
+        that is stopping or starting may refuse requests and end connections."""
+        if node not in self._away or isinstance(why, NoAnswer):
+            self._violation("an error during a graceful restart", f"{node}: {why}")
+
+    # -- members, of an ``Elastic`` system
+
+    async def spares(self) -> list[str]:
+        """The nodes that can join, as soon as no other fault holds one of them."""
+        spares = [x for x in cast(Elastic, self.system).machines if x not in self.nodes]
+        held = (self._down, self._paused, self._full)
+        while any(each[node] for each in held for node in spares):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        return spares
+
+    async def admit(self, node: str) -> None:
+        """Start one of the ``spares``, and wait until it serves."""
+        self._away.add(node)
+        await self.system.launch(node)
+        cast(Elastic, self.system).nodes += (node,)
+        await self.served(node)
+
+    async def retire(self, node: str, *, gently: bool = False) -> None:
+        """End a node for good: no fault starts it again, and clients do not use it."""
+        cast(Elastic, self.system).nodes = tuple(each for each in self.nodes if each != node)
+        self._falls[node] += 1
+        self._away.add(node)
+        self._check_majorities()
+        await (self.system.terminate if gently else self.system.kill)(node)
+
+    def forget(self, node: str) -> None:
+        """A retired node is no member any more, so nothing is lost with it."""
+        self._lost.discard(node)
 
     # -- majorities
 

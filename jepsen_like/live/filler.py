@@ -49,8 +49,7 @@ class Filler:
 
     async def _write(self) -> None:
         system, context, draw = self._system, self._context, self._draw
-        places = [(node, protocol) for node in system.nodes for protocol in system.protocols]
-        clients: list[Client] = [system.connect(*place) for place in places]
+        clients: dict[tuple[str, str], Client] = {}
         small, large = "x" * MEMORY_BYTES, "x" * DISK_BYTES
         try:
             while True:
@@ -60,13 +59,16 @@ class Filler:
                 elif not context.pressure or not keys:
                     await asyncio.sleep(IDLE_S)
                     continue
+                place = draw.choice(system.nodes), draw.choice(system.protocols)
+                if place not in clients:
+                    clients[place] = system.connect(*place)
                 try:
-                    await draw.choice(clients).invoke("set", draw.choice(keys), (value,), TIMEOUT_S)
+                    await clients[place].invoke("set", draw.choice(keys), (value,), TIMEOUT_S)
                 except (Refused, Unknown):
                     pause_s = REFUSED_PAUSE_S
                 await asyncio.sleep(pause_s)
         finally:
-            for client in clients:
+            for client in clients.values():
                 await client.close()
 
 

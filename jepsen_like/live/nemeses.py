@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from jepsen_like.faults.partitions import SHAPES, Cut, Partition, both_ways, isolated, one_way
 from jepsen_like.faults.schedule import Fault
+from jepsen_like.live import members
 from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.system import FaultKind, Link, System
 
@@ -309,6 +310,13 @@ NEMESES: Final[dict[str, Nemesis]] = {
         _full_disks("disk-full-majority", _majority_of_a_group), _K.FULL_DISK, peers=False
     ),
     "clock": _of(_clock, _K.CLOCK, peers=False),
+    "members-join": _of(members.join, _K.MEMBERS),
+    "members-remove": _of(members.remove, _K.MEMBERS),
+    "members-dead": _of(members.remove_dead, _K.MEMBERS),
+    "members-heal": _of(members.heal, _K.MEMBERS),
+    "members-return": _of(members.come_back, _K.MEMBERS),
+    "members-replace": _of(members.replace_all, _K.MEMBERS),
+    "upgrade": _of(members.upgrade, _K.UPGRADE, _K.RESTART),
 }
 """Families by name. ``--faults`` also takes the part of a name before the first dash, such as
 ``partition``, for all that begin so."""
@@ -323,7 +331,7 @@ def possible(system: System, *, durable: bool) -> tuple[str, ...]:
         if not nemesis.needs <= system.faults or (nemesis.peers and len(system.nodes) < 2):
             continue
         loses = family == "wipe" or (
-            not durable and (family.startswith("kill") or family == "rolling-restart")
+            not durable and (family.startswith("kill") or family in ("rolling-restart", "upgrade"))
         )
         if loses and (system.tolerated_losses == 0 or family == "kill-all"):
             continue

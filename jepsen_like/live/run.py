@@ -24,12 +24,12 @@ from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.worker import Pace, Shared, Worker
 from jepsen_like.clients.workloads import Workload, kinds_of
 from jepsen_like.faults.schedule import Fault
-from jepsen_like.live import nemeses
+from jepsen_like.live import members, nemeses
 from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.filler import Filler
 from jepsen_like.live.injector import Injector
 from jepsen_like.live.program import Program
-from jepsen_like.live.system import System
+from jepsen_like.live.system import FaultKind, System
 from jepsen_like.live.verdict.judge import Judge, KeyVerdict, tolerance_of
 from jepsen_like.live.verdict.outcome import LIVENESS, Outcome, Plan, ProgramEnd, Violation
 
@@ -210,9 +210,11 @@ class Run:
             self._log(f"ended with status {self._program.status}: {command}")
 
     async def _repair(self) -> None:
-        """End all faults, and wait until every node serves."""
+        """End all faults, and wait until every node serves and no group moves."""
         self.faults.end()
         await asyncio.gather(*(self.faults.served(node) for node in self.system.nodes))
+        if self.faults.supports(FaultKind.MEMBERS):
+            await members.until_settled(self.faults)
         if self.system.promises_liveness:
             self.judge.tolerance = replace(self.judge.tolerance, punctual_from=self._now())
 
@@ -229,6 +231,7 @@ class Run:
 
     def _make_workers(self) -> list[Worker]:
         plan, system = self.plan, self.system
+        graceful = {fault.family for fault in plan.faults} == {"upgrade"}
         shared = Shared(
             target=system,
             keys=self.keys,
@@ -237,6 +240,7 @@ class Run:
             now=self._now,
             wrong=lambda text: self.violation("a wrong answer", text),
             token=f"{plan.seed}-{time.time_ns():x}",
+            failed=self.faults.check_graceful if graceful else None,
         )
         workers = []
         for number in range(plan.concurrency if plan.workloads else 0):

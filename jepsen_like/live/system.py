@@ -65,6 +65,14 @@ class FaultKind(enum.StrEnum):
     SLOW_DISK = "slow-disk"
     FULL_DISK = "full-disk"
     CLOCK = "clock"
+    MEMBERS = "members"
+    """The system is ``Elastic``."""
+    UPGRADE = "upgrade"
+    """The system is ``Upgradable``."""
+
+
+ANYBODY: Final = ""
+"""As the source in ``Network.reach``: an address that all nodes can use."""
 
 
 class Network(Protocol):
@@ -133,6 +141,10 @@ class Options:
     """Whether data is placed where a disk can be filled (``FaultKind.FULL_DISK``)."""
     settings: Mapping[str, str] = field(default_factory=dict)
     """Settings of the system itself (``--setting NAME=VALUE``)."""
+    spares: int = 0
+    """Machines for further nodes (``FaultKind.MEMBERS``)."""
+    old: Path | None = None
+    """A checkout of the release with which nodes begin (``FaultKind.UPGRADE``)."""
 
 
 class StartError(Exception):
@@ -233,6 +245,49 @@ class System(Target, Protocol):
     async def shift_clock(self, node: str, seconds: float) -> None:
         """Move the node's wall clock this far away from the true time; 0 ends it."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A cluster, as one of its nodes sees it."""
+
+    members: tuple[str, ...]
+    leaving: tuple[str, ...] = ()
+    """Members that are being removed."""
+    busy: tuple[str, ...] = ()
+    """Nodes that take part in the move that is under way."""
+    unfinished: str | None = None
+    """What moves, is waited for, or has too few copies, in words."""
+    lacks_room: bool = False
+    """Whether a dead member stays because the others would have to evict."""
+
+
+class Elastic(Protocol):
+    """A ``System`` whose members change. A node joins when it is launched."""
+
+    nodes: tuple[str, ...]
+    """Those that should serve now. Faults change that."""
+    founders: tuple[str, ...]
+    """The first ``nodes``."""
+    machines: tuple[str, ...]
+    """All nodes that can be launched."""
+
+    async def views(self) -> list[View]:
+        """The views of those ``nodes`` that are ready. Also renews ``System.replicas``."""
+        ...
+
+    async def remove(self, node: str) -> str | None:
+        """Ask that a member leaves, even if keys are evicted. Returns why that is not granted."""
+        ...
+
+
+class Upgradable(Protocol):
+    """A ``System`` that has two releases."""
+
+    on_old: set[str]
+    """Nodes that get the old release when they are launched."""
+    level_rises: bool
+    """Whether there is no way back once all nodes have run the new one."""
 
 
 class Factory(Protocol):

@@ -219,7 +219,7 @@ def plan_of(arguments: argparse.Namespace) -> TablePlan:
 
 def _supported(system: str) -> frozenset[str]:
     """The families that a system supports when a run names them."""
-    options = Options(small_memory=True, small_disks=True)
+    options = Options(small_memory=True, small_disks=True, spares=1)
     try:
         return frozenset(nemeses.possible(make(system, options), durable=options.durable))
     except StartError as error:

@@ -41,7 +41,7 @@ _PYTHON_PATH: Final = os.pathsep.join(filter(None, [*_IMPORTED, os.environ.get("
 
 class ProcessSystem:
     """A system of ``count`` nodes, ``n1`` to ``nN``, each with data in ``data/NODE`` and a log
-    ``NODE.log``."""
+    ``NODE.log``. ``spares``: further machines, on which no node is started at first."""
 
     programs: Mapping[str, str] = {}
     """Programs that are needed, and the Debian packages that contain them."""
@@ -53,11 +53,14 @@ class ProcessSystem:
     ttl_slack_ms = 0.0
     ttl_drift = 0.0
 
-    def __init__(self, count: int, network: Network, machine: Machine | None = None) -> None:
+    def __init__(
+        self, count: int, network: Network, machine: Machine | None = None, spares: int = 0
+    ) -> None:
         """``StartError`` when a program is missing."""
         if (missing := missing_program(self.programs)) is not None:
             raise StartError(missing)
-        self.nodes = tuple(f"n{i + 1}" for i in range(count))
+        self.machines = names(count + spares)
+        self.nodes = self.machines[:count]
         self.replicas: tuple[tuple[str, ...], ...] = (self.nodes,)
         self.tolerated_losses = (count - 1) // 2
         self.directory = Path()
@@ -98,11 +101,11 @@ class ProcessSystem:
     async def start(self, directory: Path) -> None:
         """Implements ``System.start``."""
         self.directory = directory
-        await self._network.open(self.nodes, self.services)
-        for node in self.nodes:
+        await self._network.open(self.machines, self.services)
+        for node in self.machines:
             self.data(node).mkdir(parents=True, exist_ok=True)
         if self.machine is not None:
-            self.machine.prepare(directory, {node: self.data(node) for node in self.nodes})
+            self.machine.prepare(directory, {node: self.data(node) for node in self.machines})
         await self.prepare()
         for node in self.nodes:
             await self.launch(node)
@@ -124,7 +127,7 @@ class ProcessSystem:
 
     async def stop(self) -> None:
         """Implements ``System.stop``."""
-        await asyncio.gather(*(self.terminate(node) for node in self.nodes))
+        await asyncio.gather(*(self.terminate(node) for node in self.machines))
         if self.machine is not None:
             await self.machine.close()
         await self._network.close()
@@ -137,7 +140,9 @@ class ProcessSystem:
             "memcached": ("RAFTCACHE_MEMCACHED", "{}:{}"),
         }
         return {
-            variable: ",".join(form.format(*self._network.client(x, service)) for x in self.nodes)
+            variable: ",".join(
+                form.format(*self._network.client(x, service)) for x in self.machines
+            )
             for service, (variable, form) in named.items()
             if service in self.services
         }
@@ -263,6 +268,11 @@ class ProcessSystem:
     def evicts(self, key: str) -> bool:
         del key
         return False
+
+
+def names(count: int) -> tuple[str, ...]:
+    """The names of so many nodes."""
+    return tuple(f"n{i + 1}" for i in range(count))
 
 
 def missing_program(programs: Mapping[str, str]) -> str | None:

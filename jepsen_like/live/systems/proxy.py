@@ -1,7 +1,9 @@
 """A network of TCP proxies on loopback, in this process. Needs neither root nor kernel modules.
 
 Each node reaches each other one through a listener of its own here. So both ends of a connection
-are known, and each direction of each pair can be broken on its own (``system.Link``).
+are known, and each direction of each pair can be broken on its own (``system.Link``). Where
+nodes tell each other their addresses, each also has one listener for all, which reads from the
+first bytes who is calling.
 
 The proxy does to a stream what a network does to its packets. It does not read from a direction
 that stalls, so that the sender's buffers fill as they would; neither data nor the end of a
@@ -24,7 +26,7 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from jepsen_like.faults.partitions import Cut
-from jepsen_like.live.system import HEALTHY, FaultKind, Link, StartError
+from jepsen_like.live.system import ANYBODY, HEALTHY, FaultKind, Link, StartError
 from raftcache.cli.ports import HOST, PortsError, free_ports
 
 HIGH_WATER_BYTES: Final = 1024 * 1024
@@ -34,6 +36,8 @@ RETRANSMISSION_S: Final = 0.2
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 """``SO_LINGER`` with which closing a socket sends a RST."""
 _EOF: Final = b""
+Caller = Callable[[bytes], str | None]
+"""The node that has sent these first bytes of a connection; ``None``: more are needed."""
 
 
 @dataclass(slots=True)
@@ -52,7 +56,8 @@ class Direction:
 
 
 class ProxyNetwork:
-    """Implements ``system.Network``. ``seed`` decides jitter and losses."""
+    """Implements ``system.Network``. ``seed`` decides jitter and losses. With a ``caller``,
+    nodes can be reached by ``ANYBODY``."""
 
     faults: frozenset[FaultKind] = frozenset(
         {
@@ -67,7 +72,8 @@ class ProxyNetwork:
         }
     )
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, caller: Caller | None = None) -> None:
+        self._caller = caller
         self.random = random.Random(f"proxy/{seed}")
         self.connections: dict[Connection, None] = {}
         self._directions: dict[tuple[str, str], Direction] = {}
@@ -82,7 +88,7 @@ class ProxyNetwork:
         loop = asyncio.get_running_loop()
         places = [(node, service) for node in nodes for service in services]
         self._listens = free_addresses(places)
-        for source in nodes:
+        for source in nodes if self._caller is None else (*nodes, ANYBODY):
             for target in nodes:
                 if source == target:
                     continue
@@ -100,8 +106,13 @@ class ProxyNetwork:
     ) -> Callable[[], asyncio.BaseProtocol]:
         """A function that creates the protocol of a new connection."""
 
-        def accept() -> asyncio.Protocol:
+        def connect(source: str) -> asyncio.Protocol:
             return Connection(self, source, target, self._listens[target, service]).near
+
+        def accept() -> asyncio.Protocol:
+            if source == ANYBODY and self._caller is not None:
+                return Entrance(self._caller, connect)
+            return connect(source)
 
         return accept
 
@@ -166,6 +177,27 @@ class ProxyNetwork:
         """Whether either direction between two nodes refuses connections now."""
         directions = (self._directions[a, b], self._directions[b, a])
         return any(direction.link.cut is Cut.REFUSE for direction in directions)
+
+
+class Entrance(asyncio.Protocol):
+    """A connection whose source is not known yet. Then it goes on with the protocol that
+    ``connect`` makes for that."""
+
+    def __init__(self, caller: Caller, connect: Callable[[str], asyncio.Protocol]) -> None:
+        self._caller = caller
+        self._connect = connect
+        self._first = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._first += data
+        if (source := self._caller(self._first)) is not None:
+            protocol = self._connect(source)
+            self._transport.set_protocol(protocol)
+            protocol.connection_made(self._transport)
+            protocol.data_received(self._first)
 
 
 class Connection:

@@ -18,12 +18,13 @@ import secrets
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import Final
 
 import raftcache
-from jepsen_like.live.system import FaultKind, Link, Options, StartError
+from jepsen_like.live.system import ANYBODY, FaultKind, Link, Options, StartError
 from jepsen_like.live.systems.processes import STOP_TIMEOUT_S
 from jepsen_like.live.systems.proxy import free_addresses
 from jepsen_like.live.systems.raftcache_processes import (
@@ -38,6 +39,8 @@ from raftcache.config.settings import ENV_PREFIX
 COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
 MOST_NODES: Final = 5
 """The compose file has no more."""
+MOST_MACHINES: Final = 7
+"""With spares. Docker has addresses for about 30 networks."""
 PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}
 """Port of each service inside a container."""
 MACHINE_FAULTS: Final = frozenset({FaultKind.SLOW_DISK, FaultKind.FULL_DISK, FaultKind.CLOCK})
@@ -185,12 +188,15 @@ class DockerRaftcache(Raftcache):
     def __init__(self, options: Options) -> None:
         if options.nodes > MOST_NODES:
             raise StartError(f"--system docker has {MOST_NODES} nodes at most")
+        if options.old is not None:
+            raise StartError("--system docker has one image: use --old with local or netns")
+        options = replace(options, spares=min(options.spares, MOST_MACHINES - options.nodes))
         self._project = f"raftcache-run-{secrets.token_hex(4)}"
         super().__init__(options, DockerNetwork(self._project))
         self.faults -= MACHINE_FAULTS
         self._compose_environment: dict[str, str] = {}
         self._watcher: asyncio.subprocess.Process | None = None
-        self._changes = {node: asyncio.Lock() for node in self.nodes}
+        self._changes = {node: asyncio.Lock() for node in self.machines}
 
     async def start(self, directory: Path) -> None:
         """Implements ``System.start``."""
@@ -199,7 +205,7 @@ class DockerRaftcache(Raftcache):
             raise StartError(f"--system docker needs the project's source: no {COMPOSE}")
         try:
             await docker("compose", "version")
-            await self._network.open(self.nodes, self.services)
+            await self._network.open(self.machines, self.services)
             await self._create()
             await asyncio.gather(*(self.launch(node) for node in self.nodes))
         except (DockerError, OSError) as error:
@@ -228,13 +234,13 @@ class DockerRaftcache(Raftcache):
         )
         if "RAFTCACHE_IMAGE" not in os.environ:
             await self._compose("build", self.nodes[0], timeout_s=BUILD_TIMEOUT_S)
-        await self._compose("create", "--no-build", *self.nodes)
+        await self._compose("create", "--no-build", *self.machines)
 
     def override(self) -> str:
         """A second compose file, with what differs from the first."""
-        pairs = list(combinations(self.nodes, 2))
+        pairs = list(combinations(self.machines, 2))
         lines = ["services:"]
-        for node in self.nodes:
+        for node in self.machines:
             networks: dict[str, object] = {"clients": {}}
             own = [pair for pair in pairs if node in pair]
             networks |= {between(pair): {"aliases": [alias(node)]} for pair in own}
@@ -246,23 +252,28 @@ class DockerRaftcache(Raftcache):
                 f"  {node}:",
                 # A node that ends by itself must not be hidden by a restart.
                 '    restart: "no"',
-                f"    environment: {json.dumps(self.settings())}",
+                f"    environment: {json.dumps(self.settings(node))}",
                 f"    ports: !override {json.dumps(ports)}",
                 f"    networks: !override {json.dumps(networks)}",
             ]
+            if node in self.machines[MOST_NODES:]:
+                lines += [
+                    f"    extends: {json.dumps({'file': str(COMPOSE), 'service': 'n2'})}",
+                    "    volumes: !override [/data]",
+                ]
         internal = {between(pair): {"internal": True} for pair in pairs}
         return "\n".join([*lines, f"networks: {json.dumps(internal)}", ""])
 
-    def settings(self) -> dict[str, str]:
-        """Environment variables of all nodes, in addition to those of the compose file."""
-        members = [
-            f"{node}={address_text(self.network.reach('', node, 'peer'))}"
-            f"/{address_text(self.network.reach('', node, 'http'))}"
-            f"/{address_text(self.network.reach('', node, 'resp'))}"
-            for node in self.nodes
-        ]
+    def _addresses(self, node: str) -> str:
+        reached = (self.network.reach(ANYBODY, node, each) for each in ("peer", "http", "resp"))
+        return "/".join(map(address_text, reached))
+
+    def settings(self, node: str) -> dict[str, str]:
+        """Environment variables of a node, in addition to those of the compose file."""
         settings = {
-            "members": ",".join(members),
+            "node": node,
+            "members": ",".join(f"{x}={self._addresses(x)}" for x in self._seeds(node)),
+            **({} if node in self.founders else {"address": self._addresses(node)}),
             "groups": self._groups,
             "replication": self._replication,
             "default_timeout_s": TIMEOUT,
@@ -279,7 +290,7 @@ class DockerRaftcache(Raftcache):
             await client.close()
         if self._watcher is None:
             return
-        for node in self.nodes:
+        for node in self.machines:
             await self._save_log(node)
         assert self._watcher.stdin is not None
         self._watcher.stdin.close()

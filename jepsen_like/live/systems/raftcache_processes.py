@@ -2,32 +2,41 @@
 
 ``--system local`` connects them on loopback by the fault proxy, ``--system netns`` puts each into a
 network namespace of its own, which needs root.
+
+A spare has the machines before it in its ``members``, and an ``address`` of its own. So of any two
+nodes one knows the other, and a node without data is always called by the cluster.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import random
 import secrets
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from jepsen_like.clients.http_client import HttpClient, Versions
 from jepsen_like.clients.keys import Kind
 from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.target import OPERATIONS, Client, Refused, Unknown
-from jepsen_like.live.system import FaultKind, Network, Options
+from jepsen_like.live.system import ANYBODY, FaultKind, Network, Options, StartError, View
 from jepsen_like.live.systems.machine_faults import Machine
 from jepsen_like.live.systems.namespaces import Namespaces
-from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
+from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, names
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from raftcache.cli.local_cluster import serve_command, settings_toml, write_private
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.settings import ENV_PREFIX
 from raftcache.config.units import parse_duration_ms
+from raftcache.raft import messages as wire
+from raftcache.runtime.levels import LEVEL
 
 ASK_TIMEOUT_S: Final = 0.5
 """Time limit of requests for the state of the cluster."""
@@ -40,10 +49,12 @@ READONLY_MS: Final = (20, 100, 1000)
 """Largest age of what a ``READONLY`` connection reads; the seed draws one."""
 TIMEOUT: Final = "1s"
 """Time limit of requests without one of their own, as in Redis's protocol."""
+HEAL_AFTER: Final = "4s"
+"""Where members change: so short that many partitions and kills last longer."""
 
 
 class Raftcache(ProcessSystem):
-    """Implements ``system.System``."""
+    """Implements ``system.System``, ``system.Elastic`` and ``system.Upgradable``."""
 
     name = "raftcache"
     services = ("peer", *PROTOCOLS)
@@ -55,9 +66,11 @@ class Raftcache(ProcessSystem):
     """Default of the setting ``max_clock_drift``."""
 
     def __init__(self, options: Options, network: Network) -> None:
-        nodes = [f"n{i + 1}" for i in range(options.nodes)]
+        nodes = names(options.nodes + options.spares)
         machine = Machine(nodes, durable=options.durable, small_disks=options.small_disks)
-        super().__init__(options.nodes, network, machine)
+        super().__init__(options.nodes, network, machine, options.spares)
+        self.founders = self.nodes
+        self._founding = True
         self._groups = options.groups or (4 if options.nodes <= 3 else 8)
         self._replication = int(options.settings.get("replication", min(3, options.nodes)))
         self._durable = options.durable
@@ -65,7 +78,8 @@ class Raftcache(ProcessSystem):
         self._small_memory = options.small_memory and self._groups > 1
         drawn = random.Random(f"run/{options.seed}/readonly").choice(READONLY_MS)
         readonly = options.settings.get("readonly_staleness", f"{drawn}ms")
-        self._own_settings = {**options.settings, "readonly_staleness": readonly}
+        healing = {"heal_after": HEAL_AFTER} if options.spares else {}
+        self._own_settings = {**healing, **options.settings, "readonly_staleness": readonly}
         self.staleness_ms = {"http": (10, 100, 1000), "resp": (parse_duration_ms(readonly),)}
         self._slots = SlotMap(self._groups)
         self._versions = Versions()
@@ -75,14 +89,26 @@ class Raftcache(ProcessSystem):
         )
         self.tolerated_losses = (self._replication - 1) // 2
         own = {FaultKind.TRANSFER} | ({FaultKind.PRESSURE} if self._small_memory else set())
+        self._old = options.old
+        self.on_old = set() if self._old is None else {*self.machines}
+        self.level_rises = self._old is not None and level_of(self._old) != LEVEL
+        if self.level_rises and options.spares:
+            raise StartError("--old has another level, which could rise while a member is away")
+        own |= {FaultKind.MEMBERS} if options.spares else set()
+        own |= {FaultKind.UPGRADE} if self._old is not None else set()
         faults = PROCESS_FAULTS | own | network.faults | machine.faults
         self.faults = faults if options.durable else faults - {FaultKind.WIPE}
+
+    async def start(self, directory: Path) -> None:
+        """Implements ``System.start``."""
+        await super().start(directory)
+        self._founding = False
 
     async def prepare(self) -> None:
         """Write a settings file for each node, with the addresses at which it reaches the
         others."""
         secret = secrets.token_urlsafe(32)
-        for node in self.nodes:
+        for node in self.machines:
             where: dict[str, object] = {"memory": True}
             if self._durable:
                 where = {"data_dir": str(self.data(node))}
@@ -104,8 +130,14 @@ class Raftcache(ProcessSystem):
                 **(SMALL_MEMORY if self._small_memory else {}),
                 **self._own_settings,
             }
-            members = [self._member(node, other) for other in self.nodes]
+            if node not in self.founders:
+                settings["address"] = "/".join(self._member(ANYBODY, node)[1:])
+            members = [self._member(node, other) for other in self._seeds(node)]
             write_private(self.directory / f"{node}.toml", settings_toml(settings, members))
+
+    def _seeds(self, node: str) -> tuple[str, ...]:
+        """The nodes in the setting ``members`` of ``node``."""
+        return self.machines[: max(len(self.founders), self.machines.index(node))]
 
     def _member(self, node: str, other: str) -> tuple[str, ...]:
         """The addresses at which ``node`` reaches ``other``."""
@@ -114,8 +146,9 @@ class Raftcache(ProcessSystem):
         return (other, address_text(peer), *clients)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        """The process of a node."""
-        return [serve_command(self.directory / f"{node}.toml")]
+        """The process of a node. At the first start no running cluster can call it."""
+        flags = ["--founding-delay=0"] if self._founding else []
+        return [serve_command(self.directory / f"{node}.toml", *flags)]
 
     def environment(self, node: str) -> Mapping[str, str]:
         """Let nodes use the settings of their files only: empty variables are ignored."""
@@ -124,6 +157,8 @@ class Raftcache(ProcessSystem):
         empty["PYTHONDONTWRITEBYTECODE"] = ""
         # aiohttp reads this file when it is imported, which takes time.
         empty["SSL_CERT_FILE"] = os.devnull
+        if node in self.on_old:
+            empty["PYTHONPATH"] = str(self._old)
         return empty
 
     async def serves(self, node: str) -> bool:
@@ -155,8 +190,8 @@ class Raftcache(ProcessSystem):
         status = await self.status()
         if status is None:
             return []
-        leads = Counter(group["leader"] for group in status["groups"] if group["leader"])
-        return [node for node, _ in leads.most_common()]
+        leads = Counter(group["leader"] for group in status["placement"])
+        return [node for node, _ in leads.most_common() if node in self.nodes]
 
     async def status(self) -> dict[str, Any] | None:
         """``GET /v1/cluster`` of the first node that answers; ``None`` when none does."""
@@ -166,6 +201,26 @@ class Raftcache(ProcessSystem):
                 status: dict[str, Any] = json.loads(answer[1])
                 return status
         return None
+
+    async def views(self) -> list[View]:
+        """Implements ``Elastic.views``."""
+        answers = await asyncio.gather(*(self._ask(x, "GET", "/v1/cluster") for x in self.nodes))
+        statuses = [json.loads(answer[1]) for answer in answers if answer and answer[0] == 200]
+        ready = [status for status in statuses if status["ready"]]
+        if ready:
+            self.replicas = tuple(tuple(group["replicas"]) for group in ready[0]["placement"])
+        return [view_of(status, self._replication) for status in ready]
+
+    async def remove(self, node: str) -> str | None:
+        """Implements ``Elastic.remove``: asks one node after the other."""
+        refusal = "no node answers"
+        for asked in self.nodes:
+            target = f"/v1/cluster/members/{node}?evict=true&timeout=400ms"
+            if (answer := await self._ask(asked, "DELETE", target)) is not None:
+                if answer[0] == 202:
+                    return None
+                refusal = json.loads(answer[1])["detail"]
+        return refusal
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Ask the nodes one after the other until one accepts the request."""
@@ -189,8 +244,47 @@ class Raftcache(ProcessSystem):
         except (Refused, Unknown):
             return None
         finally:
-            self._status_clients[node] = client
+            if self._status_clients.setdefault(node, client) is not client:
+                await client.close()
         return answer.status, answer.body
+
+
+def view_of(status: Mapping[str, Any], replication: int) -> View:
+    """The view in an answer to ``GET /v1/cluster``."""
+    move, waits_for, groups = status["move"], status["waits_for"], status["placement"]
+    unfinished = [waits_for, move and f"group {move['group']} moves"]
+    for number, group in enumerate(groups):
+        if len(group["replicas"]) != replication or group["leader"] is None:
+            nodes = " ".join(group["replicas"])
+            unfinished.append(f"group {number} is on {nodes}, its leader is {group['leader']}")
+    busy = [groups[0]["leader"], move["leader"], move["adds"], move["drops"]] if move else []
+    return View(
+        members=tuple(member["id"] for member in status["members"]),
+        leaving=tuple(member["id"] for member in status["members"] if member["leaving"]),
+        busy=tuple(filter(None, busy)),
+        unfinished=next(filter(None, unfinished), None),
+        lacks_room="--evict" in (waits_for or ""),
+    )
+
+
+def level_of(checkout: Path) -> int:
+    """The level of the release in a checkout. ``StartError``."""
+    levels = checkout / "raftcache" / "runtime" / "levels.py"
+    if not levels.is_file():
+        raise StartError(f"--old: there is no {levels}; name a checkout of a release with levels")
+    code = "from raftcache.runtime.levels import LEVEL; print(LEVEL)"
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=checkout, capture_output=True, text=True, check=False
+    )
+    if done.returncode != 0:
+        raise StartError(f"--old: {done.stderr}")
+    return int(done.stdout)
+
+
+def caller(first: bytes) -> str | None:
+    """A ``proxy.Caller``: the sender in the first frame of a handshake."""
+    end = wire.LENGTH_BYTES + int.from_bytes(first[: wire.LENGTH_BYTES], "little")
+    return None if len(first) < end else wire.decode_hello(first[wire.LENGTH_BYTES : end]).sender
 
 
 def address_text(address: tuple[str, int]) -> str:
@@ -199,7 +293,7 @@ def address_text(address: tuple[str, int]) -> str:
 
 def local(options: Options) -> Raftcache:
     """Creates the system of ``--system local``."""
-    return Raftcache(options, ProxyNetwork(options.seed))
+    return Raftcache(options, ProxyNetwork(options.seed, caller if options.spares else None))
 
 
 def netns(options: Options) -> Raftcache:

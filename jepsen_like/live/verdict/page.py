@@ -23,6 +23,8 @@ KINDS: Final = {
     "pause": "process",
     "wipe": "process",
     "rolling": "process",
+    "members": "process",
+    "upgrade": "process",
     "transfer": "leader",
 }
 """Beginning of a family's name -> the kind of fault, which decides the colour."""

@@ -46,6 +46,13 @@ FINDS: Final = {
     "disk-full-one": "writes that hang, or are acknowledged and not there",
     "disk-full-majority": "writes that are refused and done, or acknowledged and not done",
     "clock": "keys that expire early or come back, leases that trust wall clocks",
+    "members-join": "new replicas that count before they have the data",
+    "members-remove": "removed nodes that still vote or answer from their copy",
+    "members-dead": "moves that wait for a node that never comes back",
+    "members-heal": "copies that are not replaced, or become fewer by that",
+    "members-return": "old copies that serve or vote again",
+    "members-replace": "whatever still needs one of the first members",
+    "upgrade": "releases that read each other's logs and messages differently",
 }
 """The mistakes that each nemesis is good at finding."""
 NEVER_INJECTED: Final = "the fault was never injected"
