@@ -218,7 +218,9 @@ class Node:
         membership, topology = self.peers.membership, self.topology
         level = membership.member_list.level
         if level and not levels.LOWEST_LEVEL <= level <= levels.LEVEL:
-            raise ReleaseError(levels.mismatch(self.name, __version__, levels.releases_of(level)))
+            profiles = (each.profile for each in membership.member_list.members)
+            needed = levels.releases_of(level, (x.release for x in profiles if x.level >= level))
+            raise ReleaseError(levels.mismatch(self.name, __version__, needed))
         if membership.member_list.revision:
             topology.set_member_list(membership.member_list)
         for group, voters in enumerate(topology.placement):

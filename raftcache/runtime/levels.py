@@ -12,6 +12,7 @@ new field of a message stands at its end and has a default, since earlier releas
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 RELEASES: Final = {2: "0.1"}
@@ -26,14 +27,19 @@ class ReleaseError(Exception):
     """This node runs a release that cannot work in its cluster."""
 
 
-def releases_of(level: int) -> str:
-    """The releases that speak ``level``, in words, as far as this one knows them."""
+def releases_of(level: int, running: Iterable[str] = ()) -> str:
+    """The releases that speak ``level``, in words. Of later ones, this one knows at most those that
+    are ``running`` at that level."""
     if level > LEVEL:
-        return "a later one"
+        return " or ".join(sorted({*map(_series, running)})) or "a later one"
     return " or ".join(RELEASES[each] for each in (level, level + 1) if each in RELEASES)
 
 
 def mismatch(node: str, release: str, needed: str) -> str:
     """The sentence with which a node of ``release`` is refused; ``needed``: as ``releases_of``."""
-    series = ".".join(release.split(".")[:2])
-    return f"{node} runs release {series}, this cluster needs {needed or 'an earlier one'}"
+    needed = needed or "an earlier one"
+    return f"{node} runs release {_series(release)}, this cluster needs {needed}"
+
+
+def _series(release: str) -> str:
+    return ".".join(release.split(".")[:2])

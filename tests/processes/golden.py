@@ -1,0 +1,250 @@
+"""What this release writes to disk and sends to other nodes, as files that later ones have to read.
+
+``python -m tests.processes.golden`` writes them to ``data/level-N``; ``data/README.md`` says when.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import json
+import tempfile
+import typing
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+from zipfile import ZIP_DEFLATED, ZipFile
+
+import msgspec
+import redis
+from msgspec import inspect
+
+from raftcache.cache.state_machine import Machine
+from raftcache.cli.local_cluster import Cluster, Plan, Process, cluster_status
+from raftcache.cluster import messages as payloads
+from raftcache.raft import encryption
+from raftcache.raft import messages as wire
+from raftcache.raft.handshake import Handshake, HandshakeOptions
+from raftcache.raft.log import Log
+from raftcache.raft.log_entries import COMMAND
+from raftcache.runtime.effects import AsyncioRuntime
+from raftcache.runtime.levels import LEVEL
+from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
+from tests.waiting import until
+
+DATA = Path(__file__).parent / "data"
+OWN = DATA / f"level-{LEVEL}"
+GROUPS = 2
+NODE = "n2"
+"""The node whose directory is kept."""
+
+# -- messages
+
+_Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+CODECS: dict[type, _Codec] = {
+    wire.Hello: (wire.encode_body, wire.decode_hello),
+    wire.Proof: (wire.encode_body, wire.decode_proof),
+    wire.Introduction: (wire.encode_body, wire.decode_introduction),
+    **dict.fromkeys(
+        typing.get_args(wire.Message),
+        (lambda message: wire.encode_body([message]), lambda body: wire.decode_messages(body)[0]),
+    ),
+    **dict.fromkeys(
+        typing.get_args(payloads.Message),
+        (
+            lambda message: wire.encode_body([payloads.payload(message)]),
+            lambda body: payloads.decode_payload(wire.decode_messages(body)[0].data),
+        ),
+    ),
+}
+"""Every message between nodes, and the way to the body of its frame and back."""
+
+
+def sample(kind: inspect.Type, numbers: Iterator[int]) -> Any:
+    """A value of a type, whose parts differ from each other."""
+    match kind:
+        case inspect.StructType():
+            return kind.cls(*(sample(field.type, numbers) for field in kind.fields))
+        case inspect.UnionType():
+            return sample(kind.types[0], numbers)
+        case inspect.ListType():
+            return [sample(kind.item_type, numbers)]
+        case inspect.VarTupleType():
+            return (sample(kind.item_type, numbers),)
+        case inspect.TupleType():
+            return tuple(sample(each, numbers) for each in kind.item_types)
+        case inspect.DictType():
+            return {sample(kind.key_type, numbers): sample(kind.value_type, numbers)}
+        case inspect.EnumType():
+            return [*kind.cls][1]
+    number = next(numbers)
+    return {
+        inspect.IntType: number,
+        inspect.FloatType: number + 0.5,
+        inspect.BoolType: number % 2 == 1,
+        inspect.StrType: f"text {number}",
+        inspect.BytesType: b"bytes %d" % number,
+    }[type(kind)]
+
+
+def named(value: Any) -> Any:
+    """A value as JSON, with the names of all fields."""
+    match value:
+        case msgspec.Struct():
+            return {name: named(getattr(value, name)) for name in value.__struct_fields__}
+        case dict():
+            return {name: named(each) for name, each in value.items()}
+        case list() | tuple():
+            return [named(each) for each in value]
+        case bytes():
+            return value.hex()
+    return value
+
+
+def messages() -> dict[str, Any]:
+    """The name of each message -> the fields of a sample, and the body of its frame."""
+    found = {}
+    for kind, (encode, _) in CODECS.items():
+        message = sample(inspect.type_info(kind), itertools.count(1))
+        found[kind.__name__] = {"fields": named(message), "frame": encode(message).hex()}
+    assert len(found) == len(CODECS)
+    return found
+
+
+def handshake() -> list[str]:
+    """The frames by which two nodes with given keys begin a connection, and an encrypted one of
+    each."""
+    key = encryption.stretched(b"the secret of the cluster", "cluster")
+    dialer = Handshake(HandshakeOptions("cluster", "n1", key), "n2", b"1" * 32)
+    acceptor = Handshake(HandshakeOptions("cluster", "n2", key), None, b"2" * 32)
+    frames = [dialer.hello("n2")]
+    for step in (acceptor.on_hello, dialer.on_hello, acceptor.on_proof):
+        frames.append(step(frames[-1]))
+    frames += [side.sending.close(wire.encode_body([])) for side in (dialer, acceptor)]
+    return [frame.hex() for frame in frames]
+
+
+# -- the data directory
+
+
+async def stored(directory: Path) -> dict[str, Any]:
+    """What this release reads from a data directory."""
+    runtime = AsyncioRuntime()
+    said = msgspec.json.decode((directory / "identity.json").read_bytes(), type=Identity)
+    identity = Identity(DATA_FORMAT, said.cluster, NODE, said.layout)
+    data = DataDirectory(runtime, str(directory), identity)
+    logs = [data.group_log(group) for group in data.groups]
+    try:
+        return {"members": named(data.members.remembered), "groups": [*map(_replayed, logs)]}
+    finally:
+        for log in logs:
+            log.close()
+        data.close()
+        runtime.close()
+
+
+def _replayed(log: Log) -> dict[str, Any]:
+    """A group's log, and the state to which its snapshot and its entries lead."""
+    assert log.stored is not None
+    header, machine = log.stored.header, Machine.restore(log.stored.state)
+    entries = log.after(header.index)
+    for command, _, _ in entries:
+        if command.startswith(COMMAND):
+            machine.apply_payload(command[1:], None)
+    return {
+        "vote": [log.term, log.voted_for],
+        "snapshot": [header.index, header.term, _digest(log.stored.state)],
+        "entries": [len(entries), _digest(msgspec.msgpack.encode(entries))],
+        "configuration of the snapshot": named(log.configurations.committed),
+        "configuration": named(log.configurations.latest),
+        "state": _digest(b"".join(machine.snapshot())),
+    }
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def _client(node: Process, database: int = 0) -> redis.Redis:
+    host, port = node.resp.rsplit(":", 1)
+    return redis.Redis(host=host, port=int(port), db=database)
+
+
+def keys(node: Process) -> dict[str, list[Any]]:
+    """For each database and key the value, and whether it has a time to live."""
+    found = {}
+    for database in (0, 1):
+        with _client(node, database) as client:
+            for key in sorted(client.scan_iter()):
+                value, expires = client.get(key), client.expiretime(key) > 0
+                found[f"{database} {key.decode()}"] = [value.decode("latin1"), expires]
+    return found
+
+
+def count_once(node: Process, name: str) -> int:
+    """Raise a counter, by a request that is done only the first time."""
+    url = f"{node.url}/v1/keys/{name}:once/incr"
+    with urlopen(Request(url, b"", {"Idempotency-Key": f"once-{name}"}), timeout=20) as answer:
+        return int(json.load(answer)["value"])
+
+
+def _use(node: Process, name: str) -> None:
+    """Writes of many kinds, to keys that begin with ``name``."""
+    with _client(node) as client, _client(node, 1) as other:
+        client.mset({f"{name}:{number}": number for number in range(8)})
+        client.set(f"{name}:lasting", b"\x00\xff", ex=100 * 365 * 86400)
+        client.append(f"{name}:0", "more")
+        client.incrbyfloat(f"{name}:1", 0.5)
+        client.setbit(f"{name}:bits", 17, 1)
+        client.rename(f"{name}:2", f"{name}:renamed")
+        client.delete(f"{name}:3")
+        with client.pipeline() as transaction:
+            for number in range(4, 8):
+                transaction.incr(f"{name}:{number}")
+            transaction.execute()
+        client.eval("return redis.call('SET', KEYS[1], ARGV[1])", 1, f"{name}:script", "done")
+        other.set(f"{name}:0", "of database 1")
+    count_once(node, name)
+
+
+def _live(directory: Path) -> dict[str, list[Any]]:
+    """A second node joins a first one, gets snapshots, and goes on alone. Returns its keys."""
+    settings = {"log_retention": "1mb", "session_ttl": f"{100 * 365 * 24}h"}
+    plan = Plan(nodes=1, groups=GROUPS, port=0, directory=directory, settings=settings)
+    with Cluster(plan) as cluster:
+        cluster.wait_until_ready()
+        (first,) = cluster.nodes
+        _use(first, "before")
+        with _client(first) as client:  # so much that the beginning of the logs is gone
+            for number in range(100):
+                client.set(f"filler:{number}", "x" * 20_000)
+                client.delete(f"filler:{number}")
+        second = cluster.add_node({"zone": "west"})
+        cluster.wait_until_ready()
+        url = f"{second.url}/v1/cluster/members/{first.id}?fewer_copies=true"
+        urlopen(Request(url, method="DELETE"), timeout=20).close()
+        until(lambda: len(cluster_status(second.url)["members"]) == 1, "the first node has left")
+        _use(second, "after")
+        return keys(second)
+
+
+def write() -> None:
+    """Write the files of this release's level."""
+    OWN.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as name:
+        found, directory = _live(Path(name)), Path(name, NODE)
+        with ZipFile(OWN / "directory.zip", "w", ZIP_DEFLATED) as archive:
+            for path in sorted(directory.rglob("*")):
+                archive.write(path, path.relative_to(directory))
+        files = {
+            "directory.json": {**asyncio.run(stored(directory)), "keys": found},
+            "frames.json": {"handshake": handshake(), "messages": messages()},
+        }
+    for file, content in files.items():
+        (OWN / file).write_text(json.dumps(content, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    write()
