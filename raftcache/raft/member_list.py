@@ -12,6 +12,8 @@ from typing import Final
 
 import msgspec
 
+from raftcache.config import split_address
+
 MAX_LIST_BYTES: Final = 24 * 1024
 """No node joins whose entry would make the encoded list longer: it has to fit into the file
 ``members``. Enough for 200 nodes with IP addresses, or 60 with the long names of Kubernetes."""
@@ -53,6 +55,12 @@ class Profile(msgspec.Struct, array_like=True, frozen=True):
     release: str = ""
     level: int = 0
     """The highest level that it speaks (``runtime.levels``)."""
+
+    def __post_init__(self) -> None:
+        """Raise ``ValueError`` for what is no address: on a list, it would keep every node that has
+        stored it from starting."""
+        for address in (self.peer, self.http, *filter(None, (self.resp, self.memcached))):
+            split_address(address)
 
 
 class Listed(msgspec.Struct, array_like=True, frozen=True):

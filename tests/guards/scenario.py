@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from jepsen_like.simulation.cluster import Cluster as WholeNodes
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
@@ -68,7 +69,7 @@ class _Worst(random.Random):
         return "none" if "none" in seq else min(seq, key=abs)
 
 
-def nothing_unsynced_survives(c: Cluster, *names: str) -> None:
+def nothing_unsynced_survives(c: Cluster | WholeNodes, *names: str) -> None:
     """By luck some of it could."""
     for name in names:
         c.disks[name].random = _Worst(1)

@@ -12,7 +12,7 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.ops import Set, Status
 
-from .scenario import scenario
+from .scenario import nothing_unsynced_survives, scenario
 
 T = TypeVar("T")
 SLOW_S = (0.2, 0.2)
@@ -69,13 +69,15 @@ class Nodes:
         copy = cluster.disks["n3"].contents()
         if slow:
             cluster.disks["n2"].sync_seconds = SLOW_S
-        cluster.network.delay("n2", "n3", 0.05)  # so that n1 connects first
+        else:
+            cluster.network.delay("n2", "n3", 0.05)  # so that n1 connects first
         cluster.start("n3")
         self.until_ready("n3")
         cluster.network.heal()
         if away:
             cluster.start("n2")
             self.until_ready("n2")
+        nothing_unsynced_survives(cluster, "n2")
         cluster.crash("n2", power=True)
         self.set(b"key")
         cluster.crash("n3", power=True)

@@ -25,6 +25,7 @@ from .harness import GROUP, Cluster
 MESSAGES: tuple[type, ...] = typing.get_args(wire.Message)
 NUMBERS = st.integers(0, 2**63)
 NAMES = st.text(max_size=10)
+PROFILES = st.builds(Profile, NAMES, st.just("host:7000"), st.just("[::1]:8000"))
 FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     int: NUMBERS,
     bool: st.booleans(),
@@ -40,7 +41,7 @@ FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     MemberList: st.builds(
         MemberList,
         NUMBERS,
-        st.lists(st.builds(Listed, st.builds(Profile, NAMES, NAMES, NAMES)), max_size=2).map(tuple),
+        st.lists(st.builds(Listed, PROFILES), max_size=2).map(tuple),
     ),
 }
 

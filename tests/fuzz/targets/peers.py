@@ -14,7 +14,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft import messages as wire
 from raftcache.raft.peers import Link, PeerOptions, Peers
 
-OPTIONS = PeerOptions("b", "cluster", "founding", {"a": ("a", 1)}, b"a secret of the cluster", 5000)
+OPTIONS = PeerOptions("b", "cluster", "topology", {"a": ("a", 1)}, b"a secret of the cluster", 5000)
 
 
 class Events:
