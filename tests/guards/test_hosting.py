@@ -102,3 +102,38 @@ def test_a_group_of_which_no_replica_is_left_begins_empty_when_it_is_forced(dura
     stage.wait(0.1)
     assert stage.node("n4").force_recovery(lost) == [0]
     assert stage.write(Set(b"key", b"other"), "n4").status is Status.CREATED
+
+
+# -- what has to come first
+
+
+def test_a_node_gets_a_group_only_when_its_others_have_made_room() -> None:
+    """Six groups on four nodes, and one of these leaves."""
+    stage = Stage(size=4, groups=6, replication=3, durable=False)
+    stage.until(lambda: stage.node().topology.member_list.revision > 0)
+
+    def moved() -> bool:
+        for node in stage.cluster.nodes.values():
+            leaders = [stage.cluster.leader(group) for group in node.hosted]
+            if None not in leaders:
+                led = zip(map(stage.node, filter(None, leaders)), node.hosted, strict=True)
+                budgets = [x.replicas[group].machine.settings.budget_bytes for x, group in led]
+                assert sum(budgets) <= node.topology.me.memory_bytes, node.name
+        return not stage.node("n4").hosted
+
+    stage.wait(1.0)
+    remove(stage, "n4")
+    stage.until(moved, 10.0)
+
+
+def test_the_level_does_not_rise_while_a_member_is_down() -> None:
+    """It may have the earlier release, and could not come back."""
+    stage = with_a_spare(durable=False)
+    level = stage.node().topology.member_list.level
+    stage.cluster.crash("n4", power=False)
+    for node in stage.cluster.nodes.values():
+        node.topology.me = replace(node.topology.me, level=level + 1)
+    topology = stage.node().topology
+    stage.until(lambda: all(topology.listed[x].profile.level > level for x in stage.cluster.nodes))
+    stage.wait(1.5)
+    assert topology.member_list.level == level
