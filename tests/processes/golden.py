@@ -84,7 +84,7 @@ def sample(kind: inspect.Type, numbers: Iterator[int]) -> Any:
         inspect.IntType: number,
         inspect.FloatType: number + 0.5,
         inspect.BoolType: number % 2 == 1,
-        inspect.StrType: f"text {number}",
+        inspect.StrType: f"text:{number}",  # some have to be addresses
         inspect.BytesType: b"bytes %d" % number,
     }[type(kind)]
 
