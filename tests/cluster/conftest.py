@@ -66,7 +66,7 @@ class Stage:
         self.cluster.wall_errors.update(wall_errors or {})
         self.cluster.start_all()
         self.slots = SlotMap(groups)
-        self.until(self.ready, 10.0)
+        self.until(lambda: self.ready() and self._founded(), 10.0)
 
     def until(self, predicate: Callable[[], bool], limit_s: float = TIMEOUT_S) -> float:
         """Let time pass until ``predicate`` holds; how long that took."""
@@ -83,6 +83,13 @@ class Stage:
     def ready(self) -> bool:
         nodes = self.cluster.nodes.values()
         return len(nodes) == len(self.cluster.names) and all(n.not_ready() is None for n in nodes)
+
+    def _founded(self) -> bool:
+        """Whether what a new cluster writes by itself is applied: its members, and the budgets that
+        follow from them."""
+        nodes, members = self.cluster.nodes.values(), self.node().topology.member_list
+        revisions = {x.machine.settings.revision for node in nodes for x in node.replicas.values()}
+        return all(x.profile.release for x in members.members) and revisions == {members.revision}
 
     def node(self, name: str = "n1") -> SimNode:
         return self.cluster.nodes[name]
