@@ -175,7 +175,8 @@ class Cluster:
         self, settings: Mapping[str, object] | None = None, *, name: str | None = None
     ) -> Process:
         """Start a further node, which joins the cluster, without waiting for that. ``settings``:
-        those in which it differs from the others; ``name``: by default ``next_name``."""
+        those in which it differs from the others, ``None`` for one that it does not set;
+        ``name``: by default ``next_name``."""
         peer, *addresses = (f"{HOST}:{port}" for port in free_ports(len(_ADDRESSES)))
         own = {"address": "/".join((peer, *addresses)), **(settings or {})}
         return self._start_node(name or self.next_name, addresses, own)
@@ -185,6 +186,7 @@ class Cluster:
     ) -> Process:
         where = {} if self.memory else {"data_dir": str(self.directory / name)}
         settings = {"node": name, **where, **self._settings, **own}
+        settings = {setting: value for setting, value in settings.items() if value is not None}
         config = self.directory / f"{name}.toml"
         write_private(config, settings_toml(settings, self._members))
         http, resp, memcached = addresses
