@@ -110,7 +110,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Segments\.spares": lambda _, log: len({spare.size for spare in log.spares}),
     r"open log/journal-N": lambda node, _: 1 + len(node._data.wal.segments.spares),  # type: ignore[union-attr]
     r"file group-N/snapshot-N": _snapshot_files,
-    r"file group-N/state": _groups,
+    r"file group-N(/state)?": _groups,
+    r"RemovedLog\._task": lambda _, log: log.gone,  # it has ended
     r"file (scripts|members)|open members": lambda *_: 1,
     r"file .*\.tmp": lambda *_: 1,  # of a process that was killed; the next write takes its name
     # State that outlives keys, each part with a limit of its own.

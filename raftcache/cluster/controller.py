@@ -89,7 +89,7 @@ class Controller:
         if first is not None:
             self._read_log(first.machine.settings)
         if not self._at_work:
-            self._began = None
+            self._began, self._moves = None, (None, [])
         elif self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count
             self._look()
