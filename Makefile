@@ -52,7 +52,7 @@ format: $(VENV)/installed-dev ## Put the code into its format
 
 bench: $(VENV)/installed-dev ## Measure speed and memory, and compare with what else is installed
 	@set -e; for name in compare degradation http_speed restart memory cluster_memory failover \
-	    hit_ratio; do \
+	    growth hit_ratio; do \
 	    echo "== benchmarks/$$name.py"; $(BIN)/python benchmarks/$$name.py; done
 
 wheel: $(VENV)/installed ## Build a wheel in dist/ that needs no compiler where it is installed

@@ -670,6 +670,10 @@ class Cluster:
             self._note_data(name)
         return self._atlas.has(name, group)
 
+    def is_stranded(self, name: str) -> bool:
+        """Whether a node cannot find the cluster: all nodes in its settings are gone."""
+        return self.gone.issuperset(self.founders) and name not in self.member_list()
+
     def keeps_cluster(self, name: str) -> bool:
         """Whether no second cluster can begin if ``name`` starts without data: another founder
         knows of the first."""

@@ -141,6 +141,8 @@ class Members:
             return [f"it waits: {plan.waits_for}"] if heals and not hindered else []
         problems = [f"{name} has not left" for name in topology.listed if name not in staying]
         for name, node in cluster.nodes.items():
+            if cluster.is_stranded(name):
+                continue
             if node.topology.member_list != topology.member_list:
                 problems.append(f"{name} has the list {node.topology.member_list}")
             elif name not in staying and "removed" not in str(node.not_ready()):
@@ -150,6 +152,14 @@ class Members:
             there = [name for name, node in cluster.nodes.items() if group in node.hosted]
             if sorted(voters) != sorted(there) or len(voters) != copies:
                 problems.append(f"group {group} has the voters {voters}, and is on {there}")
+        alike = {
+            (each.profile.memory_bytes, each.profile.zone) for each in topology.listed.values()
+        }
+        hosted = {
+            name: len(cluster.nodes[name].hosted) for name in staying if name in cluster.nodes
+        }
+        if len(alike) == 1 and max(hosted.values()) > min(hosted.values()) + 1:
+            problems.append(f"equal nodes have so many groups: {hosted}")
         return problems or self._wrong_budgets()
 
     def _wrong_budgets(self) -> list[str]:

@@ -281,7 +281,7 @@ class Run:
         """The cluster has to do without the nodes that are gone, and to take them in again."""
         cluster, draw = self.cluster, self.scheduler.generator("back")
         if cluster.gone:
-            self._recover([name for name in cluster.names if name in cluster.nodes])
+            self._recover([x for x in cluster.nodes if not cluster.is_stranded(x)])
             self._until_settled()
         for name in sorted(cluster.gone):
             cluster.bring_back(name, empty=draw.random() < 0.3)

@@ -136,7 +136,8 @@ def test_never_more_than_a_minority_of_the_disks_is_damaged() -> None:
 def test_a_node_keeps_its_disk_while_a_group_needs_it_though_another_has_not_started() -> None:
     """n2, n3 and n4 have begun group 0; group 1 still waits for n1. When n4 has lost its disk, n3
     may not, or n2 alone would be left of group 0."""
-    holdings = FaultAtlas(NAMES, [("n2", "n3", "n4"), ("n1", "n3", "n4")])
+    quorums = [(CLUSTER_ID, NAMES), (0, ("n2", "n3", "n4")), (1, ("n1", "n3", "n4"))]
+    holdings = FaultAtlas(lambda: quorums)
     assert all(map(holdings.may_lose, NAMES)), "nobody has anything yet"
     for name in ("n2", "n3", "n4"):
         holdings.note(name, (CLUSTER_ID, 0))
