@@ -151,7 +151,7 @@ class Controller:
         moves = self._planned(situation)
         if self._pending is None:
             members = self._with_agreed(self._without_gone(self._with_news(before)))
-            members = self._with_shares(members, moves)
+            members = self._with_shares(members, situation, moves)
             if members != before or before != self._logged[1]:
                 self._propose(members)
         plan = self._next_plan(situation, moves)
@@ -199,16 +199,20 @@ class Controller:
                 removed = (*removed, (node, min(entry.leaving, self._incarnation(node))))
         return replace(members, members=(*staying,), removed=removed[-MAX_REMOVED:])
 
-    def _with_shares(self, members: MemberList, moves: Sequence[Move]) -> MemberList:
-        """The list with enough shares for all ``moves``; without any, with no more than needed."""
-        hosted = planner.hosted(self._topology.placement)
-        shares = hosted.copy()
+    def _with_shares(
+        self, members: MemberList, situation: Situation, moves: Sequence[Move]
+    ) -> MemberList:
+        """The list with enough shares for all ``moves``; when all are done, with as many as
+        needed."""
+        hosted = planner.hosted(situation.placement)
+        shares = Counter({each.profile.id: each.shares for each in members.members})
+        if not (situation.leaderless or any(move.adds or move.drops for move in moves)):
+            shares = hosted
         for move in moves:
-            hosted.update(filter(None, [move.adds]))
             hosted.subtract(filter(None, [move.drops]))
-            shares |= hosted
-        if any(move.adds or move.drops for move in moves):
-            shares |= Counter({each.profile.id: each.shares for each in members.members})
+            if move.adds is not None:
+                hosted[move.adds] += 1
+                shares[move.adds] = max(shares[move.adds], hosted[move.adds])
         entries = (replace(x, shares=max(1, shares[x.profile.id])) for x in members.members)
         return replace(members, members=(*entries,))
 
@@ -253,6 +257,8 @@ class Controller:
     def _planned(self, situation: Situation) -> list[Move]:
         if not self._topology.member_list.revision:
             return []  # nothing is known yet of memories and zones
+        if not all(map(self._reports.knows, situation.leaderless)) and not lost_majority(situation):
+            return []  # after a restart of all nodes, they know where groups were long ago
         if not any(node.lost for node in situation.nodes.values()):
             situation = situation._replace(sizes=())  # they matter only then, and always change
         if situation != self._moves[0]:

@@ -64,6 +64,10 @@ class Reports:
         """What the last leader of ``group`` has said, however long ago."""
         return self._groups[group][1] if group in self._groups else None
 
+    def knows(self, group: int) -> bool:
+        """Whether any leader of ``group`` has reported since this node started."""
+        return group in self._groups
+
     def size_of(self, group: int) -> int:
         """The bytes that ``group`` stores, as its last leader has said."""
         return self._groups[group][1].bytes if group in self._groups else 0

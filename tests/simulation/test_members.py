@@ -214,17 +214,19 @@ def test_the_only_first_node_comes_back_without_data() -> None:
 
 
 def test_all_nodes_restart_and_their_settings_name_only_the_first_three() -> None:
-    stage = Elastic()
+    """Until a group has a leader again, nodes take it to be where it once was. That must neither
+    move a group nor lower a budget."""
+    stage = Elastic(groups=6)
     stage.fill()
     stage.replace("n1", "n4")
     stage.cluster.join("n5")
     stage.settle()
-    before = stage.placement()
+    before = stage.placement(), stage.node("n5").topology.member_list
     for name in [*stage.cluster.nodes]:
         stage.cluster.crash(name, power=True)
     stage.cluster.start_all()
     stage.settle()
-    assert stage.placement() == before
+    assert (stage.placement(), stage.node("n5").topology.member_list) == before
     stage.check_keys("n5")
 
 
