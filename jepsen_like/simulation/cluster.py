@@ -146,6 +146,9 @@ class Observer:
     ) -> None:
         """``node`` has appended a configuration to its log."""
 
+    def on_committed(self, node: SimNode, group: int) -> None:
+        """``node`` has applied a configuration."""
+
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
         """``node`` begins to send its group to a new node."""
 
@@ -301,7 +304,7 @@ class SimNode(Node):
         """Record the times of proposals: a leader appends them at once. Report proposals that end
         as not applied, configurations and learners."""
         propose, journal = raft.propose, self.journals[group]
-        reconfigure = raft.replication.reconfigure
+        reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
         append = journal.append
 
         def appending(command: bytes, term: int) -> int:
@@ -314,6 +317,10 @@ class SimNode(Node):
                     self, group, index, decode_configuration(command)
                 )
             return index
+
+        def applying() -> None:
+            applied()
+            self._sim.observer.on_committed(self, group)
 
         def reconfiguring(learner: str | None) -> None:
             if learner is not None and learner not in raft.followers:
@@ -334,6 +341,7 @@ class SimNode(Node):
                 place = journal.last_index, raft.log.term
 
         journal.append = appending  # type: ignore[method-assign]
+        journal.configurations.on_applied = applying  # type: ignore[method-assign]
         raft.propose = proposing  # type: ignore[method-assign]
         raft.replication.reconfigure = reconfiguring  # type: ignore[method-assign]
 
@@ -701,14 +709,13 @@ class Cluster:
         for other in self.nodes:
             self._note_data(other)
         only_cluster = for_good or not self.changing or self.keeps_cluster(name)
-        return only_cluster and self._atlas.may_lose(name)
+        return only_cluster and self._atlas.may_lose(
+            name, () if self.durable_mode else self._stopping
+        )
 
     def _note_data(self, name: str) -> None:
         """Note which data a node that is up has on its disk."""
         node, groups = self.nodes[name], list[int]()
-        if name in self._stopping and not self.durable_mode:
-            self._atlas.note(name, ())
-            return
         if name not in self.unaware_of_restore:
             owed = self._owed.get(name, {})
             for group, replica in node.hosted.items():

@@ -25,12 +25,13 @@ class FaultAtlas:
     def has(self, name: str, group: int) -> bool:
         return group in self._held.get(name, ())
 
-    def may_lose(self, name: str) -> bool:
+    def may_lose(self, name: str, doomed: Collection[str] = ()) -> bool:
         """Whether ``name`` may lose all that it has: of each group, and of the nodes that know the
         cluster's id, at most a minority is without the data then. A node without any data has
-        nothing to lose."""
+        nothing to lose. ``doomed``: nodes that are about to lose theirs."""
+        going = {name, *doomed}
         return all(
-            2 * sum(self.has(other, group) for other in owners if other != name) > len(owners)
+            2 * sum(self.has(other, group) for other in owners if other not in going) > len(owners)
             for group, owners in self._quorums()
             if name in owners and self.has(name, group)
         )

@@ -131,6 +131,9 @@ class InvariantChecker(Observer):
         self.members.on_appended(node, group, index, configuration)
         self._questions.on_configuration(group, configuration.voters)
 
+    def on_committed(self, node: SimNode, group: int) -> None:
+        self.members.on_committed(node, group)
+
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
         self.members.on_learner(node, group, learner)
 

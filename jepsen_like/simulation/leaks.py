@@ -138,6 +138,7 @@ ALLOWED: Final[dict[str, Bound]] = {
         _members(n, _), _groups(n, _)
     ),
     r"(Load|Front)\.led|Report\.placement|DataDirectory\.groups": _groups,
+    r"Topology\._addresses": lambda *_: len(UNFINISHED) + 1,  # by port
     r"DispatchWindow\._orders": lambda *_: batching.MAX_ORDERS,
     r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS + 1,
     # A setting, which may have changed since the first start.
@@ -158,7 +159,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"Backend\.settings": lambda *_: len(configuration.UNUSED),
     r"timer Pause\._go_on_in_time|Backend\._clearing|timer Backend\._clear": lambda *_: 1,
     # Nothing is held by these: figures that nodes tell each other, allowances, the last message.
-    r"(Group)?(Load|Report)\.bytes|Seal\._left|Engine\._answer": _any,
+    r"(Group)?(Load|Report)\.bytes|MoveStatus\.bytes|Seal\._left|Engine\._answer": _any,
     # The simulator's own list of what the last entry has evicted.
     r"Table\.evicted": _any,
 }

@@ -81,14 +81,13 @@ class Members:
     def check(self, node: SimNode, group: int) -> None:
         """Check one replica."""
         raft, log = node.hosted[group].raft, node.journals[group]
-        self.note_committed(node, group)
         last = self._last_in_log(node, group, log.last_index)
         if last is not None and not raft.recovery.active and raft.voters != last[1].voters:
             details = f"it goes by {raft.voters}; entry {last[0]} says {last[1].voters}"
             self._violation("a replica has wrong voters", node, group, details)
 
-    def note_committed(self, node: SimNode, group: int) -> None:
-        """Note which configurations a replica knows to be committed, while they are in its log."""
+    def on_committed(self, node: SimNode, group: int) -> None:
+        """A replica has applied a configuration."""
         raft = node.hosted[group].raft
         for (index, term), configuration in self._appended.get(group, {}).items():
             if index <= raft.commit_index and raft.log.term_at(index) == term:

@@ -3,8 +3,8 @@ dissertation, chapter 4).
 
 To put ``d`` in the place of ``c``, it first sends ``d`` the log as a *learner*, whose
 acknowledgements do not count. When that has caught up it appends "a b c d", and once this is
-committed "a b d". A voter that does not answer goes first: with it, a majority of four would need
-all the others. The rules:
+committed "a b d". If ``c`` does not answer it goes first: a majority of four would need all the
+others. The rules:
 
 - Configurations differ by one voter, and the next one is appended only when the last is committed.
   So a majority of one meets every majority of the next.
@@ -102,7 +102,7 @@ class Reconfiguration:
         group = self._group
         old = [node for node in group.others if node not in target]
         silent = [node for node in old if not group.answers(node)]
-        if new is not None and not silent:
+        if new is not None and not (silent and len(voters) % 2):
             following = (*voters, new)
         elif old:
             leaving = (silent or old)[0]

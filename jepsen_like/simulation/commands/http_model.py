@@ -17,6 +17,7 @@ LEFT_OUT: Final = {
     "/v1/flush": "deletes the keys of all other clients",
     "/v1/cluster/force-recovery": "gives up acknowledged writes when it is asked at a bad moment",
     "/v1/cluster/groups/{group}/transfer": "a fault of the schedule does that",
+    "/v1/cluster/members/{ids}": "faults of the schedule do that",
 }
 """Paths that are not asked, and why."""
 LIST: Final = "/v1/keys"
