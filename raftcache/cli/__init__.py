@@ -3,7 +3,7 @@
 - ``serve``: runs one node, as a ``process``.
 - ``demo``: runs a cluster on this machine, with ``local_cluster`` and ``ports``.
 - ``keys``: get, set, del, incr, ttl, expire, keys and flush.
-- ``status``, ``recovery``: for operators.
+- ``status``, ``removal``, ``recovery``: for operators; ``moves`` has words that they share.
 - ``bench``: measures throughput and latency with the load generator in ``load``.
 - ``client``: HTTP for these commands.
 
@@ -17,7 +17,7 @@ import sys
 
 import typer
 
-from raftcache.cli import bench, demo, keys, recovery, serve, status
+from raftcache.cli import bench, demo, keys, recovery, removal, serve, status
 
 
 def _version(asked: bool) -> None:
@@ -52,6 +52,7 @@ def build(command: str | None) -> typer.Typer:
     serve.add_to(app, with_flags=command == "serve")
     demo.add_to(app)
     status.add_to(app)
+    removal.add_to(app)
     recovery.add_to(app)
     keys.add_to(app)
     bench.add_to(app)

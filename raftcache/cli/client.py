@@ -13,6 +13,7 @@ import http.client
 import inspect
 import json
 import os
+import socket
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -121,9 +122,7 @@ def _cluster_of(urls: Sequence[str]) -> tuple[list[str], str | None]:
     named = os.environ.get("RAFTCACHE_CONFIG")
     try:
         settings = tomllib.loads(Path(named or NODE_SETTINGS).read_text())
-        own = os.environ.get("RAFTCACHE_NODE") or settings.get("node")
-        members = sorted(settings.get("members", ()), key=lambda member: member["id"] != own)
-        return [_checked(member["http"]) for member in members], settings.get("password")
+        return [*dict.fromkeys(map(_checked, _addresses(settings)))], settings.get("password")
     except FileNotFoundError as error:
         if named:
             raise typer.BadParameter(f"{named}: {error.strerror}") from None
@@ -133,6 +132,14 @@ def _cluster_of(urls: Sequence[str]) -> tuple[list[str], str | None]:
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise typer.BadParameter(f"{named or NODE_SETTINGS}: {error}") from None
     return [], None
+
+
+def _addresses(settings: Mapping[str, Any]) -> list[str]:
+    """The HTTP addresses in a node's settings. Its own is the first: ``members`` may have left."""
+    own = os.environ.get("RAFTCACHE_NODE") or settings.get("node") or socket.gethostname()
+    members = sorted(settings.get("members", ()), key=lambda member: member["id"] != own)
+    address = os.environ.get("RAFTCACHE_ADDRESS") or settings.get("address", "")
+    return [*address.split("/")[1:2], *(member["http"] for member in members)]
 
 
 def _checked(url: str) -> str:

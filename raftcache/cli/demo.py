@@ -50,7 +50,7 @@ def demo(
             min=1,
             max=1024,
             help="Number of Raft groups.",
-            show_default="as many as nodes",
+            show_default="6, or the next multiple of the nodes",
         ),
     ] = None,
     port: Annotated[
@@ -76,7 +76,8 @@ def demo(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Directory for data and logs; data of an earlier demo there are used again.",
+            help="Directory for data and logs. Data of an earlier demo there are used again, and"
+            " nodes that had joined it are started, too.",
             show_default="a new directory, removed at the end",
         ),
     ] = None,
@@ -164,8 +165,20 @@ def _run_cluster(plan: Any, command: str | None) -> int:
             return _run_command(cluster, exits, command)
         finally:
             console.print("Stopping ...")
+            for name in _started_elsewhere(cluster):
+                console.print(f"{name} was started elsewhere: stop it there")
             if cluster.temporary and cluster.keep:
                 console.print(f"Logs are kept in {cluster.directory}", soft_wrap=True)
+
+
+def _started_elsewhere(cluster: Cluster) -> list[str]:
+    """Members that run, and that the demo cannot stop."""
+    from raftcache.cli.local_cluster import cluster_status
+
+    running = next((node.url for node in cluster.nodes if node.ended is None), None)
+    status = cluster_status(running) if running else None
+    members = status["members"] if status else ()
+    return [x["id"] for x in members if x["connected"] and x["id"] not in cluster.names]
 
 
 class Exits:
@@ -250,6 +263,9 @@ def _introduce(console: Console, cluster: Cluster, seconds: float, *, brief: boo
         if comment:
             console.print(f"  [dim]# {comment}[/]", soft_wrap=True)
         console.print(f"  {line}", markup=False, soft_wrap=True)
+    console.print("\n[bold]Grow[/] (one more node, in another terminal; it gets its share)\n")
+    grow = shlex.join([*_program(), *cluster.joining_arguments()])
+    console.print(f"  {grow}", markup=False, emoji=False, soft_wrap=True)
     console.print(f"\n[bold]In a browser:[/] {cluster.urls[0]}/ui", soft_wrap=True)
     console.print("Ctrl-C stops the cluster.")
 
@@ -258,11 +274,14 @@ def _own_command() -> str:
     """The shell command that runs this program."""
     import shutil
 
-    if shutil.which("raftcache"):
-        return "raftcache"
+    return "raftcache" if shutil.which("raftcache") else shlex.join(_program())
+
+
+def _program() -> list[str]:
+    """This very program, whatever the directory and the ``PATH`` of a terminal are."""
     if sys.argv[0].endswith("__main__.py"):
-        return f"{shlex.quote(sys.executable)} -m raftcache"
-    return shlex.quote(sys.argv[0])
+        return [sys.executable, "-m", "raftcache"]
+    return [str(Path(sys.argv[0]).absolute())]
 
 
 def samples(urls: list[str], resp: list[str], memcached: list[str]) -> list[tuple[str, str]]:

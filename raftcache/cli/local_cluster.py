@@ -30,6 +30,7 @@ from typing import Any, Final
 from raftcache.cli import client
 from raftcache.cli.ports import HOST, free_ports
 from raftcache.config.limits import usual_groups
+from raftcache.server.auth import password_given
 
 REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
@@ -75,8 +76,8 @@ class Plan:
     else any free ones."""
     directory: Path | None = None
     memory: bool = False
-    settings: dict[str, str] = field(default_factory=dict)
-    """Other settings of every node, by name."""
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """Other settings of every node, by name; ``None``: not set."""
     environment: dict[str, str] = field(default_factory=dict)
     """Environment variables of the nodes, added to those of this process."""
 
@@ -163,7 +164,9 @@ class Cluster:
             "secret": secrets.token_urlsafe(32),
             **self._plan.settings,
         }
-        write_private(self.shared_config, settings_toml(self._settings, self._members))
+        # Another terminal may not have it in its environment, and its node would ask for none.
+        password = {"password": given} if (given := password_given()) else {}
+        write_private(self.shared_config, settings_toml(password | self._settings, self._members))
         for name, _, *addresses in self._members:
             # These nodes are all that there is, so no running cluster will call them.
             self._start_node(name, addresses, {}, "--founding-delay=0")
@@ -180,6 +183,18 @@ class Cluster:
         peer, *addresses = (f"{HOST}:{port}" for port in free_ports(len(_ADDRESSES)))
         own = {"address": "/".join((peer, *addresses)), **(settings or {})}
         return self._start_node(name or self.next_name, addresses, own)
+
+    def joining_arguments(self) -> list[str]:
+        """The arguments of ``raftcache`` with which somebody else can start a further node. Its
+        ports follow those of the others, if these do and they are free."""
+        name, count, plan = self.next_name, len(self.nodes), self._plan
+        ports = free_ports(1)
+        for first in (plan.port, plan.resp_port or REDIS_PORT, MEMCACHED_PORT):
+            ports += self._usual_ports(first + count, 1)
+        address = "/".join(f"{HOST}:{port}" for port in ports)
+        where = [] if self.memory else ["--data-dir", str(self.directory / name)]
+        config = str(self.shared_config)
+        return ["serve", "--node", name, "--address", address, "--config", config, *where]
 
     def _start_node(
         self, name: str, addresses: Sequence[str], own: Mapping[str, object], *flags: str
@@ -412,7 +427,8 @@ def _ports(first: int, count: int, flag: str) -> list[int]:
 def settings_toml(settings: dict[str, object], members: Sequence[tuple[str, ...]]) -> str:
     """A node's settings as TOML. ``members``: the id and the ``_ADDRESSES`` of each."""
     # Plain values only, whose text and boolean literals in JSON are TOML's, too.
-    lines = [f"{name} = {json.dumps(value)}" for name, value in settings.items()]
+    given = {name: value for name, value in settings.items() if value is not None}
+    lines = [f"{name} = {json.dumps(x, ensure_ascii=False)}" for name, x in given.items()]
     for name, *addresses in members:
         lines += ["", "[[members]]", f'id = "{name}"']
         lines += [f'{of} = "{address}"' for of, address in zip(_ADDRESSES, addresses, strict=False)]
@@ -423,7 +439,7 @@ def write_private(path: Path, text: str) -> None:
     """Write a settings file. It has the cluster's secret: readable by its owner only."""
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w") as file:
+    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
 
 

@@ -1,16 +1,18 @@
-"""``raftcache status``: members, leaders, memory."""
+"""``raftcache status``: members, leaders, memory, moves."""
 
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.cli import client
+from raftcache.cli import client, moves
 from raftcache.cli.keys import Urls
+from raftcache.cli.moves import counted, listing
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -19,6 +21,8 @@ Status = Mapping[str, Any]
 """The answer of a node to ``GET /v1/cluster``."""
 ASK_AGAIN_S = 0.2
 """Time between two looks of ``--wait``."""
+CALM_S = 0.4
+"""How long all has to be well for ``--wait``: moves are planned a moment after a node has come."""
 WRONG_CLOCK_S = 1.0
 """A machine's clock with a larger error is shown."""
 
@@ -39,27 +43,31 @@ def status(
             "--wait",
             metavar="SECONDS",
             min=0,
-            help="Wait at most so long for the cluster to be healthy, then show it.",
+            help="Wait at most so long for the cluster to be healthy and for all moves to end, then"
+            " show it.",
         ),
     ] = 0,
 ) -> None:
-    """Show members, groups, leaders, terms, lag, memory and hit ratio.
+    """Show members, groups, leaders, terms, lag, memory, hit ratio, and which group moves where.
 
     Asks one node for the members, then each member for its own state.
 
-    Exit status: 0 when every group has a leader and every member answers and is ready, 1 otherwise,
-    3 when no node answers.
+    Exit status: 0 when every group has a leader, every member answers and is ready, and no move is
+    held up (with --wait: or under way); 1 otherwise; 3 when no node answers.
     """
     deadline = time.monotonic() + wait_s
-    urls = client.base_urls(url)
+    urls, calm_since = client.base_urls(url), math.inf
     while True:
         try:
-            asked = _ask(urls)
+            asked = ask_cluster(urls)[1]
             nodes, silent = views(asked)
-            code = 0 if healthy(asked, nodes) else client.EXIT_NO
+            good = healthy(asked, nodes) and not (wait_s and changing(nodes))
+            code = 0 if good else client.EXIT_NO
         except client.UnavailableError as error:
             code, failure = client.EXIT_UNAVAILABLE, str(error)
-        if code == 0 or time.monotonic() >= deadline:
+        now = time.monotonic()
+        calm_since = math.inf if code else min(calm_since, now)
+        if now >= min(deadline, calm_since + CALM_S):
             break
         time.sleep(ASK_AGAIN_S)
     if code == client.EXIT_UNAVAILABLE:
@@ -72,19 +80,29 @@ def status(
     raise typer.Exit(code)
 
 
-def _ask(urls: Sequence[str]) -> Status:
-    """The status of the cluster, from the first node that answers."""
+def ask_cluster(urls: Sequence[str]) -> tuple[str, Status]:
+    """The first node that answers, and its status of the cluster."""
     answer = client.request(urls, "GET", "/v1/cluster", timeout_s=3)
     if answer.status != 200:
         raise client.UnavailableError(f"{answer.url}: {answer.detail}")
-    found: Status = answer.json
-    return found
+    return answer.url, answer.json
 
 
 def healthy(asked: Status, nodes: Mapping[str, Status | None]) -> bool:
-    """Whether every group has a leader, and every member answers and is ready."""
-    led = all(group["leader"] is not None for group in asked["groups"])
-    return led and all(view is not None and view["ready"] for view in nodes.values())
+    """Whether every group has a leader, every node answers and is ready, and no move is held
+    up."""
+    led = all(group["leader"] is not None for group in asked["placement"])
+    everybody = (asked, *nodes.values())
+    return led and all(x is not None and x["ready"] and not x["waits_for"] for x in everybody)
+
+
+def changing(nodes: Mapping[str, Status | None]) -> bool:
+    """Whether a group moves, a member leaves, or not all have heard of one that has come."""
+    return any(
+        view["move"] or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
+        for view in nodes.values()
+        if view is not None
+    )
 
 
 def views(asked: Status) -> tuple[dict[str, Status | None], dict[str, str]]:
@@ -126,7 +144,7 @@ def show(asked: Status, nodes: Mapping[str, Status | None], silent: Mapping[str,
         console.width = 160
     console.print(f"[bold]{asked['cluster']}[/bold], seen from {asked['node']}\n")
     console.print(members_table(asked, nodes))
-    for name, view in nodes.items():
+    for name, view in {asked["node"]: asked, **nodes}.items():
         if view is not None and view.get("not_ready"):
             reason = escape(view["not_ready"])
             console.print(f"[yellow]{name} is not ready[/yellow]: {reason}\n")
@@ -144,6 +162,32 @@ def show(asked: Status, nodes: Mapping[str, Status | None], silent: Mapping[str,
     for name, reason in silent.items():
         console.print(f"[red]{name} does not answer[/red]: {escape(reason)}\n")
     console.print(groups_table(asked, nodes, wide=console.width >= 110))
+    for note in notes(asked):
+        console.print(note, markup=False, soft_wrap=True)
+
+
+def notes(asked: Status) -> list[str]:
+    """What is amiss with the places of groups, and what is being done about it."""
+    found = []
+    if crowded := [each["group"] for each in asked["placement"] if each["shares_zone"]]:
+        which = f"Groups {listing(crowded)} have" if crowded[1:] else f"Group {crowded[0]} has"
+        found.append(f"{which} two copies in one zone.")
+    groups, nodes = len(asked["placement"]), sum(not x["leaving"] for x in asked["members"])
+    if (enough := _nodes_used(groups * asked["replication"], nodes)) < nodes > asked["replication"]:
+        found.append(
+            f"With {counted(groups, 'group')}, {nodes} nodes hold about as many keys as {enough}:"
+            " only a new cluster with more groups uses all their memory."
+        )
+    if asked["move"]:
+        found.append(moves.sentence(asked["move"]))
+    if asked["waits_for"]:
+        found.append(f"Waiting: {asked['waits_for']}.")
+    return found
+
+
+def _nodes_used(replicas: int, nodes: int) -> int:
+    """The fewest nodes of which none has more replicas than the fullest of ``nodes``."""
+    return math.ceil(replicas / math.ceil(replicas / nodes)) if replicas and nodes else nodes
 
 
 def table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
@@ -169,20 +213,25 @@ def members_table(asked: Status, nodes: Mapping[str, Status | None]) -> Table:
     """A line for each member."""
     from rich.markup import escape
 
-    made = table("Members", ("member", "http", "state", "leads"), ("replicas", "keys", "memory"))
+    about = ["zone", "release"] if any(x["zone"] for x in asked["members"]) else ["release"]
+    left = ("member", "http", "state", *about, "leads")
+    made = table("Members", left, ("replicas", "keys", "memory"))
     for member in asked["members"]:
         name = member["id"]
         view, http = nodes[name], escape(member["http"])
-        led = [str(group["id"]) for group in asked["groups"] if group["leader"] == name]
-        leads = ", ".join(led) if len(led) <= 6 else f"{len(led)} groups"
+        led = [str(each["group"]) for each in asked["placement"] if each["leader"] == name]
+        leads = ", ".join(led) if len(led) <= 3 else f"{len(led)} groups"
+        state = _state(view) + (", leaving" if member["leaving"] else "")
+        told = [escape(member[each] or "-") for each in about]
         if view is None:
-            made.add_row(name, http, "[red]no answer[/red]", leads, "", "", "")
+            made.add_row(name, http, state, *told, leads)
             continue
         held = [group for group in view["groups"] if name in group["replicas"]]
         made.add_row(
             name,
             http,
-            _state(view),
+            state,
+            *told,
             leads or "-",
             str(len(held)),
             f"{sum(group['entries'] for group in held):,}",
@@ -191,24 +240,30 @@ def members_table(asked: Status, nodes: Mapping[str, Status | None]) -> Table:
     return made
 
 
-def _state(view: Status) -> str:
+def _state(view: Status | None) -> str:
+    if view is None:
+        return "[red]no answer[/red]"
     if not all(group.get("has_room", True) for group in view["groups"]):
         return "[red]disk full[/red]"
     return "[green]ready[/green]" if view["ready"] else "[yellow]not ready[/yellow]"
 
 
 def groups_table(asked: Status, nodes: Mapping[str, Status | None], *, wide: bool) -> Table:
-    """A line for each group, as its leader sees it when that answers."""
+    """A line for each group, as its leader sees it when that answers, else as some replica."""
     more = ("commit", "slots") if wide else ()
     right = ("term", *more, "keys", "memory", "evicted", "expired", "hit ratio")
     made = table("Groups", ("group", "leader", "replicas (lag)"), right)
-    for own in asked["groups"]:
-        group = _view_of(nodes.get(own["leader"] or ""), own["id"]) or own
+    for place in asked["placement"]:
+        number, leader, replicas = place["group"], place["leader"], place["replicas"]
+        lags = ", ".join(_lag(nodes.get(name), number, name) for name in replicas)
+        where = str(number), leader or "[red]none[/red]", lags
+        seen = (replica_of(nodes.get(name), number) for name in (leader, *replicas))
+        if (group := next(filter(None, seen), None)) is None:
+            made.add_row(*where)
+            continue
         reads = group["hits"] + group["misses"]
         made.add_row(
-            str(group["id"]),
-            group["leader"] or "[red]none[/red]",
-            ", ".join(_lag(nodes.get(name), group["id"], name) for name in group["replicas"]),
+            *where,
             str(group["term"]),
             *([f"{group['commit_index']:,}", f"{group['slots']:,}"] if wide else ()),
             f"{group['entries']:,}",
@@ -225,14 +280,15 @@ def _evicted(group: Status) -> str:
     return f"{group['evictions']:,}" + (f" ({early:,} before their time)" if early else "")
 
 
-def _view_of(view: Status | None, group: int) -> Status | None:
+def replica_of(view: Status | None, group: int) -> Status | None:
+    """The replica of ``group`` on the node whose status this is, if it has one."""
     found = (each for each in view["groups"] if each["id"] == group) if view else iter(())
     return next(found, None)
 
 
 def _lag(view: Status | None, group: int, name: str) -> str:
     """``n2 (17)``: the replica and how many entries it lags, when it does."""
-    own = _view_of(view, group)
+    own = replica_of(view, group)
     if own is None:
         return f"[red]{name} (?)[/red]"
     return f"{name} ({own['lag']:,})" if own["lag"] else name

@@ -298,9 +298,8 @@ class Controller:
         began, count, total = self._began or (now, 0, 0)
         self._began = began, count, total = began, max(count, len(copies)), max(total, left)
         seconds = round(left * (now - began) / (total - left), 1) if left < total else None
-        return MoveStatus(
-            move.group, leader, move.adds, move.drops, copied, size, len(copies), count, seconds
-        )
+        rest = len(copies), count, seconds, left
+        return MoveStatus(move.group, leader, move.adds, move.drops, copied, size, *rest)
 
     # -- removals
 

@@ -204,6 +204,8 @@ class MoveStatus(msgspec.Struct, frozen=True):
     moves: int
     seconds_left: float | None
     """For all of them, about; ``null`` until something was copied."""
+    bytes_left: int = 0
+    """For all of them."""
 
 
 class Plan(msgspec.Struct, array_like=True, frozen=True, tag=13):

@@ -146,6 +146,8 @@ class Overviews:
             budget_bytes=load.budget_bytes if load else 0,
             hits=load.hits if load else 0,
             misses=load.misses if load else 0,
+            zone=self._topology.members[name].zone or None,
+            leaving=self._topology.listed[name].leaving > 0,
         )
 
     def _group(self, group: int) -> GroupOverview:

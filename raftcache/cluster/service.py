@@ -100,6 +100,10 @@ class GroupStatus(msgspec.Struct, frozen=True):
     evictions_early: int
     """Evictions of entries that had a time to live which was not over."""
     expirations: int
+    last_term: int = 0
+    """The term of the entry at ``last_index``."""
+    recovering: bool = False
+    """Whether it has lost its state, and does not vote before it has it back."""
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
@@ -149,6 +153,8 @@ class NodeOverview(msgspec.Struct, frozen=True):
     budget_bytes: int
     hits: int
     misses: int
+    zone: str | None = None
+    leaving: bool = False
 
 
 class GroupOverview(msgspec.Struct, frozen=True):

@@ -176,6 +176,8 @@ class StatusPage:
             evictions=stats.evictions,
             evictions_early=stats.evictions_early,
             expirations=stats.expirations,
+            last_term=raft.log.last_term,
+            recovering=raft.recovery.active,
         )
 
 

@@ -8,6 +8,7 @@
 - ``worker``: a program in a process of its own.
 - ``process``: the limit of open files.
 - ``huge_pages``: memory pages of 2 MB.
+- ``levels``: how nodes of two releases work in one cluster.
 - ``counters``: what the metrics count.
 - ``buggify``: marks for the simulator.
 - ``logs``: how messages are logged.

@@ -35,6 +35,36 @@ ABOUT_NODES: Final = ("cluster", "overview", "health", "ready", "metrics", "open
 _Gauge = GaugeMetricFamily
 _Counter = CounterMetricFamily
 
+_CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] = (
+    ("members", "Members of the cluster, as this node knows them.", lambda s: len(s.members)),
+    ("level", "The level of releases at which the cluster works.", lambda s: s.level),
+    (
+        "moves_left",
+        "Moves of groups to other nodes that are left, with the one under way.",
+        lambda s: s.move.moves_left if s.move else 0,
+    ),
+    (
+        "move_bytes_left",
+        "Bytes that all these moves have still to copy.",
+        lambda s: s.move.bytes_left if s.move else 0,
+    ),
+    (
+        "move_seconds_left",
+        "About how long all these moves take; 0 until something was copied.",
+        lambda s: (s.move and s.move.seconds_left) or 0,
+    ),
+    (
+        "waiting",
+        "1 while groups should move and cannot; raftcache status says what they wait for.",
+        lambda s: s.waits_for is not None,
+    ),
+    (
+        "groups_sharing_zone",
+        "Groups that have two copies in one zone.",
+        lambda s: sum(each.shares_zone for each in s.placement),
+    ),
+)
+
 _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]], ...]] = (
     ("term", _Gauge, "Raft term of this replica.", lambda g: g.term),
     ("last_index", _Gauge, "Last index of this replica's log.", lambda g: g.last_index),
@@ -185,6 +215,8 @@ def _of_node(status: ClusterStatus) -> Iterable[Metric]:
         if not member.self:
             connected.add_metric([member.id], float(member.connected))
     yield connected
+    for name, text, read in _CLUSTER:
+        yield _Gauge(f"raftcache_cluster_{name}", text, value=read(status))
 
 
 def _of_status(status: ClusterStatus) -> Iterable[Metric]:

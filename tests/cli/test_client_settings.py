@@ -59,3 +59,15 @@ def test_a_file_with_other_things_in_it_is_named(text: str) -> None:
     client.NODE_SETTINGS.write_text(text)
     with pytest.raises(typer.BadParameter, match=r"node\.toml"):
         client.base_urls(None)
+
+
+def test_a_file_that_all_nodes_share_names_no_node() -> None:
+    client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', ""))
+    assert client.base_urls(None) == ["http://10.0.0.1:8001", "http://10.0.0.2:8001"]
+    assert password_given() == "known to members only"
+
+
+def test_a_node_that_has_joined_is_asked_before_the_members() -> None:
+    own = 'node = "n4"\naddress = "10.0.0.4:7001/10.0.0.4:8001"'
+    client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', own))
+    assert client.base_urls(None)[:2] == ["http://10.0.0.4:8001", "http://10.0.0.1:8001"]

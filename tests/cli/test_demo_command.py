@@ -146,7 +146,7 @@ def test_settings_in_the_environment_do_not_mislead_the_nodes() -> None:
     )
     assert done.returncode == 0, done.stderr
     groups = json.loads(done.stdout)["nodes"]["n1"]["groups"]
-    assert [group["policy"] for group in groups] == ["s3fifo"]
+    assert [group["policy"] for group in groups] == ["s3fifo"] * 6
 
 
 def test_a_port_that_is_taken_is_named() -> None:
@@ -232,19 +232,25 @@ def test_a_password_in_the_environment_is_the_nodes_and_the_clients() -> None:
     assert done.stderr.count(b"the cluster's password") == 1
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_what_the_demo_shows_can_be_pasted_from_a_narrow_terminal(
-    demo: Callable[..., subprocess.Popen[bytes]],
-) -> None:
-    """Lines are broken by the terminal only, if at all: what is copied is what was printed."""
-    process = demo("--nodes", "1", "--memory")
+def introduction(process: subprocess.Popen[bytes]) -> list[str]:
+    """The lines that a demo prints at its start."""
     assert process.stdout is not None
     lines: list[str] = []
     for line in iter(process.stdout.readline, b""):
         lines.append(line.decode().strip())
         if line.startswith(b"Ctrl-C"):
             break
-    pasted = lines[next(at for at, line in enumerate(lines) if line.startswith("Try")) + 2 : -3]
+    return lines
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+def test_what_the_demo_shows_can_be_pasted_from_a_narrow_terminal(
+    demo: Callable[..., subprocess.Popen[bytes]],
+) -> None:
+    """Lines are broken by the terminal only, if at all: what is copied is what was printed."""
+    process = demo("--nodes", "1", "--memory")
+    lines = introduction(process)
+    pasted = lines[next(at for at, line in enumerate(lines) if line.startswith("Try")) + 2 : -7]
     assert any(line.startswith("redis-cli -p ") for line in pasted)
     assert "/ui" in lines[-2]
     for line in pasted:
@@ -254,3 +260,27 @@ def test_what_the_demo_shows_can_be_pasted_from_a_narrow_terminal(
         done = subprocess.run(command, shell=True, capture_output=True, timeout=TIMEOUT_S)
         assert done.returncode == 0, (line, done.stderr)
         assert b"urn:raftcache:problem" not in done.stdout, (line, done.stdout)
+
+
+def test_the_node_that_the_demo_suggests_joins_it_and_is_started_with_the_next_demo(
+    demo: Callable[..., subprocess.Popen[bytes]], tmp_path: Path
+) -> None:
+    """It has all keys by then, since the first node has left."""
+    process = demo("--nodes", "1", "--groups", "2", "--data-dir", str(tmp_path))
+    (line,) = (line for line in introduction(process) if " serve " in line)
+    url = "http://" + line.partition("--address ")[2].split("/")[1]
+    config = ("--config", str(tmp_path / "cluster.toml"))
+    assert raftcache("set", "k", "v", *config).returncode == 0
+    with subprocess.Popen(f"exec {line}", shell=True, stderr=subprocess.PIPE) as node:
+        try:
+            assert raftcache("status", "--url", url, "--wait", "50").returncode == 0
+            left = raftcache("remove-node", "n1", "--fewer-copies", "--wait", "50", *config)
+            assert left.stdout.startswith(b"n1 holds 2 groups; the others have them already.")
+            assert left.returncode == 0, left.stderr
+            process.terminate()
+            process.wait(TIMEOUT_S)
+        finally:
+            node.terminate()
+        assert b"n2 is none of the members n1: joining their cluster" in node.communicate()[1]
+    again = raftcache(*DEMO, "--data-dir", str(tmp_path), "--run", SHELL + "raftcache get k")
+    assert again.stdout == b"v", again.stderr

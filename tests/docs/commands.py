@@ -22,8 +22,8 @@ def on(cluster: Cluster, text: str) -> str:
     ports |= {str(6379 + i): resp.rpartition(":")[2] for i, resp in enumerate(cluster.resp)}
     ports |= {str(11211 + i): at.rpartition(":")[2] for i, at in enumerate(cluster.memcached)}
     text = re.sub(r"\bredis-cli (?!-p)", "redis-cli -p 6379 ", text)
-    text = text.replace("http://10.0.0.1:", "http://127.0.0.1:")
-    return re.sub(r"\b(800[123]|63(?:79|80|81)|1121[123])\b", lambda found: ports[found[0]], text)
+    text = re.sub(r"http://10\.0\.0\.(\d):8001", r"http://127.0.0.1:800\1", text)
+    return re.sub(r"\b(800[1-4]|63(?:79|80|81)|1121[123])\b", lambda found: ports[found[0]], text)
 
 
 def quickly(command: str) -> str:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster
-from tests.docs.commands import run, run_python, workplace
+from raftcache.cli.local_cluster import Cluster, is_ready
+from tests.docs.commands import PYTHON, run, run_python, workplace
 from tests.docs.pages import PAGES, ROOT, blocks, read, shell_lines
 from tests.programs import program
+from tests.waiting import until
 
 ELSEWHERE = {
     "docker/README.md": "tests/docker/test_readme.py",
@@ -24,19 +29,36 @@ def pages_with(language: str) -> list[str]:
     return [page for page in PAGES if page not in ELSEWHERE and blocks(page, language)]
 
 
+@contextmanager
+def further_node(cluster: Cluster, line: str) -> Iterator[None]:
+    """Run what the demo prints for that; the page has the same flags."""
+    arguments = cluster.joining_arguments()
+    assert {*re.findall(r"--[\w-]+", line)} - {"--data-dir"} == {*arguments[1::2]}
+    assert f"--node {arguments[2]} " in line
+    with subprocess.Popen([PYTHON, "-m", "raftcache", *arguments]) as node:
+        try:
+            until(lambda: is_ready("http://" + arguments[4].split("/")[1]), "it has joined")
+            yield
+        finally:
+            node.kill()
+
+
 @pytest.mark.parametrize("page", pages_with("sh"))
 def test_every_command_ends_as_its_page_says(page: str, cluster: Cluster, tmp_path: Path) -> None:
     program("curl", "curl")
     program("redis-cli", "redis-tools")
     directory = workplace(tmp_path)
-    for line in shell_lines(page):
-        if line.startswith("docker "):
-            assert line.partition(" --")[0] in read("docker/README.md")
-        elif line == "kill -9 PID":
-            cluster.nodes[0].process.kill()
-            cluster.nodes[0].process.wait()
-        else:
-            run(cluster, line, directory)
+    with ExitStack() as terminals:
+        for line in shell_lines(page):
+            if line.startswith("docker "):
+                assert line.partition(" --")[0] in read("docker/README.md")
+            elif line == "kill -9 PID":
+                cluster.nodes[0].process.kill()
+                cluster.nodes[0].process.wait()
+            elif line.startswith(".venv/bin/raftcache serve "):
+                terminals.enter_context(further_node(cluster, line))
+            else:
+                run(cluster, line, directory)
 
 
 @pytest.mark.parametrize("page", pages_with("python"))

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
-from tests.docs.commands import run, run_python
+from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
+from tests.docs.commands import on, run, run_python
 from tests.docs.pages import ROOT, blocks, read, shell_lines
 from tests.waiting import LIMIT_S, until
 
@@ -57,7 +57,7 @@ def type_line(nodes: Cluster, line: str, chosen: Sequence[int], directory: Path)
             subprocess.run(command, shell=True, check=True)
     else:
         if line.startswith("raftcache force-recovery "):
-            url = nodes.urls[0]
+            url = on(nodes, next(word for word in line.split() if "://" in word))
             until(lambda: cluster_status(url) is not None, "the service has started")
         run(nodes, line, directory)
 
@@ -72,9 +72,19 @@ def type_section(nodes: Cluster, heading: str, directory: Path) -> None:
         turns: Sequence[Sequence[int]] = [everybody if "every node" in where else everybody[:1]]
         if "one after the other" in where:
             turns = [[position] for position in everybody]
+        elif named := re.match(r"On (n\d)", where):
+            turns = [[int(named[1][1:]) - 1]]
         for chosen in turns:
             for line in lines.splitlines():
-                type_line(nodes, line, chosen, directory)
+                if "the new machine" in where and line == "systemctl start raftcache":
+                    until_ready(nodes.add_node().url)
+                    assert f"On {nodes.names[-1]}," in where
+                else:
+                    type_line(nodes, line, chosen, directory)
+
+
+def until_ready(url: str) -> None:
+    until(lambda: is_ready(url), f"{url} is ready")
 
 
 def test_monitoring(cluster: Cluster, tmp_path: Path) -> None:
@@ -99,6 +109,42 @@ def test_a_backup_brings_back_what_was_there(nodes: Cluster, tmp_path: Path) -> 
     client(nodes).flushall()
     type_section(nodes, "Restore", tmp_path)
     assert {key: client(nodes, 1).get(key) for key in keys} == keys
+
+
+def test_a_cluster_grows_shrinks_and_goes_on_without_dead_nodes(tmp_path: Path) -> None:
+    """Also: n2, which was removed, joins again when it is started again."""
+    keys = {f"key-{i}": b"%d" % i for i in range(100)}
+
+    def members_and_copies() -> tuple[list[str], set[int]]:
+        """As n4 has them, which has to find all keys."""
+        status = cluster_status(nodes.urls[3])
+        assert status is not None
+        assert client(nodes, 3).mget(keys) == [*keys.values()]
+        members = sorted(member["id"] for member in status["members"])
+        return members, {len(group["replicas"]) for group in status["placement"]}
+
+    def dies(position: int) -> None:
+        nodes.nodes[position].process.kill()
+        nodes.nodes[position].process.wait()
+
+    with Cluster(Plan(port=0, directory=tmp_path / "data")) as nodes:
+        nodes.wait_until_ready()
+        for key, value in keys.items():
+            client(nodes).set(key, value)
+        type_section(nodes, "Grow", tmp_path)
+        assert members_and_copies() == (["n1", "n2", "n3", "n4"], {3})
+        assert len(applied(nodes.urls[3])) == 4
+        type_section(nodes, "Shrink", tmp_path)
+        assert members_and_copies() == (["n1", "n3", "n4"], {3})
+        dies(2)
+        nodes.restart(1)
+        until_ready(nodes.urls[1])
+        type_section(nodes, "Replace a node", tmp_path)
+        assert members_and_copies() == (["n1", "n2", "n4", "n5"], {3})
+        dies(0)
+        dies(1)
+        type_section(nodes, "When a majority is lost for good", tmp_path)
+        assert members_and_copies() == (["n4", "n5"], {2})
 
 
 def applied(url: str) -> tuple[int, ...]:

@@ -1,5 +1,6 @@
-"""The page at ``/ui``, which asks ``/v1/cluster/overview`` every two seconds. Its parts are in the
-folder ``ui``; it loads nothing else, and a browser runs no other script and no other style."""
+"""The page at ``/ui``, which asks ``/v1/cluster/overview`` every two seconds, and more often while
+groups move. Its parts are in the folder ``ui``; it loads nothing else, and a browser runs no other
+script and no other style."""
 
 from __future__ import annotations
 

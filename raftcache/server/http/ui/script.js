@@ -42,7 +42,7 @@ const reason = async answer =>
 
 // -- how the cluster is
 
-function judge({nodes, groups}) {
+function judge({node: here, nodes, groups}) {
   const down = nodes.filter(node => !node.connected).map(node => node.id);
   const late = nodes.filter(node => node.not_ready);
   const lost = groups.filter(group => group.leader === null);
@@ -50,6 +50,10 @@ function judge({nodes, groups}) {
   const spare = Math.min(...groups.map(({replicas}) =>
     replicas.filter(id => !down.includes(id)).length - Math.floor(replicas.length / 2) - 1));
   const why = late.length ? `${late[0].id} says: ${late[0].not_ready}.` : "";
+  if (!nodes.some(node => node.id === here)) {
+    return ["warn", `${here} is no member.`,
+      "It is joining, or was removed. Ask another node: click on it."];
+  }
   if (lost.length) {
     return ["bad",
       `${lost.length === groups.length ? "Keys" : "Some keys"} cannot be read or written.`,
@@ -151,19 +155,45 @@ const cell = (name, tag = "div", className = "") => {
   return cells.get(name);
 };
 
+// Leaves `parent` with just these children, and moves none that is there already.
+function arrange(parent, children) {
+  for (const child of [...parent.children]) if (!children.includes(child)) child.remove();
+  parent.append(...children.filter(child => !child.parentNode));
+}
+
+function move({move, waits_for}) {
+  byId("move").hidden = !move && !waits_for;
+  const bar = byId("copied").parentNode;
+  bar.hidden = !move;
+  if (!move) return put(byId("moving"), waits_for ? `Waiting: ${waits_for}.` : "");
+  const {group, leader, adds, drops, copied_bytes, bytes, moves_left, moves, seconds_left} = move;
+  const now = adds
+    ? `${adds} gets group ${group}${leader ? " from " + leader : ""}: ${part(copied_bytes, bytes)}`
+    : `Group ${group} ${drops ? "leaves " + drops : "gets another preferred leader"}`;
+  put(byId("moving"), `${now}. ${moves_left} of ${count(moves, "move")}` +
+    ` ${moves_left === 1 ? "is" : "are"} left` +
+    (seconds_left ? `, about ${duration(Math.ceil(seconds_left))}.` : "."));
+  const done = Math.round(100 * (moves - moves_left + copied_bytes / (bytes || 1)) / moves);
+  bar.ariaValueNow = done;
+  byId("copied").style.width = done + "%";
+}
+
 function nodes({node: here, nodes, groups}) {
-  for (const {id, http} of nodes) {
+  for (const {id} of nodes) {
     if (cells.has(id)) continue;
-    const name = id === here ? id : make("a", {href: `http://${http}/ui`}, id);
-    byId("nodes").append(make("li", {className: "card"},
-      make("h3", {}, name, " ", cell(id, "span")), cell(id + " asked"), cell(id + " clients"),
-      cell(id + " leads"), cell(id + " memory"),
-      make("div", {className: "bar", ariaHidden: "true"}, cell(id + " bar"))));
+    cell(id + " card", "li", "card").append(
+      make("h3", {}, cell(id + " link", "a"), " ", cell(id, "span")), cell(id + " zone"),
+      cell(id + " asked"), cell(id + " clients"), cell(id + " leads"), cell(id + " memory"),
+      make("div", {className: "bar", ariaHidden: "true"}, cell(id + " bar")));
   }
+  arrange(byId("nodes"), nodes.map(({id}) => cells.get(id + " card")));
   for (const node of nodes) {
     const tell = (name, text) => put(cells.get(`${node.id} ${name}`), text);
     const [word, kind] = !node.connected ? ["does not answer", "down"]
-      : node.not_ready ? ["not ready", "late"] : ["up", "up"];
+      : node.leaving ? ["leaving", "late"] : node.not_ready ? ["not ready", "late"] : ["up", "up"];
+    tell("link", node.id);
+    if (node.id !== here) cells.get(node.id + " link").href = `http://${node.http}/ui`;
+    tell("zone", node.zone ? `in zone ${node.zone}` : "");
     put(cells.get(node.id), word);
     cells.get(node.id).className = kind;
     const led = groups.filter(group => group.leader === node.id).map(group => group.id);
@@ -173,46 +203,47 @@ function nodes({node: here, nodes, groups}) {
     tell("leads", !up ? "" : !led.length ? "leads no group"
       : led.length > 6 ? `leads ${led.length} groups`
       : `leads group${led.length > 1 ? "s" : ""} ${list(led)}`);
-    tell("memory", up ? `memory ${part(node.bytes, node.budget_bytes)}` : "");
+    tell("memory", !up ? "" : !node.budget_bytes ? "holds no group"
+      : `memory ${part(node.bytes, node.budget_bytes)}`);
     cells.get(node.id + " bar").parentNode.hidden = !up;
     cells.get(node.id + " bar").style.width = 100 * node.bytes / (node.budget_bytes || 1) + "%";
   }
 }
 
-function groups({nodes, groups}) {
+function groups({nodes, groups, move}) {
   const sum = (all, name) => all.reduce((total, each) => total + each[name], 0);
   const hits = sum(nodes, "hits"), reads = hits + sum(nodes, "misses");
   put(byId("stored"), count(sum(groups, "entries"), "key") + ". " + (reads
     ? `${(100 * hits / reads).toFixed(1)} % of all reads found theirs.` : ""));
-  const copies = groups[0].replicas.length;
+  const copies = Math.min(...groups.map(({replicas}) => replicas.length));
   put(byId("explained"), (groups.length === 1 ? "All keys are in one group. "
     : `The keys are spread over ${groups.length} groups. `) + (copies > 1
     ? `Each group has a copy on ${copies} nodes. All its writes go through one of them, its leader` +
       " (coloured). When that fails, another takes over by itself. Click on one to make it the leader."
     : "There is one copy of each."));
-  for (const {id, replicas} of groups) {
+  for (const {id} of groups) {
     const row = "group " + id;
     if (cells.has(row + " keys")) continue;
-    const places = make("td");
-    for (const node of replicas) {
-      const button = cell(`${row} on ${node}`, "button");
-      button.append(node);
-      button.onclick = () => handOver(id, node);
-      places.append(button);
-    }
-    byId("groups").append(make("tr", {}, make("td", {}, id), places,
+    byId("groups").append(make("tr", {}, make("td", {}, id), cell(row + " places", "td"),
       cell(row + " keys", "td"), cell(row + " memory", "td"), cell(row + " evicted", "td")));
   }
   const up = nodes.filter(node => node.connected && !node.not_ready).map(node => node.id);
   for (const group of groups) {
     const row = "group " + group.id;
-    for (const node of group.replicas) {
-      const button = cells.get(`${row} on ${node}`), leads = node === group.leader;
+    const coming = move?.group === group.id && move.adds && !group.replicas.includes(move.adds)
+      ? [move.adds] : [];
+    arrange(cells.get(row + " places"), [...group.replicas, ...coming].map(node => {
+      const button = cells.get(`${row} on ${node}`) ?? cell(`${row} on ${node}`, "button");
+      const leads = node === group.leader, comes = coming.includes(node);
+      put(button, node);
+      button.onclick = () => handOver(group.id, node);
+      button.className = comes ? "coming" : "";
       button.ariaPressed = leads;
       button.ariaLabel = leads ? `${node} leads group ${group.id}`
-        : `Make ${node} the leader of group ${group.id}`;
-      button.disabled = !leads && (!up.includes(node) || !group.leader);
-    }
+        : comes ? `${node} gets group ${group.id}` : `Make ${node} the leader of group ${group.id}`;
+      button.disabled = comes || (!leads && (!up.includes(node) || !group.leader));
+      return button;
+    }));
     put(cells.get(row + " keys"), whole(group.entries));
     put(cells.get(row + " memory"), part(group.bytes, group.budget_bytes));
     put(cells.get(row + " evicted"), whole(group.evictions));
@@ -333,12 +364,13 @@ async function look() {
     put(byId("cluster"), last.cluster === "raftcache" ? "" : last.cluster);
     document.title = `${state[0] === "good" ? "" : "⚠ "}raftcache ${last.cluster}`;
     put(byId("seen"), `As ${last.node} sees it, version ${last.version}.`);
+    move(last);
     charts(last);
     nodes(last);
     groups(last);
   } catch (error) {
     document.body.className = "old";
-    if (last) {
+    if (last && cells.has(last.node)) {
       put(cells.get(last.node), "does not answer");
       cells.get(last.node).className = "down";
     }
@@ -353,6 +385,6 @@ async function look() {
 (async () => {
   for (;;) {
     await look();
-    await new Promise(resolve => setTimeout(resolve, 2000));
+    await new Promise(resolve => setTimeout(resolve, last?.move ? 500 : 2000));
   }
 })();
