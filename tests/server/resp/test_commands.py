@@ -67,7 +67,7 @@ async def test_the_layout_that_is_kept_is_that_of_now(
 ) -> None:
     """One node has all slots, whichever groups they are of; while nobody leads, clients
     should ask another node."""
-    everything = b"*1\r\n*3\r\n:0\r\n:16383\r\n*4\r\n$9\r\n127.0.0.1\r\n:2\r\n$40\r\n"
+    everything = b"*1\r\n*3\r\n:0\r\n:16383\r\n*4\r\n$9\r\n127.0.0.1\r\n:%d\r\n" % served.port
     assert (await served.ask("CLUSTER", "SLOTS")).startswith(everything)
     with monkeypatch.context() as nobody:
         nobody.setattr(served.node, "advertised_leader", lambda group: None)
