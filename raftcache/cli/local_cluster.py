@@ -169,7 +169,8 @@ class Cluster:
         write_private(self.shared_config, settings_toml(password | self._settings, self._members))
         for name, _, *addresses in self._members:
             # These nodes are all that there is, so no running cluster will call them.
-            self._start_node(name, addresses, {}, "--founding-delay=0")
+            # No flag, which an earlier version in a benchmark would refuse.
+            self._start_node(name, addresses, {}, RAFTCACHE_FOUNDING_DELAY="0")
         for name in _with_data(self.directory) if earlier else ():
             if name not in self.names:
                 self.add_node(name=name)
@@ -197,7 +198,7 @@ class Cluster:
         return ["serve", "--node", name, "--address", address, "--config", config, *where]
 
     def _start_node(
-        self, name: str, addresses: Sequence[str], own: Mapping[str, object], *flags: str
+        self, name: str, addresses: Sequence[str], own: Mapping[str, object], **variables: str
     ) -> Process:
         where = {} if self.memory else {"data_dir": str(self.directory / name)}
         settings = {"node": name, **where, **self._settings, **own}
@@ -205,7 +206,9 @@ class Cluster:
         config = self.directory / f"{name}.toml"
         write_private(config, settings_toml(settings, self._members))
         http, resp, memcached = addresses
-        self.nodes.append(self._launch(name, f"http://{http}", resp, memcached, config, *flags))
+        self.nodes.append(
+            self._launch(name, f"http://{http}", resp, memcached, config, **variables)
+        )
         return self.nodes[-1]
 
     def _resp_ports(self, count: int) -> list[int]:
@@ -225,15 +228,15 @@ class Cluster:
             return free_ports(count)
 
     def _launch(
-        self, name: str, url: str, resp: str, memcached: str, config: Path, *flags: str
+        self, name: str, url: str, resp: str, memcached: str, config: Path, **variables: str
     ) -> Process:
         ours = {f"RAFTCACHE_{setting.upper()}" for setting in _OWN | self._plan.settings.keys()}
         environment = {name: value for name, value in os.environ.items() if name not in ours}
-        environment |= self._plan.environment
+        environment |= variables | self._plan.environment
         log = self.directory / f"{name}.log"
         with log.open("ab") as output:
             process = subprocess.Popen(
-                serve_command(config, "--until-stdin-closes", *flags),
+                serve_command(config, "--until-stdin-closes"),
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
@@ -294,7 +297,8 @@ class Cluster:
             self._check(deadline)
         while True:
             status = cluster_status(self.urls[0])
-            if status is not None and all(group["leader"] for group in status["placement"]):
+            # Benchmarks also run earlier versions, which tell only of a node's own groups.
+            if status and all(x["leader"] for x in status.get("placement", status["groups"])):
                 self.keep = False
                 return status
             self._check(deadline)
