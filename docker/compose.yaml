@@ -27,7 +27,8 @@ x-environment: &environment
     n3=n3.peers:7000/n3:8000/n3:6379,
     n4=n4.peers:7000/n4:8000/n4:6379,
     n5=n5.peers:7000/n5:8000/n5:6379
-  RAFTCACHE_GROUPS: ${RAFTCACHE_GROUPS:-8}
+  # 27 replicas: at most 6 on each of five nodes, 5 on each of six, 4 on each of seven.
+  RAFTCACHE_GROUPS: ${RAFTCACHE_GROUPS:-9}
   RAFTCACHE_REPLICATION: ${RAFTCACHE_REPLICATION:-3}
   RAFTCACHE_MAX_MEMORY: 256mb
   # Peers are reached from the network "peers" only. Where others can get into it, set your own.
@@ -92,6 +93,20 @@ services:
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}5:6379"
     networks: { clients: {}, peers: { aliases: [n5.peers] } }
     volumes: ["n5:/data"]
+
+  # docker compose up --detach --scale more=2
+  # Each is called as its host, and joins the five. A container that is scaled down never comes
+  # back, so it hands its groups over before it stops.
+  more:
+    <<: *node
+    pull_policy: never
+    scale: 0
+    # So `docker compose down` stops these first, while the five can still take their groups.
+    depends_on: [n1, n2, n3, n4, n5]
+    environment: { <<: *environment, RAFTCACHE_LEAVE_ON_STOP: "true" }
+    # The settings recovery_grace and shutdown_grace, and a little.
+    stop_grace_period: 45s
+    networks: { clients: { aliases: [more.clients] }, peers: {} }
 
   # docker compose --profile monitoring up
   prometheus:

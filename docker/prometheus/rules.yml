@@ -50,6 +50,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} takes no more of group {{ $labels.group }}"
           description: "It is full, or fails. When a majority of the group's nodes says so, writes are refused."
 
+      - alert: RaftcacheClusterWaits
+        expr: max(raftcache_cluster_waiting) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Groups should move to other nodes, and cannot"
+          description: "A node is leaving or lost, or copies are missing. raftcache status says what the cluster waits for."
+
       - alert: RaftcacheElections
         expr: sum by (group) (increase(raftcache_group_elections_total[10m])) > 10
         labels: { severity: warning }

@@ -10,6 +10,7 @@ tests:
     input_series:
       - { series: 'up{job="raftcache", instance="n1"}', values: "1x40" }
       - { series: 'raftcache_ready{instance="n1"}', values: "1x40" }
+      - { series: 'raftcache_cluster_waiting{instance="n1"}', values: "0x30 1x10" }
       - { series: 'raftcache_group_is_leader{instance="n1", group="0"}', values: "1x40" }
       - { series: 'raftcache_group_is_leader{instance="n2", group="0"}', values: "0x40" }
       - { series: 'raftcache_group_has_room{instance="n1", group="0"}', values: "1x40" }
@@ -30,10 +31,25 @@ tests:
       - { eval_time: 3m, alertname: RaftcacheTwoLeaders }
       - { eval_time: 3m, alertname: RaftcacheReplicaLags }
       - { eval_time: 3m, alertname: RaftcacheDiskFull }
+      - { eval_time: 3m, alertname: RaftcacheClusterWaits }
       - { eval_time: 3m, alertname: RaftcacheElections }
       - { eval_time: 3m, alertname: RaftcacheUnknownOutcomes }
       - { eval_time: 3m, alertname: RaftcacheServerErrors }
       - { eval_time: 3m, alertname: RaftcacheWrongPasswords }
+
+  - name: a lost node's groups find no other place
+    interval: 5s
+    input_series:
+      - { series: 'raftcache_cluster_waiting{instance="n1"}', values: "0x5 1x40" }
+      - { series: 'raftcache_cluster_waiting{instance="n2"}', values: "0x5 1x40" }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RaftcacheClusterWaits
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "Groups should move to other nodes, and cannot"
+              description: "A node is leaving or lost, or copies are missing. raftcache status says what the cluster waits for."
 
   - name: a node dies, and takes a group's leader with it
     interval: 5s

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -24,8 +25,9 @@ from tests.waiting import until
 ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "docker" / "compose.yaml"
 NODES = ("n1", "n2", "n3", "n4", "n5")
+GROUPS = 9
 _OWN_NETWORK = "services: {n1: {build: {network: host}}}\n"
-_OFTEN = "".join(f"  {node}: {{healthcheck: {{interval: 2s}}}}\n" for node in NODES)
+_OFTEN = "".join(f"  {node}: {{healthcheck: {{interval: 2s}}}}\n" for node in (*NODES, "more"))
 """Tests wait for a health check again and again: it comes more often than the image says."""
 _SETTINGS = ("index-url", "extra-index-url", "trusted-host")
 
@@ -112,6 +114,15 @@ class Cluster:
         groups = {group["id"]: group["leader"] for group in self.status(asked)["groups"]}
         leader: str | None = groups.get(key_group)
         return leader
+
+    def hosted(self) -> Counter[str]:
+        """The number of groups on each member; none while groups move or wait."""
+        status = self.status("n1")
+        if status["move"] or status["waits_for"]:
+            return Counter()
+        counts = Counter({member["id"]: 0 for member in status["members"]})
+        counts.update(node for group in status["placement"] for node in group["replicas"])
+        return counts
 
     def wait_until_ready(self, *nodes: str) -> None:
         """Wait until these nodes (default: all) are ready."""

@@ -11,7 +11,7 @@ import redis
 
 from jepsen_like.checkers.linearizability import Verdict, check
 from raftcache.cluster.slots import SlotMap
-from tests.docker.cluster import NODES, Cluster, until
+from tests.docker.cluster import GROUPS, NODES, Cluster, until
 from tests.docker.workload import Load
 
 pytestmark = pytest.mark.docker
@@ -19,7 +19,7 @@ FAULT_S = 3.0
 MIB = 1024 * 1024
 
 
-def test_five_healthy_nodes_hold_eight_groups_three_times(cluster: Cluster) -> None:
+def test_five_healthy_nodes_hold_nine_groups_three_times(cluster: Cluster) -> None:
     for node in NODES:
         assert cluster.inspect(node)["State"]["Health"]["Status"] == "healthy"
         status = cluster.status(node)
@@ -28,7 +28,7 @@ def test_five_healthy_nodes_hold_eight_groups_three_times(cluster: Cluster) -> N
     replicas = {
         group["id"]: group["replicas"] for node in NODES for group in cluster.status(node)["groups"]
     }
-    assert sorted(replicas) == list(range(8))
+    assert sorted(replicas) == list(range(GROUPS))
     assert all(len(nodes) == 3 for nodes in replicas.values())
     assert "ready" in cluster.exec("n4", "raftcache", "status")
 
@@ -123,7 +123,7 @@ def health(cluster: Cluster, node: str) -> str:
 
 def key_of(group: int) -> str:
     """A key of the group, by the placement that the compose file asks for."""
-    slots = SlotMap(8)
+    slots = SlotMap(GROUPS)
     return next(key for key in map(str, range(10_000)) if slots.group_of(key.encode()) == group)
 
 
@@ -143,7 +143,7 @@ def key_led_by(cluster: Cluster, node: str) -> str:
 def until_all_groups_work(cluster: Cluster, *nodes: str) -> None:
     """Wait until a write and a read of each group succeed through each of these nodes."""
     for node in nodes:
-        for group in range(8):
+        for group in range(GROUPS):
             path = f"/v1/keys/%7B{key_of(group)}%7D-{node}?timeout=2s"
             until(
                 lambda n=node, p=path: cluster.request("PUT", n, p, "x")[0] in (200, 201),

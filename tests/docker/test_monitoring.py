@@ -83,7 +83,10 @@ def test_all_nodes_of_the_compose_file_are_scraped_where_they_listen() -> None:
     (job,) = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = job["static_configs"]
     nodes = [name for name, service in COMPOSE["services"].items() if "profiles" not in service]
-    assert targets["targets"] == [f"{node}:8000" for node in nodes]
+    assert targets["targets"] == [f"{node}:8000" for node in nodes if node != "more"]
+    (more,) = job["dns_sd_configs"]
+    assert more["names"] == COMPOSE["services"]["more"]["networks"]["clients"]["aliases"]
+    assert (more["type"], more["port"]) == ("A", 8000)
 
 
 def test_nothing_of_the_monitoring_starts_unless_asked_for() -> None:
@@ -186,7 +189,7 @@ def prometheus(cluster: Cluster, directory: Path) -> Iterator[str]:
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["rule_files"] = [str(PROMETHEUS / "rules.yml")]
     (job,) = config["scrape_configs"]
-    del job["relabel_configs"]
+    del job["relabel_configs"], job["dns_sd_configs"]
     (directory / "password").touch()
     job["basic_auth"]["password_file"] = str(directory / "password")
     job["static_configs"] = [

@@ -26,7 +26,7 @@ USER 65534:65534
 without rights who owns the data."""
 
 
-def test_it_says_the_password_that_the_nodes_have(cluster: Cluster, tmp_path: Path) -> None:
+def test_it_finds_all_nodes_and_says_their_password(cluster: Cluster, tmp_path: Path) -> None:
     shutil.copy(program("prometheus", "prometheus"), tmp_path / "prometheus")
     (tmp_path / "data").mkdir()
     (tmp_path / "Dockerfile").write_text(IMAGE.format(base=cluster.environment["RAFTCACHE_BASE"]))
@@ -44,7 +44,8 @@ def test_it_says_the_password_that_the_nodes_have(cluster: Cluster, tmp_path: Pa
         # The other nodes have none, and take no notice of it.
         cluster.engine.docker(*up, "n5", "prometheus", more=environment)
         assert cluster.get("n5", "/v1/cluster")[0] != 200
-        until(lambda: healths(port) == ["up"] * len(NODES), "all nodes are scraped")
+        cluster.engine.docker(*up, "--scale", "more=1", "more", more=environment)
+        until(lambda: healths(port) == ["up"] * (len(NODES) + 1), "all nodes are scraped")
     finally:
         command = ("compose", "--profile", "monitoring", "rm", "--stop", "--force", "prometheus")
         cluster.engine.docker(*command, more=environment)

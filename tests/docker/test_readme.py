@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.docker.cluster import COMPOSE, ROOT, Cluster
+from tests.docker.cluster import COMPOSE, GROUPS, NODES, ROOT, Cluster, until
 from tests.docker.test_cluster import judge
 from tests.docker.workload import Load
 from tests.docs.pages import check, expected_end, shell_lines, showing_status
@@ -23,22 +23,40 @@ def test_the_walk_works_while_clients_go_on(cluster: Cluster) -> None:
         for section in UNDER_LOAD:
             assert len(shell_lines(PAGE, section)) >= 3
             type_lines(cluster, section)
+        grow_and_shrink(cluster)
     judge(load)
     assert all(cluster.inspect(node)["Id"] != was for node, was in before.items())
+
+
+def grow_and_shrink(cluster: Cluster) -> None:
+    def budget() -> int:
+        return int(min(group["budget_bytes"] for group in cluster.status("n1")["groups"]))
+
+    lines, of_five = shell_lines(PAGE, "Grow and shrink"), budget()
+    assert type_each(cluster, lines[:3]).rstrip().endswith("bye")
+    until(lambda: sorted(cluster.hosted().values()) == [3] + [4] * 6, "seven nodes share all")
+    until(lambda: budget() >= 1.49 * of_five, "the groups have more memory")
+    type_each(cluster, lines[3:])
+    until(lambda: sorted(cluster.hosted()) == list(NODES), "the five are alone")
+    assert cluster.hosted().total() == 3 * GROUPS
 
 
 def test_more_replicas_answer_stale_reads_on_their_own(cluster: Cluster) -> None:
     printed = type_lines(cluster, "More reads")
     counts = re.findall(r"forwarded_operations_total\{group=\"\d\"\} (\S+)", printed)
-    assert len(counts) == 8
+    assert len(counts) == GROUPS
     assert set(counts) == {"0.0"}
     cluster.compose("up", "--detach", "--wait")
 
 
 def type_lines(cluster: Cluster, section: str) -> str:
     """Run a section's lines, which have to end as they say. Returns all that was printed."""
+    return type_each(cluster, shell_lines(PAGE, section))
+
+
+def type_each(cluster: Cluster, lines: list[str]) -> str:
     printed = ""
-    for line in shell_lines(PAGE, section):
+    for line in lines:
         command, _ = expected_end(line)
         if command.startswith("export COMPOSE_FILE="):
             assert command.endswith(str(COMPOSE.relative_to(ROOT)))
