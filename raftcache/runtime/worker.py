@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import socket
 import subprocess
 import sys
@@ -103,6 +104,9 @@ class ProcessWorker:
     def _start(self) -> None:
         self._socket, other = socket.socketpair()
         self._socket.setblocking(False)
+        # systemd and terminals send these to all processes of a node, which still needs this one
+        # while it stops. The process inherits that they are blocked.
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT))
         try:
             with other:
                 self.process = subprocess.Popen(
@@ -114,6 +118,8 @@ class ProcessWorker:
         except OSError:
             self._socket.close()
             raise
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
         self._loop.add_reader(self._socket, self._read)
         self._kill_after(START_S, "the process starts")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -75,6 +76,18 @@ async def test_hostile_scripts_are_stopped(lua: Lua, source: str) -> None:
         told = b"!" + str(error).encode()
     assert told.startswith(b"!"), told[:200]
     assert await lua.run("return #ARGV[1]", BIG) == b":1000000\r\n"
+
+
+async def test_a_signal_to_all_processes_of_a_node_ends_no_script(lua: Lua) -> None:
+    """As from ``systemctl restart``, also while the process starts."""
+    for _ in range(2):
+        running = asyncio.ensure_future(lua.run("return 1"))
+        await asyncio.sleep(0)
+        assert lua.worker.process is not None
+        lua.worker.process.send_signal(signal.SIGTERM)
+        lua.worker.process.send_signal(signal.SIGINT)
+        assert await running == b":1\r\n"
+    assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
 
 async def test_deep_and_wide_values_are_an_error_or_a_reply(lua: Lua) -> None:
