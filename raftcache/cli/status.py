@@ -251,7 +251,8 @@ def _state(view: Status | None) -> str:
 def groups_table(asked: Status, nodes: Mapping[str, Status | None], *, wide: bool) -> Table:
     """A line for each group, as its leader sees it when that answers, else as some replica."""
     more = ("commit", "slots") if wide else ()
-    right = ("term", *more, "keys", "memory", "evicted", "expired", "hit ratio")
+    gone = ("evicted", "expired") if wide else ("evicted",)
+    right = ("term", *more, "keys", "memory", *gone, "hit ratio")
     made = table("Groups", ("group", "leader", "replicas (lag)"), right)
     for place in asked["placement"]:
         number, leader, replicas = place["group"], place["leader"], place["replicas"]
@@ -269,7 +270,7 @@ def groups_table(asked: Status, nodes: Mapping[str, Status | None], *, wide: boo
             f"{group['entries']:,}",
             f"{percent(group['bytes'], group['budget_bytes'])} of {size(group['budget_bytes'])}",
             _evicted(group),
-            f"{group['expirations']:,}",
+            *([f"{group['expirations']:,}"] if wide else ()),
             percent(group["hits"], reads),
         )
     return made

@@ -37,7 +37,7 @@ def test_wrong_settings_exit_2_with_a_line_for_each(tmp_path: Path) -> None:
     lines = done.stderr.decode().splitlines()
     assert done.returncode == 2
     assert done.stdout == b""
-    for start in ("groups: '0'", "policy: 'mru'", "max_memory: 'lots'", "node: not given"):
+    for start in ("groups: '0'", "policy: 'mru'", "max_memory: 'lots'", "members: not given"):
         assert any(line.startswith(f"raftcache serve: {start}") for line in lines), (start, lines)
     assert all(line.startswith("raftcache serve: ") for line in lines)
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus
+from raftcache.cluster.messages import MoveStatus
+from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus, Placement
 from raftcache.runtime.counters import SECONDS, GroupMetrics, Histogram
 from raftcache.server.metrics import Metrics
 
@@ -84,6 +86,21 @@ def test_the_state_of_each_group_is_read_at_scrape_time() -> None:
     assert value(families, "raftcache_group_is_leader", group="0") == 1
     assert value(families, "raftcache_group_is_leader", group="1") == 0
     assert value(families, "raftcache_member_connected", member="n2") == 0
+
+
+def test_members_and_moves_are_shown() -> None:
+    names = "members level moves_left move_bytes_left move_seconds_left waiting groups_sharing_zone"
+
+    def shown(status: ClusterStatus) -> list[float]:
+        families = scraped(Metrics(lambda: status, {}))
+        return [value(families, f"raftcache_cluster_{name}") for name in names.split()]
+
+    calm = replace(cluster_status(), level=5)
+    move = MoveStatus(1, "n1", "n2", None, 60, 170, 3, 4, 8.5, 450)
+    crowded = (Placement(0, ("n1", "n2"), "n1", 0, True),)
+    assert shown(calm) == [2, 5, 0, 0, 0, 0, 0]
+    assert shown(replace(calm, move=move)) == [2, 5, 3, 450, 8.5, 0, 0]
+    assert shown(replace(calm, waits_for="a leader", placement=crowded)) == [2, 5, 0, 0, 0, 1, 1]
 
 
 def test_a_group_without_leader_shows_none() -> None:
