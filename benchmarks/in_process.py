@@ -69,9 +69,9 @@ class Pipe:
         self._loop = asyncio.get_running_loop()
 
     def write(self, data: bytes) -> None:
-        assert self.other is not None
-        Pipe.frames += 1
-        self._loop.call_soon(self.other._protocol.data_received, data)
+        if self.other is not None:
+            Pipe.frames += 1
+            self._loop.call_soon(self.other._protocol.data_received, data)
 
     def writelines(self, parts: Iterable[bytes]) -> None:
         self.write(b"".join(parts))
@@ -79,8 +79,14 @@ class Pipe:
     def set_write_buffer_limits(self, high: int) -> None:
         """Ignored: the buffer never fills."""
 
+    def get_extra_info(self, name: str) -> None:
+        """There is no socket, and no address."""
+
     def close(self) -> None:
-        """Ignored: connections last as long as the process."""
+        """Close both ends, as nodes do that have dialed each other at once."""
+        for end in (self, self.other) if self.other is not None else ():
+            end.other = None
+            self._loop.call_soon(end._protocol.connection_lost, None)
 
     abort = close
 
@@ -165,7 +171,7 @@ def lag(nodes: Iterable[Node]) -> int:
     """Number of entries that some replicas have not applied yet. That work would disturb the
     measurement."""
     return sum(
-        max(replica.raft.last_index for replica in replicas) - replica.raft.applied_index
+        max(replica.raft.log.last_index for replica in replicas) - replica.raft.applied_index
         for replicas in zip(*(node.replicas.values() for node in nodes), strict=True)
         for replica in replicas
     )
@@ -249,7 +255,7 @@ async def run(args: argparse.Namespace) -> None:
     await asyncio.sleep(0.5)
 
     def figures() -> tuple[int, float, int, int]:
-        entries = sum(replica.raft.last_index for replica in node.replicas.values())
+        entries = sum(replica.raft.log.last_index for replica in node.replicas.values())
         return load.done, time.process_time(), entries, Pipe.frames
 
     best = float("inf")
