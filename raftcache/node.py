@@ -60,9 +60,10 @@ from raftcache.cluster.removals import Removals, unknown
 from raftcache.cluster.replica import Replica, ReplicaOptions
 from raftcache.cluster.reports import Reports
 from raftcache.cluster.router import Router
-from raftcache.cluster.script_cache import ScriptFile, ScriptStore
+from raftcache.cluster.script_cache import ScriptStore
 from raftcache.cluster.service import ClusterStatus, Consistency, Overview
 from raftcache.cluster.service_names import ServiceNames
+from raftcache.cluster.side_file import SideFile
 from raftcache.cluster.status import StatusPage
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.touches import TokenBucket
@@ -134,7 +135,7 @@ class Node:
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
         self.balancer = Balancer(runtime, peers, topology, self.replicas, settings.leaders)
-        file = None if self._data is None else ScriptFile(runtime, self._data.scripts)
+        file = None if self._data is None else SideFile(runtime, self._data.scripts)
         self.scripts = ScriptStore(peers, file)
         self.names = ServiceNames(peers)
         self._status = StatusPage(self)
@@ -223,6 +224,9 @@ class Node:
             raise ReleaseError(levels.mismatch(self.name, __version__, needed))
         if membership.member_list.revision:
             topology.set_member_list(membership.member_list)
+        if self._data is not None:
+            file = SideFile(self.runtime, self._data.placement)
+            topology.keep_in(file, read=bool(membership.cluster_id))
         for group, voters in enumerate(topology.placement):
             stored = self._data is not None and group in self._data.groups
             if stored or (self.name in voters and not membership.cluster_id):

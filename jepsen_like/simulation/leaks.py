@@ -112,7 +112,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"file group-N/snapshot-N": _snapshot_files,
     r"file group-N(/state)?": _groups,
     r"RemovedLog\._task": lambda _, log: log.gone,  # it has ended
-    r"file (scripts|members)|open members": lambda *_: 1,
+    r"file (scripts|members|placement)|open members": lambda *_: 1,
     r"file .*\.tmp": lambda *_: 1,  # of a process that was killed; the next write takes its name
     # State that outlives keys, each part with a limit of its own.
     r"Sessions\.table": lambda _, sessions: sessions.max_sessions,
@@ -137,7 +137,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     r"AskOrder\.nodes|Followers\.voters|Report\.led|Reports\._told": lambda n, _: max(
         _members(n, _), _groups(n, _)
     ),
-    r"(Load|Front)\.led|Report\.placement|DataDirectory\.groups": _groups,
+    r"(Load|Front)\.led|Situation\.sizes|Report\.placement|DataDirectory\.groups": _groups,
     r"Topology\._addresses": lambda *_: len(UNFINISHED) + 1,  # by port
     r"DispatchWindow\._orders": lambda *_: batching.MAX_ORDERS,
     r"(Membership|Remembered)\.starts": lambda *_: membership.MAX_STARTS + 1,

@@ -22,12 +22,14 @@ The others keep the cluster in order:
 - ``placement``: which nodes have a replica of each group when a cluster begins.
 - ``reports``: nodes tell each other of themselves, and of the groups that they lead.
 - ``controller``: the leader of group 0 keeps the list of members, and has groups moved.
+- ``moves``: one group after the other moves, and how far they are.
 - ``planner``: which group moves where.
 - ``hosting``: replicas come to this node and go.
 - ``removals``: nodes leave, or are told why they may not.
 - ``balancer``: hands leadership to the node that should have it.
 - ``graceful_stop``: stops a node without an interruption for clients.
 - ``script_cache``: the Lua scripts of Redis clients, on all nodes.
+- ``side_file``: keeps these, and where groups are, in the data directory.
 - ``service_names``: how clients of Redis Sentinel call the cluster.
 - ``clock``: the Unix time that all nodes tell.
 - ``overview``: the whole cluster, as its nodes tell each other.

@@ -7,7 +7,7 @@ everything else goes on.
 
 A node that is connected and not on the list joins, unless this very process was removed. One that
 is leaving or lost is taken off the list when it holds nothing. One group moves at a time
-(``planner``). A node's memory is divided into more shares before it gets another group, and into
+(``moves``). A node's memory is divided into more shares before it gets another group, and into
 fewer when all moves are done.
 """
 
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from itertools import islice
 from typing import Final
 
 import structlog
@@ -23,7 +22,8 @@ from msgspec.structs import replace
 
 from raftcache.cache.ops import Configure
 from raftcache.cluster import planner
-from raftcache.cluster.messages import MoveStatus, Order, Plan, Remove, RemoveReply, tell_all
+from raftcache.cluster.messages import Order, Plan, Remove, RemoveReply, tell_all
+from raftcache.cluster.moves import Moves
 from raftcache.cluster.planner import Move, NodeState, Situation
 from raftcache.cluster.removals import lost_majority, refusal
 from raftcache.cluster.replica import Replica
@@ -36,8 +36,6 @@ from raftcache.runtime.effects import Runtime
 
 MAX_REMOVED: Final = 32
 """Removed nodes that the list remembers. An earlier one that still runs joins again."""
-PLANNED_GROUPS: Final = 64 * 1024
-"""Moves that are planned ahead, times the number of groups, each of which is looked at for each."""
 
 _IDLE: Final = Plan()
 _log = structlog.get_logger()
@@ -63,15 +61,12 @@ class Controller:
         self._reports = reports
         self._heal_after_s = heal_after_s
         self._plan, self._plan_at = _IDLE, 0.0
-        self._logged = b"", MemberList()
-        """The list in the state of group 0, as bytes and decoded."""
+        self._logged, self._logged_bytes = MemberList(), b""
+        """The list in the state of group 0."""
         self._proposed: tuple[int, MemberList] | None = None
         """A term in which this node has led, and the list that it wants in the log."""
         self._reports_seen = 0
-        self._moves: tuple[Situation | None, list[Move]] = (None, [])
-        """The last situation for which moves were planned, and these."""
-        self._began: tuple[float, int, int] | None = None
-        """When the present moves began, how many they were at most, and with how many bytes."""
+        self._moves: Moves | None = None
 
     @property
     def plan(self) -> Plan:
@@ -89,10 +84,10 @@ class Controller:
         if first is not None:
             self._read_log(first.machine.settings)
         if not self._at_work:
-            self._began, self._moves = None, (None, [])
+            self._moves = None
         elif self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count
-            self._look()
+            self._decide()
         order = self.plan.order
         for replica in self._replicas.values():
             replica.aim = order.voters if order and self._obeys(replica, order) else None
@@ -112,11 +107,14 @@ class Controller:
     # -- the log of group 0
 
     def _read_log(self, settings: Configure) -> None:
-        if settings.members != self._logged[0]:
-            self._logged = settings.members, decode_member_list(settings.members)
+        if settings.members != self._logged_bytes:
+            self._logged, self._logged_bytes = (
+                decode_member_list(settings.members),
+                settings.members,
+            )
         elif self._peers.membership.cluster_id:
             return
-        self._peers.join_cluster(settings.cluster_id, self._logged[1])
+        self._peers.join_cluster(settings.cluster_id, self._logged)
 
     @property
     def _at_work(self) -> bool:
@@ -126,10 +124,11 @@ class Controller:
     @property
     def _pending(self) -> MemberList | None:
         """The list that this leader wants in the log, and that is not there yet."""
-        if self._proposed is None or self._proposed[0] != self._replicas[0].raft.log.term:
+        if self._proposed is None or not self._at_work:
             return None
-        wanted = self._proposed[1]
-        return wanted if wanted.revision > self._topology.member_list.revision else None
+        term, wanted = self._proposed
+        newer = wanted.revision > self._topology.member_list.revision
+        return wanted if newer and term == self._replicas[0].raft.log.term else None
 
     def for_log(self, settings: Configure) -> tuple[str, bytes]:
         """``Host.cluster``. A new cluster gets a random id once all members are up: who comes later
@@ -146,15 +145,18 @@ class Controller:
 
     # -- the list
 
-    def _look(self) -> None:
+    def _decide(self) -> None:
         before, situation = self._topology.member_list, self._situation()
-        moves = self._planned(situation)
+        self._moves, now = self._moves or Moves(self._topology, self._reports), self._runtime.now()
+        moves = self._moves.planned(situation, now)
         if self._pending is None:
-            members = self._with_agreed(self._without_gone(self._with_news(before)))
+            members = self._with_replication_and_level(
+                self._without_gone(self._with_profiles(before))
+            )
             members = self._with_shares(members, situation, moves)
-            if members != before or before != self._logged[1]:
+            if members != before or before != self._logged:
                 self._propose(members)
-        plan = self._next_plan(situation, moves)
+        plan = self._moves.plan(situation, moves, self.plan.order, now)
         if any(each.move or each.waits_for for each in (plan, self.plan)):
             tell_all(self._peers, plan)
             self.on_plan(plan)
@@ -164,7 +166,7 @@ class Controller:
         own = node == self._topology.node
         return self._peers.membership.incarnation if own else self._peers.known.get(node, 0)
 
-    def _with_news(self, members: MemberList) -> MemberList:
+    def _with_profiles(self, members: MemberList) -> MemberList:
         """The list with what nodes say of themselves, and with those that join."""
         listed, removed = {**self._topology.listed}, dict(members.removed)
         for node, report in self._reports.nodes.items():
@@ -182,41 +184,42 @@ class Controller:
         return replace(members, members=(*listed.values(),), removed=(*removed.items(),))
 
     def _without_gone(self, members: MemberList) -> MemberList:
-        """The list without nodes that are leaving or lost, and hold nothing. Every leader has to
-        know this list by now, so that none of them is about to add one."""
-        topology, staying, removed = self._topology, [], members.removed
-        reports = [led[1] for led in map(self._reports.led, range(topology.groups)) if led]
-        if any(x.revision < members.revision or not x.settled for x in reports):
+        """The list without nodes that are leaving or lost, and hold nothing. A leader with an older
+        list may be about to add one of them, and of a group without a report nobody knows where it
+        is."""
+        topology, groups = self._topology, range(self._topology.groups)
+        reports = [led.report for led in map(self._reports.led, groups) if led]
+        behind = any(each.revision < members.revision or not each.settled for each in reports)
+        if behind or not all(map(self._reports.knows, groups)):
             return members
         needed = {*planner.hosted(topology.placement), *(each.learner for each in reports)}
+        kept, removed = [*members.members], members.removed
         for entry in members.members:
             node = entry.profile.id
-            if node in needed or not (entry.leaving or self._is_lost(node)):
-                staying.append(entry)
-                continue
-            mark("node removed")
-            if entry.leaving:  # a lost one is welcome back
-                removed = (*removed, (node, min(entry.leaving, self._incarnation(node))))
-        return replace(members, members=(*staying,), removed=removed[-MAX_REMOVED:])
+            # With fewer members than copies, groups would have fewer copies without it.
+            spare = sum(not each.leaving for each in kept) > members.replication
+            if node not in needed and (entry.leaving or (spare and self._is_lost(node))):
+                mark("node removed")
+                kept.remove(entry)
+                if entry.leaving:  # a lost one is welcome back
+                    removed = (*removed, (node, min(entry.leaving, self._incarnation(node))))
+        return replace(members, members=(*kept,), removed=removed[-MAX_REMOVED:])
 
     def _with_shares(
         self, members: MemberList, situation: Situation, moves: Sequence[Move]
     ) -> MemberList:
-        """The list with enough shares for all ``moves``; when all are done, with as many as
-        needed."""
+        """The list with a share for the group that moves next; when all moves are done, with as
+        many as each node has groups."""
         hosted = planner.hosted(situation.placement)
         shares = Counter({each.profile.id: each.shares for each in members.members})
         if not (situation.leaderless or any(move.adds or move.drops for move in moves)):
             shares = hosted
-        for move in moves:
-            hosted.subtract(filter(None, [move.drops]))
-            if move.adds is not None:
-                hosted[move.adds] += 1
-                shares[move.adds] = max(shares[move.adds], hosted[move.adds])
+        elif moves and (taker := moves[0].adds) is not None:
+            shares[taker] = max(shares[taker], hosted[taker] + 1)
         entries = (replace(x, shares=max(1, shares[x.profile.id])) for x in members.members)
         return replace(members, members=(*entries,))
 
-    def _with_agreed(self, members: MemberList) -> MemberList:
+    def _with_replication_and_level(self, members: MemberList) -> MemberList:
         """The list with the ``replication`` that most members have, and the highest level that all
         speak. It stays while one is away: that may be on its way back to an earlier release."""
         profiles = [each.profile for each in members.members]
@@ -226,8 +229,6 @@ class Controller:
         if all(each.id in self._reports.nodes for each in profiles):
             members = replace(members, level=max(members.level, min(x.level for x in profiles)))
         return members
-
-    # -- moves
 
     def _is_lost(self, node: str) -> bool:
         return 0 < self._heal_after_s < self._peers.away_s(node)
@@ -253,53 +254,6 @@ class Controller:
             [reports.size_of(group) for group in groups],
             frozenset(group for group in groups if reports.led(group) is None),
         )
-
-    def _planned(self, situation: Situation) -> list[Move]:
-        if not self._topology.member_list.revision:
-            return []  # nothing is known yet of memories and zones
-        if not all(map(self._reports.knows, situation.leaderless)) and not lost_majority(situation):
-            return []  # after a restart of all nodes, they know where groups were long ago
-        if not any(node.lost for node in situation.nodes.values()):
-            situation = situation._replace(sizes=())  # they matter only then, and always change
-        if situation != self._moves[0]:
-            most = PLANNED_GROUPS // self._topology.groups
-            self._moves = situation, [*islice(planner.plan(situation), most)]
-        return self._moves[1]
-
-    def _next_plan(self, situation: Situation, moves: Sequence[Move]) -> Plan:
-        revision = self._topology.member_list.revision
-        if not moves:
-            self._began = None
-            reason = lost_majority(situation) or planner.obstacle(situation)
-            return Plan(revision, waits_for=reason if revision else None)
-        move, ordered = moves[0], self.plan.order
-        order = Order(move.group, self._topology.configurations[move.group].version, move.voters)
-        begun = ordered and (ordered.group, ordered.voters) == (move.group, move.voters)
-        go = begun or move.adds is None or self._has_made_room(move.adds)
-        return Plan(revision, order if go else None, self._progress(situation, moves))
-
-    def _has_made_room(self, node: str) -> bool:
-        """Whether the groups on ``node`` have budgets that leave room for one more."""
-        topology = self._topology
-        there = [group for group, voters in enumerate(topology.placement) if node in voters]
-        reports = [led[1] for led in map(self._reports.led, there) if led]
-        known = all(each.revision >= topology.member_list.revision for each in reports)
-        return known and topology.listed[node].shares > len(there)
-
-    def _progress(self, situation: Situation, moves: Sequence[Move]) -> MoveStatus:
-        move, now = moves[0], self._runtime.now()
-        leader, report = self._reports.led(move.group) or (None, None)
-        size = situation.sizes[move.group]
-        copied = size if move.adds is None else 0
-        if report is not None and move.adds is not None and report.learner == move.adds:
-            copied = report.copied_bytes
-        copies = [each for each in moves if each.adds or each is move]
-        left = sum(situation.sizes[each.group] for each in copies) - copied
-        began, count, total = self._began or (now, 0, 0)
-        self._began = began, count, total = began, max(count, len(copies)), max(total, left)
-        seconds = round(left * (now - began) / (total - left), 1) if left < total else None
-        rest = len(copies), count, seconds, left
-        return MoveStatus(move.group, leader, move.adds, move.drops, copied, size, *rest)
 
     # -- removals
 

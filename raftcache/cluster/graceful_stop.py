@@ -132,3 +132,6 @@ class GracefulStop:
             self._runtime.now() < deadline and self._balancer.hand_over_all()
         ):
             await asyncio.sleep(self._settings.heartbeat_interval / 4)
+        if any(len(x.raft.others) < len(self._peers.nodes) for x in self._replicas.values()):
+            # Nodes without a replica hear of new leaders by reports, and forward here until then.
+            await asyncio.sleep(2 * self._settings.heartbeat_interval)

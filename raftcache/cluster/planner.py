@@ -86,7 +86,7 @@ def obstacle(situation: Situation) -> str | None:
         leaving = any(nodes[name].leaving for name in voters)
         if not (lost or leaving or len(voters) != situation.copies):
             continue
-        if group in situation.leaderless:
+        if group in situation.leaderless or not away:
             return f"group {group} waits for a leader"
         if not lost:
             return f"group {group} waits for {' or '.join(away)} to be back, with room on its disk"
@@ -123,8 +123,8 @@ class _Planner:
         self._placement[move.group] = move.voters
 
     def _move(self, group: int, adds: str | None, drops: str | None) -> Move:
-        voters = [node for node in (*self._placement[group], adds) if node not in (drops, None)]
-        return Move(group, tuple(filter(None, voters)), adds, drops)
+        staying = tuple(node for node in self._placement[group] if node != drops)
+        return Move(group, staying if adds is None else (*staying, adds), adds, drops)
 
     def _leaves_majority(self, move: Move) -> bool:
         return 2 * sum(self._nodes[node].up for node in move.voters) > len(move.voters)
@@ -140,8 +140,9 @@ class _Planner:
         return all(self._nodes[node].up for node in self._placement[group] if node != drops)
 
     def _replacements(self, group: int, drops: str | None) -> list[Move]:
-        """The moves that give ``group`` another node, the best first. A lost voter goes before its
-        successor comes, and the same one has to be the best then: one with room."""
+        """The moves that give ``group`` another node, the best first. While a node is lost, those
+        with room come first: a group that has dropped it is to get the successor that it was
+        feeding."""
         takers = [node for node in self._takers if node not in self._placement[group]]
         takers.sort(key=lambda node: self._load(node, 1))
         moves = [self._move(group, node, drops) for node in takers]
@@ -172,11 +173,14 @@ class _Planner:
 
     def _vacate(self) -> Iterator[Move]:
         going = [name for name, node in self._nodes.items() if node.leaving or node.lost]
+        # A node that is away may soon take its share, so that nobody has to evict for it.
+        all_here = all(node.up or node.leaving or node.lost for node in self._nodes.values())
         for name in sorted(going, key=lambda name: self._nodes[name].up):
+            may_evict = self._nodes[name].leaving and all_here
             for group in self._groups:
                 if name in self._placement[group]:
                     moves = self._replacements(group, name)
-                    yield from moves if self._nodes[name].leaving else filter(self._fits, moves)
+                    yield from moves if may_evict else filter(self._fits, moves)
 
     def _fits(self, move: Move) -> bool:
         """Whether the node that gets a group has room for it without evicting anything."""

@@ -35,13 +35,19 @@ def lost_majority(situation: Situation) -> str | None:
     """The first group without a leader that cannot get one either, in words."""
     for group in sorted(situation.leaderless):
         voters = situation.placement[group]
-        away = sorted(node for node in voters if not situation.nodes[node].up)
-        if 2 * len(away) >= len(voters):
-            return (
-                f"group {group} has lost its majority ({', '.join(away)}): start one of them, or"
-                " see raftcache force-recovery"
-            )
+        away = [node for node in voters if not situation.nodes[node].up]
+        if reason := _without_majority(group, voters, away):
+            return reason
     return None
+
+
+def _without_majority(group: int, voters: Voters, away: Sequence[str]) -> str | None:
+    if 2 * len(away) < len(voters):
+        return None
+    return (
+        f"group {group} has lost its majority ({', '.join(sorted(away))}): start one of them, or"
+        " see raftcache force-recovery"
+    )
 
 
 def refusal(situation: Situation, members: Sequence[str], asked: Remove) -> str | None:
@@ -114,9 +120,10 @@ class Removals:
         return self._topology.node in self._topology.listed
 
     def leave(self, deadline: float) -> asyncio.Future[RemoveReply | None]:
-        """Ask that this process leaves. If the node is started again meanwhile, it stays."""
+        """Ask that this process leaves. If the node is started again meanwhile, it stays. Keys are
+        evicted if need be: else it would go all the same, with its votes."""
         incarnation = self._peers.membership.incarnation
-        return self.ask(Remove((self._topology.node,), leaving=incarnation), deadline)
+        return self.ask(Remove((self._topology.node,), evict=True, leaving=incarnation), deadline)
 
     def _ask(self, asked: Remove, deadline: float) -> None:
         if asked.id not in self._waiting:
@@ -136,8 +143,8 @@ class Removals:
     def without_controller(self) -> str | None:
         """Why group 0 can have no leader, as this node sees it; ``None``: it can."""
         voters, own = self._topology.placement[0], self._topology.node
-        nodes = {x: NodeState(1, up=x == own or self._peers.connected(x)) for x in voters}
-        return lost_majority(Situation([voters], nodes, 1, [0], frozenset({0})))
+        away = [node for node in voters if node != own and not self._peers.connected(node)]
+        return _without_majority(0, voters, away)
 
     def on_reply(self, reply: RemoveReply) -> None:
         """The controller has answered."""

@@ -7,7 +7,7 @@ on without it (``hosting``), and all that the ``controller`` goes by.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftcache.cache.store import ENTRY_BYTES
 from raftcache.cluster.messages import GroupReport, Report, payload, tell_all
@@ -25,6 +25,13 @@ FRESH_S: Final = 3 * REPORT_S
 """How long the report of a leader counts."""
 SNAPSHOT_ENTRY_BYTES: Final = 12
 """About what an entry takes in a snapshot beside its key and value."""
+
+
+class Led(NamedTuple):
+    """What the ``leader`` of a group has said of it."""
+
+    leader: str
+    report: GroupReport
 
 
 class Reports:
@@ -54,11 +61,11 @@ class Reports:
         self.count = 0
         """Reports so far, of all nodes."""
 
-    def led(self, group: int) -> tuple[str, GroupReport] | None:
+    def led(self, group: int) -> Led | None:
         """The leader of ``group`` and what it has said lately; ``None``: none has."""
         leader, report, at = self._groups.get(group) or ("", None, 0.0)
         fresh = leader in self.nodes and self._now() - at < FRESH_S
-        return (leader, report) if report is not None and fresh else None
+        return Led(leader, report) if report is not None and fresh else None
 
     def last(self, group: int) -> GroupReport | None:
         """What the last leader of ``group`` has said, however long ago."""
@@ -109,7 +116,7 @@ class Reports:
         for led in report.led:
             topology.on_committed(led.id, led.configuration)
             before = self.led(led.id)
-            if before is None or before[1].term <= led.term:
+            if before is None or before.report.term <= led.term:
                 self._groups[led.id] = node, led, now
 
     def on_down(self, node: str) -> None:

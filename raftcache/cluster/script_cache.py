@@ -8,68 +8,21 @@ when a script is missing, ``NOSCRIPT`` tells the client to send it again.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from typing import Final
 
-import msgspec
-import structlog
-
 from raftcache.cluster.messages import Scripts, tell_all
+from raftcache.cluster.side_file import SideFile
 from raftcache.raft.peers import Peers
-from raftcache.runtime.effects import Runtime
 
 MAX_BYTES: Final = 128 * 1024
 """Most bytes of scripts. Beyond that the least recently used are dropped."""
-_PAUSE_S: Final = 0.5
-"""Least time between two writes of the file: some clients send a new script with every request."""
-
-_log = structlog.get_logger("raftcache.scripts")
-
-
-class ScriptFile:
-    """The file in which a node keeps the scripts. Errors are logged and have no other effect."""
-
-    def __init__(self, runtime: Runtime, path: str) -> None:
-        self._runtime = runtime
-        self._path = path
-        self._wanted: list[bytes] | None = None
-        self._busy = False
-
-    def read(self) -> list[bytes]:
-        """The scripts in the file."""
-        try:
-            return msgspec.msgpack.decode(self._runtime.disk.read(self._path), type=list[bytes])
-        except FileNotFoundError:
-            return []
-        except (OSError, msgspec.MsgspecError) as error:
-            _log.warning("scripts cannot be read, clients send them again", error=str(error))
-            return []
-
-    def write(self, sources: list[bytes]) -> None:
-        """Replace the contents of the file by ``sources``, soon."""
-        self._wanted = sources
-        if not self._busy:
-            self._write()
-
-    def _write(self) -> None:
-        self._busy = self._wanted is not None
-        if self._wanted is not None:
-            data, self._wanted = msgspec.msgpack.encode(self._wanted), None
-            disk, path = self._runtime.disk, self._path
-            writing = self._runtime.in_thread(lambda: disk.replace(path, data))
-            writing.add_done_callback(self._written)
-
-    def _written(self, writing: asyncio.Future[None]) -> None:
-        if not writing.cancelled() and (error := writing.exception()) is not None:
-            _log.warning("scripts cannot be written", error=str(error))
-        self._runtime.call_later(_PAUSE_S, self._write)
 
 
 class ScriptStore:
     """The scripts that one node knows. Without a ``file``, they are only in memory."""
 
-    def __init__(self, peers: Peers, file: ScriptFile | None) -> None:
+    def __init__(self, peers: Peers, file: SideFile | None) -> None:
         self._peers = peers
         self._file = file
         self._sources: dict[bytes, bytes] = {}

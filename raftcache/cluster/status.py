@@ -136,7 +136,7 @@ class StatusPage:
         topology, reports = self._topology, self._node.reports
         voters, led = topology.placement[group], reports.led(group)
         zones = (topology.members[node].zone for node in voters if node in topology.members)
-        leader = None if led is None else led[0]
+        leader = None if led is None else led.leader
         found = Placement(group, voters, leader, reports.size_of(group), crowding(zones) > 0)
         replica = self._replicas.get(group)
         known = reports.last(group) if replica is None else replica.machine.settings

@@ -11,13 +11,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 
+import msgspec
 from msgspec.structs import replace
 
 from raftcache.cluster.placement import place_groups
+from raftcache.cluster.side_file import SideFile
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import Founding, Listed, MemberList, Profile
+from raftcache.runtime.checksums import crc32
 from raftcache.runtime.levels import LOWEST_LEVEL
 
 
@@ -40,6 +43,7 @@ class Topology:
         self._terms = [0] * groups
         """The highest term in which some node has said that it leads the group."""
         self._listeners: list[Callable[[int], object]] = []
+        self._file: SideFile | None = None
         self._seeds = {member.id: member.model_dump() for member in seeds}
         hosted = Counter(chain.from_iterable(self.placement))
         first = (Listed(Profile(**seed), max(1, hosted[n])) for n, seed in self._seeds.items())
@@ -78,6 +82,20 @@ class Topology:
         """``configuration`` is committed in ``group``. The one with the highest version counts."""
         if configuration.version > self.configurations[group].version:
             self.configurations[group], self.placement[group] = configuration, configuration.voters
+            if self._file is not None:
+                data = msgspec.msgpack.encode(self.configurations)
+                self._file.write([data, b"%d" % crc32(data)])
+
+    def keep_in(self, file: SideFile, *, read: bool) -> None:
+        """Keep ``configurations`` in ``file`` from now on, and ``read`` those that are there. After
+        a restart of all nodes, only they can tell which ones a group waits for."""
+        match file.read() if read else None:
+            case [data, checksum] if checksum == b"%d" % crc32(data):
+                for group, known in enumerate(
+                    msgspec.msgpack.decode(data, type=list[Configuration])
+                ):
+                    self.on_committed(group, known)
+        self._file = file
 
     @property
     def most_hosted(self) -> int:

@@ -144,8 +144,9 @@ class Membership:
         if self.cluster_id or said.survivor or said.known.get(self._node, 0) in self.starts:
             return True
         others = self.others_on(said.member_list)
-        if len(others) == len(said.member_list.members):
-            return said.member_list.revision > 0
+        listed = [each.profile.id for each in said.member_list.members]
+        if listed and self._node not in listed:
+            return True
         return sum(self._said.get(each) == said.cluster_id for each in others) > len(others) // 2
 
     def check_cluster(self, cluster_id: str) -> None:

@@ -656,15 +656,16 @@ class Peers:
             self._founding_at = max(self._founding_at, self.runtime.now() + CALLED_S)
         elif not (membership.cluster_id or said.founding == options.founding):
             raise WireError("members, groups or replication are configured differently there")
-        if joining or said.cluster_id == membership.cluster_id:
+        if not said.cluster_id and membership.member_list.revision and node not in self.others:
+            return  # a new node, which believes this one
+        believed = membership.believes(node, said)
+        if (joining and believed) or said.cluster_id == membership.cluster_id:
             self._check_levels(node, said)
             if said.groups != options.groups:
                 if joining:
                     self.events.on_other_groups(said.groups)
                 raise WireError(f"groups is {said.groups} there, {options.groups} here")
-        if not said.cluster_id and membership.member_list.revision and node not in self.others:
-            return  # a new node, which believes this one
-        if membership.believes(node, said):
+        if believed:
             self.join_cluster(said.cluster_id, said.member_list)
         elif joining:
             self._addresses.on_foreign_list(said.member_list, self.runtime.now())

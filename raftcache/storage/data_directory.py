@@ -6,6 +6,7 @@ one process at a time.
   the log's checksums.
 - ``members``: what the node remembers of the other members.
 - ``scripts``: the scripts that Redis clients have loaded.
+- ``placement``: the nodes that had each group, as this one has heard last.
 - ``log/journal-NUMBER``: segments of the write-ahead log of all groups.
 - ``group-NUMBER/``: the snapshots of a group, and a file ``state`` that says whether its log is
   complete. Only that file stays when the group has moved to other nodes.
@@ -72,6 +73,8 @@ class DataDirectory:
         self._path = path
         self.scripts = f"{path}/scripts"
         """Path of the file with the scripts of Redis clients."""
+        self.placement = f"{path}/placement"
+        """Path of the file that says where groups were last."""
         disk = runtime.disk
         try:
             disk.make_directory(path)

@@ -27,7 +27,7 @@ class Elastic(Stage):
     that it has not."""
 
     def __init__(
-        self, size: int = 3, *, durable: bool = True, groups: int = 3, **settings: Any
+        self, size: int = 3, *, durable: bool = True, groups: int = 3, copies: int = 3, **settings: Any
     ) -> None:
         self.scheduler = Scheduler("elastic")
         self.cluster = Cluster(
@@ -35,7 +35,7 @@ class Elastic(Stage):
             size,
             groups,
             durable_mode=durable,
-            replication=3,
+            replication=copies,
             settings=tuple(settings.items()),
         )
         self.cluster.small_memory = False
@@ -280,6 +280,67 @@ def test_a_dead_node_is_not_replaced_at_the_cost_of_keys() -> None:
     assert stage.remove("n4", via="n1", evict=True) is None
     stage.settle()
     assert stage.budgets() == [MB // 4] * 4
+
+
+def full(size: int, groups: int, **settings: Any) -> Elastic:
+    """A cluster of small nodes that evicts."""
+    stage = Elastic(size, groups=groups, max_memory=2 * MB, max_batch_bytes=MB, **settings)
+    for _ in range(6):
+        stage.fill(8, 50_000)
+    return stage
+
+
+def test_a_removal_waits_for_a_node_that_is_away_rather_than_evict() -> None:
+    stage = full(3, 2)
+    stage.cluster.join("n4")
+    stage.settle()
+    budgets = stage.budgets()
+    stage.cluster.join("n5", {"max_memory": MB})  # too small to be given a group unasked
+    stage.settle()
+    stage.cluster.crash("n4", power=False)
+    assert stage.remove("n1", via="n2") is None
+    stage.wait(2.0)
+    assert stage.budgets() == budgets
+    assert "waits for n4" in str(stage.node("n2").status().waits_for)
+
+
+def test_a_node_leaves_a_full_cluster_when_it_is_stopped_for_good() -> None:
+    stage = full(4, 4, leave_on_stop=True)
+    stage.cluster.stop("n4", 1.0, stage.cluster.gone.add)
+    stage.until(lambda: "n4" in stage.cluster.gone)
+    assert stage.placement() == [{"n1", "n2", "n3"}] * 4
+
+
+def test_a_lost_node_that_holds_nothing_stays_while_the_copies_depend_on_it() -> None:
+    stage = Elastic(2, groups=1, heal_after=1.0)
+    stage.cluster.join("n3")
+    stage.until(lambda: "n3" in stage.cluster.member_list())
+    stage.cluster.lose_for_good("n3", power=False)
+    assert stage.remove("n2", via="n1", fewer_copies=True) is None
+    stage.wait(3.0)
+    assert stage.placement() == [{"n1", "n2"}]
+
+
+def test_a_move_that_cannot_begin_is_told_of_and_holds_up_no_other() -> None:
+    stage = Elastic(groups=6, leaders="spread")
+    stage.cluster.network.partition([["n2"], ["n4"]])
+    stage.cluster.join("n4")
+    stage.until(lambda: "waits for n4 to get it from n2" in str(stage.node().status().waits_for), 20)
+    stage.until(lambda: len(stage.node("n4").replicas) >= 2, 30.0)
+
+
+def test_after_a_restart_of_all_nodes_they_know_whom_a_group_waits_for() -> None:
+    stage = Elastic(1, groups=2, copies=1, heal_after=1.0)
+    stage.cluster.join("n2")
+    stage.settle()
+    stage.wait(1.0)
+    assert stage.placement() == [{"n1"}, {"n2"}]
+    stage.cluster.lose_for_good("n2", power=True)
+    stage.cluster.crash("n1", power=True)
+    stage.cluster.start("n1")
+    stage.wait(4.0)
+    assert "group 1 has lost its majority (n2)" in str(stage.node().status().waits_for)
+    assert "n2" in stage.cluster.member_list()
 
 
 def test_budgets_grow_when_the_last_small_machine_is_replaced() -> None:

@@ -115,9 +115,7 @@ async def remove_members(request: Request, query: RemoveQuery) -> Reply:
     asked = Remove(nodes, query.fewer_copies, query.evict)
     reply = await request.server.service.remove_nodes(asked, request.deadline(query))
     if reply is None:
-        raise ProblemError(
-            Kind.OUTCOME_UNKNOWN, "The leader of group 0 has not answered; ask again."
-        )
+        raise ProblemError(Kind.OUTCOME_UNKNOWN, "Some group has no leader just now; ask again.")
     if reply.refusal is not None:
         raise ProblemError(Kind.REFUSED, reply.refusal)
     return Reply(202)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cluster.script_cache import ScriptFile
+from raftcache.cluster.side_file import SideFile
 from raftcache.runtime.effects import AsyncioRuntime
 
 
@@ -15,5 +15,5 @@ async def test_a_damaged_file_is_as_good_as_none(tmp_path: Path, content: bytes)
     path = tmp_path / "scripts"
     path.write_bytes(content)
     runtime = AsyncioRuntime()
-    assert ScriptFile(runtime, str(path)).read() == []
+    assert SideFile(runtime, str(path)).read() == []
     runtime.close()
