@@ -27,7 +27,13 @@ class Elastic(Stage):
     that it has not."""
 
     def __init__(
-        self, size: int = 3, *, durable: bool = True, groups: int = 3, copies: int = 3, **settings: Any
+        self,
+        size: int = 3,
+        *,
+        durable: bool = True,
+        groups: int = 3,
+        copies: int = 3,
+        **settings: Any,
     ) -> None:
         self.scheduler = Scheduler("elastic")
         self.cluster = Cluster(
@@ -291,17 +297,15 @@ def full(size: int, groups: int, **settings: Any) -> Elastic:
 
 
 def test_a_removal_waits_for_a_node_that_is_away_rather_than_evict() -> None:
-    stage = full(3, 2)
-    stage.cluster.join("n4")
-    stage.settle()
+    stage = full(4, 4)
     budgets = stage.budgets()
-    stage.cluster.join("n5", {"max_memory": MB})  # too small to be given a group unasked
-    stage.settle()
-    stage.cluster.crash("n4", power=False)
+    stage.cluster.join("n5")
+    stage.until(lambda: "n5" in stage.cluster.member_list())
+    stage.cluster.crash("n5", power=False)
     assert stage.remove("n1", via="n2") is None
     stage.wait(2.0)
     assert stage.budgets() == budgets
-    assert "waits for n4" in str(stage.node("n2").status().waits_for)
+    assert "waits for n5" in str(stage.node("n2").status().waits_for)
 
 
 def test_a_node_leaves_a_full_cluster_when_it_is_stopped_for_good() -> None:
@@ -325,7 +329,9 @@ def test_a_move_that_cannot_begin_is_told_of_and_holds_up_no_other() -> None:
     stage = Elastic(groups=6, leaders="spread")
     stage.cluster.network.partition([["n2"], ["n4"]])
     stage.cluster.join("n4")
-    stage.until(lambda: "waits for n4 to get it from n2" in str(stage.node().status().waits_for), 20)
+    stage.until(
+        lambda: "waits for n4 to get it from n2" in str(stage.node().status().waits_for), 20
+    )
     stage.until(lambda: len(stage.node("n4").replicas) >= 2, 30.0)
 
 
