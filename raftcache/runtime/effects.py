@@ -11,8 +11,10 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -177,8 +179,7 @@ class AsyncioRuntime:
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> asyncio.Transport:
         error = OSError(f"the name {host} has no address")
-        found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        for family, kind, protocol, _, address in found:
+        for family, kind, protocol, _, address in await self._look_up(host, port):
             opened = socket.socket(family, kind, protocol)
             try:
                 opened.setblocking(False)
@@ -195,7 +196,22 @@ class AsyncioRuntime:
         raise error
 
     async def resolve(self, host: str, port: int) -> None:
-        await self._loop.getaddrinfo(host, port)
+        await self._look_up(host, port)
+
+    def _look_up(self, host: str, port: int) -> asyncio.Future[Sequence[tuple[Any, ...]]]:
+        """The addresses of ``host``, from a thread for this alone. The name of a node that is gone
+        may take ten seconds to fail, and two of those would hold up all lookups of uvloop."""
+        found: Future[Sequence[tuple[Any, ...]]] = Future()
+
+        def look_up() -> None:
+            if found.set_running_or_notify_cancel():
+                try:
+                    found.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+                except Exception as error:
+                    found.set_exception(error)
+
+        threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
+        return asyncio.wrap_future(found, loop=self._loop)
 
     async def listen(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import threading
 import time
+from typing import Any
 
 import pytest
 import uvloop
@@ -53,3 +55,31 @@ def test_short_messages_leave_at_once(run: object) -> None:
 
     assert callable(run)
     run(connect())
+
+
+async def test_names_that_take_long_to_fail_hold_up_no_other_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As those of removed nodes, which stay in the setting ``members``."""
+    gives_up, real = threading.Event(), socket.getaddrinfo
+
+    def look_up(host: str, *more: Any, **named: Any) -> Any:
+        if host != "gone":
+            return real(host, *more, **named)
+        gives_up.wait()
+        raise socket.gaierror(socket.EAI_AGAIN, "no name server answers")
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    runtime = AsyncioRuntime()
+    listener = await runtime.listen("127.0.0.1", 0, asyncio.Protocol)
+    slow = [asyncio.ensure_future(runtime.connect("gone", 1, asyncio.Protocol)) for _ in range(40)]
+    try:
+        await asyncio.sleep(0)
+        async with asyncio.timeout(20):
+            (await runtime.connect("localhost", listener.port, asyncio.Protocol)).close()
+    finally:
+        gives_up.set()
+        ends = await asyncio.gather(*slow, return_exceptions=True)
+        listener.close()
+        runtime.close()
+    assert {str(end) for end in ends} == {f"[Errno {socket.EAI_AGAIN}] no name server answers"}
