@@ -16,12 +16,20 @@ from jepsen_like.simulation.fault_context import Action, FaultContext
 from jepsen_like.simulation.network_faults import reset
 
 STRIKES: Final = ("crash", "crash", "crash other", "reset", "cut", "isolate", "pause", "disk")
+AT_STEPS: Final = (*STRIKES, "isolate", "isolate", "isolate")
+"""Whoever is cut off while it takes a step of a move has a log that nobody else has."""
 
 
-def strike(context: FaultContext, draw: random.Random, name: str, other: str) -> None:
+def strike(
+    context: FaultContext,
+    draw: random.Random,
+    name: str,
+    other: str,
+    kinds: Sequence[str] = STRIKES,
+) -> None:
     """Let something happen to a node that is in a callback now, or between it and an ``other``
     one."""
-    cluster, kind = context.cluster, draw.choice(STRIKES)
+    cluster, kind = context.cluster, draw.choice(kinds)
     seconds = draw.choice((0.0, 0.05, 0.3, 1.0))
     context.log(f"{name} is struck, beside {other}: {kind}")
     victim = other if kind == "crash other" else name
@@ -62,7 +70,8 @@ def lie_in_wait(
             struck[mark] += 1
             cluster.counts["ambushes"] += 1
             context.log(f"{node.name} has reached {mark!r}")
-            strike(context, draw, node.name, draw.choice(context.others(node.name) or [node.name]))
+            other = draw.choice(context.others(node.name) or [node.name])
+            strike(context, draw, node.name, other, AT_STEPS if only else STRIKES)
 
     context.marks.on_mark = on_mark
     context.after(seconds, lambda: setattr(context.marks, "on_mark", None))

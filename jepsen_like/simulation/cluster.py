@@ -146,7 +146,10 @@ class Observer:
     ) -> None:
         """``node`` has appended a configuration to its log."""
 
-    def on_committed(self, node: SimNode, group: int) -> None:
+    def on_commit(self, node: SimNode, group: int, index: int) -> None:
+        """``node``, a leader, commits the log up to ``index``."""
+
+    def on_configured(self, node: SimNode, group: int) -> None:
         """``node`` has applied a configuration."""
 
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
@@ -166,6 +169,9 @@ class Observer:
 
     def on_truncate(self, node: SimNode, group: int, index: int) -> None:
         """``node`` removes the entries from ``index`` on from its log."""
+
+    def on_truncated(self, node: SimNode, group: int) -> None:
+        """``node`` has removed them."""
 
     def on_refused(self, node: SimNode, group: int, index: int, term: int) -> None:
         """``node`` says of its entry at ``index``, which it appended as the leader of ``term``,
@@ -303,7 +309,7 @@ class SimNode(Node):
     def _tell_proposals(self, group: int, raft: RaftGroup) -> None:
         """Record the times of proposals: a leader appends them at once. Report proposals that end
         as not applied, configurations and learners."""
-        propose, journal = raft.propose, self.journals[group]
+        propose, commit, journal = raft.propose, raft.commit, self.journals[group]
         reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
         append = journal.append
 
@@ -318,9 +324,14 @@ class SimNode(Node):
                 )
             return index
 
+        def committing(index: int) -> None:
+            if raft.is_leader and index > raft.commit_index:
+                self._sim.observer.on_commit(self, group, index)
+            commit(index)
+
         def applying() -> None:
             applied()
-            self._sim.observer.on_committed(self, group)
+            self._sim.observer.on_configured(self, group)
 
         def reconfiguring(learner: str | None) -> None:
             if learner is not None and learner not in raft.followers:
@@ -342,6 +353,7 @@ class SimNode(Node):
 
         journal.append = appending  # type: ignore[method-assign]
         journal.configurations.on_applied = applying  # type: ignore[method-assign]
+        raft.commit = committing  # type: ignore[method-assign]
         raft.propose = proposing  # type: ignore[method-assign]
         raft.replication.reconfigure = reconfiguring  # type: ignore[method-assign]
 
@@ -357,6 +369,8 @@ class SimNode(Node):
             if group in self.hosted:
                 self._sim.observer.on_truncate(self, group, index)
             truncate(index)
+            if group in self.hosted:
+                self._sim.observer.on_truncated(self, group)
 
         journal.truncate = truncating  # type: ignore[method-assign]
         return journal

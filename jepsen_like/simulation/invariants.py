@@ -131,8 +131,14 @@ class InvariantChecker(Observer):
         self.members.on_appended(node, group, index, configuration)
         self._questions.on_configuration(group, configuration.voters)
 
-    def on_committed(self, node: SimNode, group: int) -> None:
-        self.members.on_committed(node, group)
+    def on_commit(self, node: SimNode, group: int, index: int) -> None:
+        self.members.on_commit(node, group, index)
+
+    def on_configured(self, node: SimNode, group: int) -> None:
+        self.members.on_configured(node, group)
+
+    def on_truncated(self, node: SimNode, group: int) -> None:
+        self.members.check(node, group)
 
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
         self.members.on_learner(node, group, learner)

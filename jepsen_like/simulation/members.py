@@ -7,6 +7,7 @@ A wrong change harms a client only after two or three more faults. So the rules 
   term. It differs by one voter, has the leader, and a majority of it has the group's data.
 - A group gets fewer copies than an operator has allowed only to make way for a learner.
 - Every replica goes by the last configuration in its log or snapshot.
+- A leader commits only what a majority of the voters has.
 - No node deletes a replica that the group counts on.
 - A node has room for a group before it is sent one.
 """
@@ -86,12 +87,21 @@ class Members:
             details = f"it goes by {raft.voters}; entry {last[0]} says {last[1].voters}"
             self._violation("a replica has wrong voters", node, group, details)
 
-    def on_committed(self, node: SimNode, group: int) -> None:
+    def on_configured(self, node: SimNode, group: int) -> None:
         """A replica has applied a configuration."""
         raft = node.hosted[group].raft
         for (index, term), configuration in self._appended.get(group, {}).items():
             if index <= raft.commit_index and raft.log.term_at(index) == term:
                 self._committed.setdefault(group, {})[index] = configuration
+
+    def on_commit(self, node: SimNode, group: int, index: int) -> None:
+        """A leader commits the log up to ``index``."""
+        raft = node.hosted[group].raft
+        have = [name for name in raft.others if raft.followers[name].match >= index]
+        have += [node.name] if raft.log.durable_index >= index else []
+        if 2 * len(have) <= len(raft.voters):
+            details = f"of {raft.voters} only {', '.join(have)} have entry {index}"
+            self._violation("an entry is committed without a majority", node, group, details)
 
     def on_deleting(self, node: SimNode, group: int, had_data: bool) -> None:
         """``node`` deletes its replica."""
