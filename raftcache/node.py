@@ -390,7 +390,7 @@ class Node:
         if before != [*self.topology.listed]:
             _log.info("other members", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:
-            _log.info(self._status.no_member())
+            _log.info(self._status.why_no_member())
         options = self._replica_options().raft
         for replica in self.hosting.replicas.values():
             replica.raft.options = options  # the log's memory is shared by other groups now

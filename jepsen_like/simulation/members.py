@@ -140,7 +140,7 @@ class Members:
         if first is None or not first.topology.member_list.revision:
             return ["there is no list of members"]
         topology, plan = first.topology, first.controller.plan
-        staying = [name for name, each in topology.listed.items() if not each.leaving]
+        staying = [name for name, each in topology.listed.items() if not each.leaves_up_to]
         copies = min(topology.member_list.replication, len(staying))
         if plan.move is not None:
             return [f"{plan.move} does not end"]

@@ -98,7 +98,7 @@ class Controller:
         if order.group != replica.id or not raft.is_leader:
             return False
         new = [node for node in order.voters if node not in raft.voters]
-        if any(node not in listed or listed[node].leaving for node in new):
+        if any(node not in listed or listed[node].leaves_up_to for node in new):
             return False
         current = order.version >= raft.log.configurations.committed.version
         knows_list = self._topology.member_list.revision >= self._plan.revision
@@ -171,8 +171,10 @@ class Controller:
         listed, removed = {**self._topology.listed}, dict(members.removed)
         for node, report in self._reports.nodes.items():
             if (entry := listed.get(node)) is not None:
-                stays = self._incarnation(node) > entry.leaving
-                listed[node] = Listed(report.profile, entry.shares, 0 if stays else entry.leaving)
+                stays = self._incarnation(node) > entry.leaves_up_to
+                listed[node] = Listed(
+                    report.profile, entry.shares, 0 if stays else entry.leaves_up_to
+                )
             elif self._incarnation(node) > removed.get(node, 0):
                 longer = replace(members, members=(*listed.values(), Listed(report.profile)))
                 if len(longer.encode()) > MAX_LIST_BYTES:
@@ -197,12 +199,12 @@ class Controller:
         for entry in members.members:
             node = entry.profile.id
             # With fewer members than copies, groups would have fewer copies without it.
-            spare = sum(not each.leaving for each in kept) > members.replication
-            if node not in needed and (entry.leaving or (spare and self._is_lost(node))):
+            spare = sum(not each.leaves_up_to for each in kept) > members.replication
+            if node not in needed and (entry.leaves_up_to or (spare and self._is_lost(node))):
                 mark("node removed")
                 kept.remove(entry)
-                if entry.leaving:  # a lost one is welcome back
-                    removed = (*removed, (node, min(entry.leaving, self._incarnation(node))))
+                if entry.leaves_up_to:  # a lost one is welcome back
+                    removed = (*removed, (node, min(entry.leaves_up_to, self._incarnation(node))))
         return replace(members, members=(*kept,), removed=removed[-MAX_REMOVED:])
 
     def _with_shares(
@@ -243,7 +245,7 @@ class Controller:
                 topology.memory_bytes(name),
                 "" if entry is None else entry.profile.zone,
                 up=alive and report is not None and report.has_room,
-                leaving=entry is None or entry.leaving > 0,
+                leaving=entry is None or entry.leaves_up_to > 0,
                 lost=self._is_lost(name),
             )
         groups = range(topology.groups)
@@ -266,7 +268,8 @@ class Controller:
         nodes = [
             node
             for node in asked.nodes
-            if node not in gone and not (node in listed and listed[node].leaving >= asked.leaving)
+            if node not in gone
+            and not (node in listed and listed[node].leaves_up_to >= asked.leaves_up_to)
         ]
         if not nodes:
             return RemoveReply(asked.id)
@@ -278,7 +281,8 @@ class Controller:
             return RemoveReply(asked.id, reason)
         _log.info("removing from the cluster", nodes=nodes)
         entries = [
-            replace(x, leaving=asked.leaving) if n in nodes else x for n, x in listed.items()
+            replace(x, leaves_up_to=asked.leaves_up_to) if n in nodes else x
+            for n, x in listed.items()
         ]
         self._propose(replace(members, members=(*entries,)))
         return None

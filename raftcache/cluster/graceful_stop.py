@@ -97,7 +97,7 @@ class GracefulStop:
             return
         _log.info("leaving the cluster; a second signal stops at once")
         while removals.is_member and now() < deadline and not stop.is_set():
-            if removals.without_controller():
+            if removals.why_no_controller():
                 return  # the others stop as well
             await asyncio.sleep(self._settings.heartbeat_interval)
 

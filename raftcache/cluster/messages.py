@@ -171,7 +171,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
 
 
 class Report(msgspec.Struct, array_like=True, gc=False, tag=12):
-    """The sender, and the groups that it has ``led`` (``reports``). ``has_room``: on its disk.
+    """The sender, and in ``led`` the groups that it leads (``reports``). ``has_room``: on its disk.
     ``placement``: the last committed configuration of every group that it has heard of; only in
     its first report on a connection."""
 
@@ -220,12 +220,12 @@ class Plan(msgspec.Struct, array_like=True, frozen=True, tag=13):
 
 class Remove(msgspec.Struct, array_like=True, frozen=True, tag=14):
     """The controller is to have ``nodes`` leave, even if groups have ``fewer_copies`` then, or have
-    to ``evict``. ``leaving``: as in ``Listed``. ``again``: this was asked before."""
+    to ``evict``. ``leaves_up_to``: as in ``Listed``. ``again``: this was asked before."""
 
     nodes: tuple[str, ...]
     fewer_copies: bool = False
     evict: bool = False
-    leaving: int = FOR_GOOD
+    leaves_up_to: int = FOR_GOOD
     id: int = 0
     again: bool = False
 

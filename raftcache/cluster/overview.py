@@ -147,7 +147,7 @@ class Overviews:
             hits=load.hits if load else 0,
             misses=load.misses if load else 0,
             zone=self._topology.members[name].zone or None,
-            leaving=self._topology.listed[name].leaving > 0,
+            leaving=self._topology.listed[name].leaves_up_to > 0,
         )
 
     def _group(self, group: int) -> GroupOverview:

@@ -209,9 +209,7 @@ class _Planner:
     def _from_to(self, giver: str, taker: str) -> Iterator[Move]:
         """Groups that ``giver`` does not lead come first: their leaders can stay. Group 0, whose
         leader plans, comes last."""
-        for group in sorted(
-            self._groups[::-1], key=lambda group: self._placement[group][0] == giver
-        ):
+        for group in sorted(self._groups, key=lambda x: (self._placement[x][0] == giver, -x)):
             voters = self._placement[group]
             if giver in voters and taker not in voters and self._others_up(group, giver):
                 move = self._move(group, taker, giver)

@@ -123,14 +123,16 @@ class Removals:
         """Ask that this process leaves. If the node is started again meanwhile, it stays. Keys are
         evicted if need be: else it would go all the same, with its votes."""
         incarnation = self._peers.membership.incarnation
-        return self.ask(Remove((self._topology.node,), evict=True, leaving=incarnation), deadline)
+        return self.ask(
+            Remove((self._topology.node,), evict=True, leaves_up_to=incarnation), deadline
+        )
 
     def _ask(self, asked: Remove, deadline: float) -> None:
         if asked.id not in self._waiting:
             return
         leader = self._topology.leaders[0]
         if self._runtime.now() >= deadline:
-            reason = self.without_controller()
+            reason = self.why_no_controller()
             self._end(asked.id, None if reason is None else RemoveReply(asked.id, reason))
             return
         if leader == self._topology.node:
@@ -140,7 +142,7 @@ class Removals:
             self._peers.send(leader, payload(asked))
         self._runtime.call_later(ASK_AGAIN_S, self._ask, replace(asked, again=True), deadline)
 
-    def without_controller(self) -> str | None:
+    def why_no_controller(self) -> str | None:
         """Why group 0 can have no leader, as this node sees it; ``None``: it can."""
         voters, own = self._topology.placement[0], self._topology.node
         away = [node for node in voters if node != own and not self._peers.connected(node)]

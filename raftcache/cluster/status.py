@@ -48,7 +48,7 @@ class StatusPage:
         if not membership.cluster_id:
             return membership.waits_for + self._unreached(self._peers.others)
         if not self._node.removals.is_member:
-            return self.no_member()
+            return self.why_no_member()
         if not self._node.id_stored():
             # Started again without it, this node would need a majority of the others to tell it.
             return "the node has not stored yet which cluster it belongs to"
@@ -74,18 +74,18 @@ class StatusPage:
             return "the node has not heard the cluster's time yet"
         return None
 
-    def no_member(self) -> str:
+    def why_no_member(self) -> str:
         """Why this node is not on the list."""
         removed = dict(self._topology.member_list.removed).get(self._topology.node, 0)
         if removed >= self._peers.membership.incarnation:
             return "the node was removed from its cluster: stop it. Started again, it joins again"
-        reason = self._node.removals.without_controller()
+        reason = self._node.removals.why_no_controller()
         return f"the node is no member yet{f'; {reason}' if reason else ''}"
 
     def waits_for(self) -> str | None:
         """``ClusterStatus.waits_for``."""
         known = self._topology.member_list.revision > 0
-        stuck = self._node.removals.without_controller() if known else None
+        stuck = self._node.removals.why_no_controller() if known else None
         return stuck or self._node.controller.plan.waits_for
 
     def _unreached(self, nodes: Iterable[str]) -> str:
@@ -110,7 +110,7 @@ class StatusPage:
                 None if member.id == node else self._peers.unreached(member.id),
                 member.zone or None,
                 member.release or None,
-                self._topology.listed[member.id].leaving > 0,
+                self._topology.listed[member.id].leaves_up_to > 0,
             )
             for member in self._topology.members.values()
         )

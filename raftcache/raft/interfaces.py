@@ -44,9 +44,9 @@ class Network(Protocol):
         ...
 
     @property
-    def knows_members(self) -> bool:
-        """Whether ``others`` can be relied on: this node knows its cluster, or has heard of none
-        although it has waited."""
+    def may_start_anew(self) -> bool:
+        """Whether a group may start from nothing if none of ``others`` has its data: this node
+        knows its cluster, or has heard of none although it has waited."""
         ...
 
     @property

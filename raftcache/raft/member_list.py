@@ -65,11 +65,12 @@ class Profile(msgspec.Struct, array_like=True, frozen=True):
 
 class Listed(msgspec.Struct, array_like=True, frozen=True):
     """A member. Its memory is divided into ``shares``, at least as many as it has groups.
-    ``leaving``: its incarnations up to this one are being removed; 0: it stays."""
+    ``leaves_up_to``: it is being removed, unless it has a later incarnation than this by now; 0:
+    it stays."""
 
     profile: Profile
     shares: int = 1
-    leaving: int = 0
+    leaves_up_to: int = 0
 
 
 class MemberList(msgspec.Struct, array_like=True, frozen=True):

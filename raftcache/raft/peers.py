@@ -61,7 +61,7 @@ REFUSALS_APART_S: Final = 60.0
 one node for the same reason, and of all strangers together."""
 UNREACHED_S: Final = 5.0
 """A node that is not reached for so long is logged, with the reason: it is not only restarting."""
-CALLED_S: Final = 1.0
+HOLD_OFF_S: Final = 1.0
 """A node without data begins no cluster for so long after a node of one has called."""
 NOTING_S: Final = 1.0
 """A node that has started promises nothing until all others have noted that, but waits no longer
@@ -463,8 +463,8 @@ class Peers:
         return self.membership.others
 
     @property
-    def knows_members(self) -> bool:
-        """``Network.knows_members``."""
+    def may_start_anew(self) -> bool:
+        """``Network.may_start_anew``."""
         return bool(self.membership.cluster_id) or self.runtime.now() >= self._founding_at
 
     def connected(self, node: str) -> bool:
@@ -653,7 +653,7 @@ class Peers:
         membership, options = self.membership, self.options
         joining = bool(said.cluster_id) and not membership.cluster_id
         if joining:
-            self._founding_at = max(self._founding_at, self.runtime.now() + CALLED_S)
+            self._founding_at = max(self._founding_at, self.runtime.now() + HOLD_OFF_S)
         elif not (membership.cluster_id or said.founding == options.founding):
             raise WireError("members, groups or replication are configured differently there")
         if not said.cluster_id and membership.member_list.revision and node not in self.others:

@@ -167,7 +167,7 @@ class Recovery:
         state. The only voter goes on with what it has."""
         group, replies = self._group, self._replies
         everybody = all(node in replies for node in (*group.network.others, *group.others))
-        if not (everybody and group.is_voter and group.network.knows_members):
+        if not (everybody and group.is_voter and group.network.may_start_anew):
             return False
         blank = self._phase() in _BLANK or not group.others
         return blank and all(reply.phase in _BLANK for reply in replies.values())

@@ -10,7 +10,7 @@ import pytest
 from raftcache.raft.addresses import GUEST_S
 from raftcache.raft.member_list import Listed, MemberList, Profile
 from raftcache.raft.membership import Remembered
-from raftcache.raft.peers import CALLED_S, Peers
+from raftcache.raft.peers import HOLD_OFF_S, Peers
 from raftcache.runtime import levels
 
 from .test_peers import PORT, Net, admitted, logs, reasons
@@ -121,7 +121,7 @@ def test_a_member_without_data_believes_a_majority_of_the_list_not_of_its_settin
     blank = start(net, "a")
     net.run(2.0)
     assert not blank.membership.cluster_id and linked(net, "a") == ""
-    assert not blank.knows_members, "it begins no cluster while it is called"
+    assert not blank.may_start_anew, "it begins no cluster while it is called"
     start(net, "f", listing("abcdef"))
     net.run(1.0)
     assert blank.membership.cluster_id == "id" and linked(net, "a") == "bcf"
@@ -132,9 +132,9 @@ def test_members_without_data_wait_before_they_begin_a_cluster() -> None:
     for name in "ab":
         start(net, name, founding_delay_s=1.0)
     net.run(0.9)
-    assert linked(net, "a") == "b" and not net.peers["a"].knows_members
+    assert linked(net, "a") == "b" and not net.peers["a"].may_start_anew
     net.run(0.2)
-    assert net.peers["a"].knows_members
+    assert net.peers["a"].may_start_anew
 
 
 def test_first_members_that_were_removed_are_called_before_they_begin_a_second_cluster() -> None:
@@ -150,10 +150,10 @@ def test_a_call_that_is_not_believed_puts_off_a_new_cluster_only_for_a_while() -
     blank = start(net, "a")
     start(net, "x", listing("axy"))
     net.run(1.0)
-    assert not blank.knows_members
+    assert not blank.may_start_anew
     net.runtimes["x"].process.crash()
-    net.run(CALLED_S + 0.1)
-    assert blank.knows_members
+    net.run(HOLD_OFF_S + 0.1)
+    assert blank.may_start_anew
 
 
 @pytest.mark.parametrize("with_data", [True, False])
