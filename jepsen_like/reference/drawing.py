@@ -18,7 +18,6 @@ import msgspec
 from jepsen_like.reference.model import RULES, Model
 from raftcache.cache.commands import NUMBERED
 from raftcache.cache.ops import (
-    RELEASE,
     Adjust,
     Clear,
     Configure,
@@ -31,6 +30,7 @@ from raftcache.cache.ops import (
     ReadUnchanged,
     Scan,
 )
+from raftcache.runtime.levels import LEVEL
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")
 INTEGERS: Final = (0, 0, 1, 2, 3, 5, 10, 100, 1000, 2000, -1, 2**53, 2**63 - 1)
@@ -117,8 +117,8 @@ class Drawing:
             return MOST_BYTES  # servers set it, or a value could fill the memory
         if field.name == "txn":
             return b"%d" % self._draw.randrange(50)
-        if field.name == "release":
-            return RELEASE  # the model does only what this one does
+        if field.name == "level":
+            return LEVEL  # the model does only what this one does
         if field.name == "until_ms":
             return self._model.time_ms + self._draw.choice((-1, 0, 5, 500, 10_000, 10**9))
         has_default = field.default is not msgspec.NODEFAULT

@@ -34,7 +34,6 @@ from jepsen_like.simulation.commits import Commits
 from raftcache.cache import Machine, Restoring
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (
-    RELEASE,
     Atomic,
     BitField,
     Configure,
@@ -56,6 +55,7 @@ from raftcache.cluster.batches import key_of
 from raftcache.cluster.replica import Replica
 from raftcache.cluster.service import Consistency
 from raftcache.config import Settings
+from raftcache.runtime.levels import LEVEL
 
 COMPARE_AFTER: Final = 50
 """The whole state is compared after so many indexes of the log."""
@@ -491,7 +491,7 @@ def configure_of(settings: Settings) -> Configure:
         session_ttl_ms=round(settings.session_ttl * 1000),
         max_sessions=settings.max_sessions,
         keep=tuple(sorted(prefix.encode() for prefix in settings.keep)),
-        release=RELEASE,
+        level=LEVEL,
     )
 
 

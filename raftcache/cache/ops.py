@@ -18,8 +18,6 @@ from typing import Final
 
 import msgspec
 
-from raftcache.runtime.levels import LEVEL
-
 MAX_TTL_MS: Final = 2**53
 """Largest time to live: 285,000 years. Servers refuse larger ones."""
 
@@ -166,11 +164,6 @@ class Expire(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     at_ms: int = 0
 
 
-RELEASE: Final = LEVEL
-"""Number of the state machine's rules. A release that does something else with the same log has
-the next one."""
-
-
 class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """Set the limits of the state machine. A leader whose settings differ proposes them, so that
     replicas stay identical whatever their own configuration files say."""
@@ -189,8 +182,8 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     given_policy: str = ""
     """The leader's settings when ``Adjust`` replaced them, in the state machine only; 0 and
     empty where it has not."""
-    release: int = 0
-    """``RELEASE`` of the leader: the state machine does as that release did, so that old logs lead
+    level: int = 0
+    """The state machine does as at this level (``runtime.levels``), so that old logs lead
     to the same state on every replica. In 0 another policy gave all entries their places at once,
     longer names were never refused, and each edit in a transaction counted the whole value. Until 1
     there were other policies (``eviction.FORMER``)."""

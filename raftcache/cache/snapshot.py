@@ -60,7 +60,7 @@ VERSION: Final = 4
 """Version 1 had neither dates nor an epoch, nor entries that may not be evicted; 2 had no
 transactions over several groups; 3 knew nothing of missing keys, nor of entries from before a
 change of the policy. Whoever reads that does not know of earlier removals. Nobody asks: what
-clients have watched is forgotten when all nodes stop, as they do for a new release."""
+clients have watched is forgotten when all nodes stop, as they did for a new release then."""
 HEAD, ENTRIES, GHOSTS, SESSIONS, END, KEPT, TRANSACTIONS, PAST = range(1, 9)
 PIECE_BYTES: Final = 256 * 1024
 

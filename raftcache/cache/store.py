@@ -19,10 +19,11 @@ from typing import Final, Protocol, cast
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.databases import name_of
 from raftcache.cache.eviction import FORMER, ORDERS, RULES, Ghosts, Scope, hash_of
-from raftcache.cache.ops import RELEASE, Configure, Result, Status
+from raftcache.cache.ops import Configure, Result, Status
 from raftcache.cache.refresh_leases import RefreshLeases
 from raftcache.cache.scan import KeyIndex
 from raftcache.cache.table import BEST, MAX_KEY_BYTES, Edit, Entry, Table, rows, size_of
+from raftcache.runtime.levels import LEVEL
 
 Rule = tuple[str, tuple[bytes, ...]]
 """The name of a policy (``eviction.RULES``), and prefixes of keys that are never evicted."""
@@ -71,8 +72,8 @@ class Cache:
         self.index: KeyIndex | None = None
         """Keys in the order of ``SCAN``, as long as a client iterates over them."""
         self.refresh_leases = RefreshLeases()
-        self.release = RELEASE
-        """``Configure.release``."""
+        self.level = LEVEL
+        """``Configure.level``."""
         self.changes = array("Q", bytes(8 * _CHANGES))
         """``note_change``: the last version for all keys of a hash."""
         self.changes_known_from = 0
@@ -137,7 +138,7 @@ class Cache:
                 before += cost
                 if self.stays(key, old) or table.waits(key):
                     staying -= cost
-        if renames and not self.release:
+        if renames and not self.level:
             return True
         most = table.budget + (table.budget // RENAMES_SHARE if renames else 0)
         return after <= before or staying + after <= most
@@ -282,13 +283,13 @@ class Cache:
         """Set the budget and which entries are evicted. Another rule holds for new entries at once;
         ``sort`` then goes through the others, which keep their order. If it still does so for the
         rule before, the new one waits."""
-        rule, before = (settings.policy, settings.keep), self.release
-        self.release = settings.release
-        if before < 2 <= self.release and self.rule[0].removeprefix("volatile-") in FORMER:
+        rule, before = (settings.policy, settings.keep), self.level
+        self.level = settings.level
+        if before < 2 <= self.level and self.rule[0].removeprefix("volatile-") in FORMER:
             self._begin_anew()
         self.next_rule = None
         if rule != self.rule:
-            if not self.release:
+            if not self.level:
                 self._follow_at_once(rule)
             elif self.table.waiting:
                 self.next_rule = rule
@@ -322,7 +323,7 @@ class Cache:
             self.table.store(key, entry, True, True)
 
     def _follow_at_once(self, rule: Rule) -> None:
-        """``follow``, as in release 0, whose logs have to lead to the same state."""
+        """``follow``, as at level 0, whose logs have to lead to the same state."""
         old, self.rule = self.table, rule
         self.drop_index()
         self.table = self._empty(RULES[rule[0]][0])

@@ -401,7 +401,7 @@ def evaluate(transaction: Transaction, op: Atomic) -> Result:
     work, edited = Work(transaction.length), 0
     for part in op.ops:
         known = declared(part)
-        copied = work.copied if transaction.cache.release else edited
+        copied = work.copied if transaction.cache.level else edited
         if (known.edits or known.copies) and copied > MAX_EDITED_BYTES:
             result = Result(Status.TOO_LARGE)
         else:

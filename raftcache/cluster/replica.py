@@ -150,7 +150,7 @@ class Replica:
         """Apply the log entry at ``index``. If this node has ``proposed`` it, the results of each
         of its batches."""
         machine = self.machine
-        if machine.settings.release > LEVEL:
+        if machine.settings.level > LEVEL:
             self._refuse_level()
             return []
         results = machine.apply_payload(data, proposed)
@@ -161,7 +161,7 @@ class Replica:
 
     def _refuse_level(self) -> None:
         """Stop the node: it would not do what other replicas do."""
-        needed = releases_of(self.machine.settings.release)
+        needed = releases_of(self.machine.settings.level)
         self.close()
         self._host.on_wrong_release(
             ReleaseError(mismatch(self._topology.node, __version__, needed))
@@ -536,7 +536,7 @@ class Replica:
         return replace(
             self._options.configure,
             budget_bytes=budget_bytes,
-            release=max(settings.release, members.level),
+            level=max(settings.level, members.level),
             revision=max(settings.revision, members.revision),
             cluster_id=cluster_id,
             members=listed,

@@ -13,7 +13,6 @@ from raftcache.cache import Machine, state_machine, store
 from raftcache.cache.commands import NUMBERED
 from raftcache.cache.eviction import FORMER, RULES
 from raftcache.cache.ops import (
-    RELEASE,
     Adjust,
     Append,
     Atomic,
@@ -42,6 +41,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.store import PURGES_PER_BATCH
 from raftcache.cache.table import Entry, rows
+from raftcache.runtime.levels import LEVEL
 
 Strategy = st.SearchStrategy[Any]
 
@@ -139,7 +139,7 @@ configures = st.builds(
     st.integers(0, 60),
     st.integers(0, 4),
     keep=keeps,
-    release=st.integers(0, RELEASE),
+    level=st.integers(0, LEVEL),
 )
 adjusts = st.builds(
     Adjust,
@@ -286,7 +286,7 @@ def configured(
 ) -> Machine:
     """A machine with these settings, at time 0."""
     machine = Machine()
-    settings = Configure(budget, policy, 10_000, sessions, keep=keep, release=RELEASE)
+    settings = Configure(budget, policy, 10_000, sessions, keep=keep, level=LEVEL)
     machine.apply(LogCommand(0, (), (settings,)))
     return machine
 

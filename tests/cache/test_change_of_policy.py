@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.eviction import FORMER, ORDERS, RULES, Scope
-from raftcache.cache.ops import RELEASE, Adjust, Configure, Delete, Get, LogCommand, Set, Status
+from raftcache.cache.ops import Adjust, Configure, Delete, Get, LogCommand, Set, Status
 from raftcache.cache.state_machine import SORTED_PER_OPERATION
 from raftcache.cache.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.table import BEST, Table
+from raftcache.runtime.levels import LEVEL
 from tests.cache.machine_strategies import at_pace, contents, image, kept
 
 ENTRIES = 6_000
@@ -36,7 +37,7 @@ def write(machine: Machine, numbers: range, ttl_ms: int = 0) -> list[Status]:
 def full(table_type: type[Table] = BEST, policy: str = "lru", ttl_ms: int = 0) -> Machine:
     """A machine whose budget is just used up. The keys were written in their order."""
     machine = Machine(table_type=table_type)
-    settings = Configure(ENTRIES * COST, policy, 10_000, 10, release=RELEASE)
+    settings = Configure(ENTRIES * COST, policy, 10_000, 10, level=LEVEL)
     machine.apply(LogCommand(0, (), (settings,)))
     write(machine, range(ENTRIES), ttl_ms)
     assert (len(machine.cache), machine.stats.bytes) == (ENTRIES, ENTRIES * COST)
@@ -179,7 +180,7 @@ def test_replicas_that_evicted_by_a_former_policy_are_alike_from_the_next_leader
     policy: str, table_type: type[Table]
 ) -> None:
     """Each has replayed the log of the earlier release from its own snapshot on."""
-    earlier = Configure(ENTRIES * COST, policy, 10_000, 10, keep=(b"lock:",), release=1)
+    earlier = Configure(ENTRIES * COST, policy, 10_000, 10, keep=(b"lock:",), level=1)
     replicas = [Machine(table_type=table_type) for _ in range(2)]
     for replica, evicted in zip(replicas, (10, 20), strict=True):
         replica.apply(LogCommand(1000, (), (earlier, Set(b"lock:a", b"1"))))
@@ -187,7 +188,7 @@ def test_replicas_that_evicted_by_a_former_policy_are_alike_from_the_next_leader
         replica.apply(LogCommand(1000, (), tuple(Delete(key(n)) for n in range(evicted))))
     assert image(replicas[0]) != image(replicas[1])
     for replica in replicas:
-        replica.apply(LogCommand(1000, (), (replace(earlier, release=RELEASE),)))
+        replica.apply(LogCommand(1000, (), (replace(earlier, level=LEVEL),)))
         assert set(contents(replica)) == {b"lock:a"}
         write(replica, range(5))
     assert image(replicas[0]) == image(replicas[1])

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_commands, decode_results
 from raftcache.cache.eviction import RULES
-from raftcache.cache.ops import RELEASE, Configure, LogCommand, ReadUnchanged, Set, encode_command
+from raftcache.cache.ops import Configure, LogCommand, ReadUnchanged, Set, encode_command
 from raftcache.cache.table import Table
 from raftcache.native import core
+from raftcache.runtime.levels import LEVEL
 from tests.cache.machine_strategies import (
     at_pace,
     image,
@@ -148,7 +149,7 @@ def test_thousands_of_entries_change_their_order_as_python_says(seed: int) -> No
     budget, names = 250_000, sorted(RULES)
     with at_pace(100):
         for now in range(0, 600, 10):
-            settings = Configure(budget, choice.choice(names), 100, 10, release=RELEASE)
+            settings = Configure(budget, choice.choice(names), 100, 10, level=LEVEL)
             written = [b"%d" % choice.randrange(3000) for _ in range(300)]
             ops = [Set(key, b"v", choice.choice([0, 200])) for key in written[:50]]
             command = LogCommand(
