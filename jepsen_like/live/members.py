@@ -108,8 +108,10 @@ def _dies(*, removing: bool) -> Step:
     """Kill a node for good. It is removed, or else replaced after ``heal_after``."""
 
     async def step(context: FaultContext, draw: random.Random, node: str) -> None:
-        if not context.take([node]):
-            return await _remove(context, draw, node)
+        while not context.take([node]):  # until the other faults of its episode are over
+            if context.over:
+                return await _remove(context, draw, node)
+            await asyncio.sleep(POLL_S)
         context.log(f"{node} dies for good{', and is removed' if removing else ''}")
         await context.retire(node)
         await _until_gone(context, node, removing=removing)

@@ -49,6 +49,9 @@ class Changing(Fake):
     async def wipe(self, node: str) -> None:
         assert node in self.down - self.members
 
+    async def leaders(self) -> list[str]:
+        return [*self.nodes]
+
     async def views(self) -> list[View]:
         for node in self.members - {*self.nodes}:  # it is replaced
             await self.remove(node)
