@@ -148,13 +148,7 @@ class FaultContext:
 
     def take(self, wanted: Sequence[str]) -> list[str]:
         """Choose those of ``wanted`` that may lose their data now. They count as lost until they
-        serve again. Needed for a kill in memory mode, and for a wipe.
-
-        Where members change, none may while another is out of reach: a group that moves drops a
-        silent voter before it adds the next, and then needs both of the others."""
-        unwell = self._anything_broken() or self._away.intersection(self.nodes)
-        if unwell and self.supports(FaultKind.MEMBERS):
-            return []
+        serve again. Needed for a kill in memory mode, and for a wipe."""
         taken = []
         for node in wanted:
             whole = node in self.nodes and node not in self._lost

@@ -681,10 +681,9 @@ class Cluster:
         for group in range(self.groups):
             yield from ((group, voters) for voters in self.configurations(group))
             for replica, raft in self._rafts(group):
-                if replica.aim is not None:  # and each step on the way there
+                if replica.aim is not None:  # and the step on the way there
                     yield group, replica.aim
                     yield group, {*replica.aim, *raft.voters}
-                    yield group, {*replica.aim} & {*raft.voters}
 
     def has_data(self, name: str, group: int) -> bool:
         """Whether a node has all that it has acknowledged of a group, at least on its disk."""

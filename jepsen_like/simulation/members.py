@@ -5,7 +5,7 @@ A wrong change harms a client only after two or three more faults. So the rules 
 
 - A leader appends a configuration only when it has committed the last one and an entry of its own
   term. It differs by one voter, has the leader, and a majority of it has the group's data.
-- A group gets fewer copies than an operator has allowed only to make way for a learner.
+- A group never has fewer copies than an operator has allowed, not for a moment.
 - Every replica goes by the last configuration in its log or snapshot.
 - A leader commits only what a majority of the voters has.
 - No node deletes a replica that the group counts on.
@@ -75,8 +75,7 @@ class Members:
             voters
         ):
             yield f"only {', '.join(able)} have the data"
-        least = cluster.fewest_copies - (raft.reconfiguration.learner is not None)
-        if len(voters) < min(len(before.voters), least):
+        if len(voters) < min(len(before.voters), cluster.fewest_copies):
             yield f"the group should have {cluster.fewest_copies} copies"
 
     def check(self, node: SimNode, group: int) -> None:

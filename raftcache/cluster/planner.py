@@ -140,16 +140,11 @@ class _Planner:
         return all(self._nodes[node].up for node in self._placement[group] if node != drops)
 
     def _replacements(self, group: int, drops: str | None) -> list[Move]:
-        """The moves that give ``group`` another node, the best first. While a node is lost, those
-        with room come first: a group that has dropped it is to get the successor that it was
-        feeding."""
+        """The moves that give ``group`` another node, the best first."""
         takers = [node for node in self._takers if node not in self._placement[group]]
         takers.sort(key=lambda node: self._load(node, 1))
         moves = [self._move(group, node, drops) for node in takers]
-        moves.sort(key=lambda move: self._crowding(move.voters))
-        if any(node.lost for node in self._nodes.values()):
-            moves.sort(key=self._fits, reverse=True)
-        return moves
+        return sorted(moves, key=lambda move: self._crowding(move.voters))
 
     # -- the steps, each with the moves that it wants
 

@@ -146,7 +146,8 @@ class Removals:
         """Why group 0 can have no leader, as this node sees it; ``None``: it can."""
         voters, own = self._topology.placement[0], self._topology.node
         away = [node for node in voters if node != own and not self._peers.connected(node)]
-        return _without_majority(0, voters, away)
+        heard = self._topology.configurations[0].version > 0
+        return _without_majority(0, voters, away) if heard else None
 
     def on_reply(self, reply: RemoveReply) -> None:
         """The controller has answered."""

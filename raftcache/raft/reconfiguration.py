@@ -3,8 +3,8 @@ dissertation, chapter 4).
 
 To put ``d`` in the place of ``c``, it first sends ``d`` the log as a *learner*, whose
 acknowledgements do not count. When that has caught up it appends "a b c d", and once this is
-committed "a b d". If ``c`` does not answer it goes first: a majority of four would need all the
-others. The rules:
+committed "a b d". Also if ``c`` does not answer: it may be back in a moment, and "a b" would not
+survive the loss of one. The rules:
 
 - Configurations differ by one voter, and the next one is appended only when the last is committed.
   So a majority of one meets every majority of the next.
@@ -101,11 +101,10 @@ class Reconfiguration:
     def _step(self, voters: tuple[str, ...], target: tuple[str, ...], new: str | None) -> None:
         group = self._group
         old = [node for node in group.others if node not in target]
-        silent = [node for node in old if not group.answers(node)]
-        if new is not None and not (silent and len(voters) % 2):
+        if new is not None:
             following = (*voters, new)
         elif old:
-            leaving = (silent or old)[0]
+            leaving = min(old, key=group.answers)
             following = tuple(node for node in voters if node != leaving)
         elif group.node in target:
             following = target

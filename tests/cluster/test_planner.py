@@ -61,14 +61,11 @@ def settled(situation: Situation) -> tuple[Situation, list[Move]]:
 
 
 def half_done(situation: Situation, move: Move) -> Situation:
-    """After the first change of voters that a leader makes for ``move``: a node that is away goes
-    before the new one comes, any other afterwards."""
+    """After the first change of voters that a leader makes for ``move``."""
     voters = situation.placement[move.group]
     if move.adds is None or move.drops is None:
         return with_voters(situation, move.group, move.voters)
-    if situation.nodes[move.drops].up:
-        return with_voters(situation, move.group, (*voters, move.adds))
-    return with_voters(situation, move.group, tuple(x for x in voters if x != move.drops))
+    return with_voters(situation, move.group, (*voters, move.adds))
 
 
 def budgets(situation: Situation) -> list[int]:
@@ -221,20 +218,17 @@ def test_a_node_that_is_away_keeps_its_groups_until_it_is_lost() -> None:
     assert hosted(after.placement) == {"n1": 8, "n3": 8, "n4": 8}
 
 
-def test_a_group_of_five_gets_its_fifth_copy_back_while_another_node_is_away() -> None:
-    away, five = NodeState(240 * MB, up=False), [names(5)]
-    situation = Situation(five, {**founded(6).nodes, "n4": away}, 5, [0])
-    situation = changed(situation, n5=away._replace(lost=True))
-    situation = half_done(situation, next(plan(situation)))
+def test_a_group_of_four_gets_its_fifth_copy_while_another_node_is_away() -> None:
+    away = NodeState(240 * MB, up=False)
+    situation = Situation([names(4)], {**founded(6).nodes, "n4": away, "n5": away}, 5, [0])
     assert [*plan(situation)] == [Move(0, ("n1", "n2", "n3", "n4", "n6"), "n6")]
 
 
-def test_a_lost_node_is_replaced_by_one_with_room_also_after_it_was_dropped() -> None:
+def test_a_lost_node_is_replaced_by_one_with_room() -> None:
     placement = [("n1", "n2", "n3"), ("n1", "n2", "n4"), *[("n1", "n2", "n5")] * 2]
     situation = Situation(placement, founded(5).nodes, 3, [MB, 200 * MB, MB, MB])
     situation = changed(situation, n3=NodeState(240 * MB, up=False, lost=True))
-    move = next(plan(situation))
-    assert move.adds == next(plan(half_done(situation, move))).adds == "n5"
+    assert next(plan(situation)).adds == "n5"
 
 
 @pytest.mark.parametrize(

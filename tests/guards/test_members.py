@@ -347,11 +347,21 @@ def test_a_voter_is_replaced_in_two_steps_while_every_write_is_applied() -> None
     assert steps(c["c"]) == ["abcd"], "it is not sent the one that drops it"
 
 
-def test_a_voter_that_is_down_goes_first() -> None:
-    """With it, a majority of four would need all the others."""
+def test_a_voter_that_is_down_goes_only_when_the_new_one_has_come() -> None:
     c, _ = replacing()
     c.crash("c")
-    assert steps(ends_with(c, "abd")) == ["ab", "abd"]
+    assert steps(ends_with(c, "abd")) == ["abcd", "abd"]
+
+
+def test_the_leader_is_lost_for_good_at_the_first_step_while_the_old_voter_restarts() -> None:
+    """Had c gone first, b would be left without a majority."""
+    c, _ = replacing(durable=True)
+    c.crash("c")
+    c.until(lambda: c["b"].voters != "abc")
+    c.crash("a")
+    c.start("c")
+    c.aim("")
+    assert leaders_among(c, "bcd")
 
 
 def test_the_leader_dies_while_the_learner_gets_a_snapshot() -> None:

@@ -106,13 +106,6 @@ async def test_a_node_that_is_retired_is_not_started_by_the_fault_that_had_kille
     assert (system.running("n1"), told) == (False, [])
 
 
-async def test_no_node_loses_its_data_while_another_is_away() -> None:
-    context, _ = context_of(Changing())
-    async with context.down(["n1"]):
-        assert context.take(["n2"]) == []
-    assert context.take(["n2"]) == ["n2"]
-
-
 async def test_a_cluster_that_does_not_settle_is_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
