@@ -33,7 +33,7 @@ from raftcache.cli.load.load import address, fill
 from raftcache.cli.load.workload import Workload
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
 
-CLIENTS = 60
+CLIENTS = 600
 LONGEST_S = 600.0
 HEADS = ("", "seconds", "requests", "failed", "p50 ms", "p99 ms", "longest ms")
 
