@@ -106,6 +106,8 @@ def test_any_flipped_bit_is_refused(disk: dict[str, bytes]) -> None:
         assert path is not None
         if path.endswith("/members"):
             continue  # of which it has two copies, and what is missing in the other is recovered
+        if path.endswith("/placement"):
+            continue  # it only says whom to ask first
         flipped.add(path.rpartition("/")[2].partition("-")[0])
         cluster.damage("n2")
         cluster.start("n2")
