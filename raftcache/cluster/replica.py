@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -44,9 +44,6 @@ from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.levels import LEVEL, ReleaseError, mismatch, releases_of
 from raftcache.runtime.turn import PROPOSE
-
-if TYPE_CHECKING:
-    from raftcache.cluster.clock import ClusterClock
 
 MAX_ENTRY_WORK: Final = 16 * 1024 * 1024
 """Most work (``cache.work``) that one log entry makes, whoever its operations come from: about 20
@@ -89,16 +86,33 @@ class ReplicaOptions(NamedTuple):
     """Longest reply to a read of a collection."""
 
 
+class EpochSource(Protocol):
+    """Maps the clock of a group to Unix time."""
+
+    def epoch_ms(self, now_ms: int, logged_ms: int) -> int:
+        """Return the Unix time in milliseconds at which the group's clock read 0, or 0 if unknown.
+
+        Args:
+            now_ms: The current reading of the group's clock.
+            logged_ms: The epoch recorded in the group's log, or 0 if there is none.
+        """
+        ...
+
+
 class Host(Protocol):
     """The node that a replica is on."""
 
     runtime: Runtime
     peers: Peers
     topology: Topology
-    clock: ClusterClock
     touches: TokenBucket
     """Limits the touches that all groups of the node may note."""
     group_metrics: dict[int, GroupMetrics]
+
+    @property
+    def clock(self) -> EpochSource:
+        """The cluster clock."""
+        ...
 
     def on_group_change(self, group: int) -> None:
         """The leader of ``group`` as this node sees it, or its readiness, may have changed."""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftcache import __version__
 from raftcache.cluster.balancer import Balancer
+from raftcache.cluster.clock import ClusterClock
 from raftcache.cluster.controller import Controller
 from raftcache.cluster.hosting import Home
 from raftcache.cluster.planner import crowding
@@ -23,6 +24,7 @@ class Parts(Home, Protocol):
     """The node."""
 
     balancer: Balancer
+    clock: ClusterClock
     controller: Controller
     removals: Removals
     reports: Reports

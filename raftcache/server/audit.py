@@ -24,7 +24,7 @@ from raftcache.runtime.logs import RateLimit
 
 if TYPE_CHECKING:
     from raftcache.cluster.service import Service
-    from raftcache.server.connection import ClientConnection
+    from raftcache.server.users.client import ClientInfo
 
 EVENTS: Final = ("login", "failure", "refusal", "change")
 MAX_ENTRIES: Final = 128
@@ -82,11 +82,11 @@ class Audit:
         self._numbers = 0
         self._limits = {each: RateLimit(per_s, service.now) for each in EVENTS if each != "change"}
 
-    def login(self, connection: ClientConnection, user: Name, by: str = "password") -> None:
+    def login(self, connection: ClientInfo, user: Name, by: str = "password") -> None:
         """A client has proved who it is, ``by`` a password or a certificate."""
         self._note("login", connection, user, by=by)
 
-    def failure(self, connection: ClientConnection, user: Name, info: str = "") -> None:
+    def failure(self, connection: ClientInfo, user: Name, info: str = "") -> None:
         """A client has failed to log in. ``user``: empty unless there is such a user, since what
         stands in the place of a name may be a password. ``info``: the client's line in
         ``CLIENT LIST``, if it has one."""
@@ -95,7 +95,7 @@ class Audit:
 
     def refusal(
         self,
-        connection: ClientConnection,
+        connection: ClientInfo,
         user: Name,
         reason: str,
         what: Name,
@@ -107,7 +107,7 @@ class Audit:
         self._keep(Entry(reason, context, _cut(what), _cut(user)), connection, info)
         self._note("refusal", connection, user, reason=reason, object=what, context=context)
 
-    def change(self, connection: ClientConnection, user: Name, action: str, **more: Name) -> None:
+    def change(self, connection: ClientInfo, user: Name, action: str, **more: Name) -> None:
         """A user has changed users or the cluster, or has asked for all data."""
         self._note("change", connection, user, action=action, **more)
 
@@ -115,7 +115,7 @@ class Audit:
         """Empty ``ACL LOG``."""
         self.entries.clear()
 
-    def _keep(self, entry: Entry, connection: ClientConnection, info: str) -> None:
+    def _keep(self, entry: Entry, connection: ClientInfo, info: str) -> None:
         now, entries = self._service.wall(), self.entries
         for place, earlier in enumerate(islice(entries, GROUPED_ENTRIES)):
             if earlier.kind == entry.kind and now - earlier.updated <= GROUPED_S:
@@ -132,7 +132,7 @@ class Audit:
         )
         entries.appendleft(entry)
 
-    def _note(self, event: str, connection: ClientConnection, user: Name, **more: Name) -> None:
+    def _note(self, event: str, connection: ClientInfo, user: Name, **more: Name) -> None:
         self.counts[event, connection.front_end, str(more.get("reason", ""))] += 1
         if self.write is None:
             return

@@ -21,7 +21,7 @@ from raftcache.server.users.user import DEFAULT, DEFAULT_USER, User
 if TYPE_CHECKING:
     from raftcache.cluster.service import Service
     from raftcache.cluster.users import UserStore
-    from raftcache.server.connection import ClientConnection
+    from raftcache.server.users.client import ClientInfo
 
 
 class LoginFailure(enum.Enum):
@@ -161,7 +161,7 @@ class Access(Guesses):
         self,
         name: bytes,
         password: bytes,
-        connection: ClientConnection,
+        connection: ClientInfo,
         done: Callable[[User | LoginFailure], None],
     ) -> None:
         """Call ``done`` with the outcome of a client's login, perhaps before this returns."""

@@ -1,0 +1,35 @@
+"""The view of a client connection that authentication and auditing use."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+
+class ClientInfo(Protocol):
+    """A client connection of any protocol."""
+
+    @property
+    def transport(self) -> asyncio.Transport | None:
+        """The transport, or ``None`` after the client has disconnected."""
+        ...
+
+    @property
+    def host(self) -> str:
+        """The client's host, without the port."""
+        ...
+
+    @property
+    def address(self) -> str:
+        """The remote address."""
+        ...
+
+    @property
+    def own_address(self) -> str:
+        """The local address."""
+        ...
+
+    @property
+    def front_end(self) -> str:
+        """The name of the protocol."""
+        ...
