@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.calls import WRONG_TYPE, Args, Keys
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import NUMBERED, DeclaredCommand
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.elements import PythonElements
+from raftcache.cache.errors import RedisError
 from raftcache.cache.execution import MISTAKES
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query, Result, Status
 from raftcache.cache.replies import encoded, with_replies

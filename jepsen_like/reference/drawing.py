@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from jepsen_like.clients.collections import EXPIRING, Drawer
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, Model
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.collection import pack
 from raftcache.cache.commands import NAMED, NUMBERED, operation_for
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     Adjust,
     Call,

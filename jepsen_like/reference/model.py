@@ -28,11 +28,11 @@ from jepsen_like.reference.sizes import (
     session_bytes,
     value_bytes,
 )
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.collection import Collection, pack, unpack
 from raftcache.cache.commands import NUMBERED, Changed
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.declaration import OPERATIONS
+from raftcache.cache.errors import RedisError
 from raftcache.cache.execution import MISTAKES
 from raftcache.cache.floats import FloatError, add_floats
 from raftcache.cache.ops import (

@@ -33,8 +33,8 @@ from jepsen_like.simulation.budgets import Budgets
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.commits import Commits
 from raftcache.cache import Machine, Restoring
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     Atomic,
     BitField,

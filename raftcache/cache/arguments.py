@@ -6,9 +6,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftcache.cache.databases import DATABASES
+from raftcache.cache.errors import RedisError
 from raftcache.cache.floats import parse_double
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import MAX_TTL_MS
-from raftcache.cache.strings import parse_integer
 
 SYNTAX: Final = "ERR syntax error"
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"
@@ -21,10 +22,6 @@ EXPIRIES: Final = {
     b"PXAT": (1, True),
 }
 """Options that say when a key expires: milliseconds of a unit, and whether it is a Unix time."""
-
-
-class RedisError(Exception):
-    """Ends a command with this error reply; starts with the error's code."""
 
 
 def integer_argument(text: bytes, message: str = NOT_INTEGER) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.collection import Collection, Value
+from raftcache.cache.errors import RedisError
 from raftcache.cache.table import Entry
 
 MAX_COMMAND_ELEMENTS: Final = 20_000

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable
 from heapq import heapify, heappop, heappush
 from typing import Final, Protocol
 
-import mmh3
+from raftcache.cache.hashing import hash_of
 
 LFU_MOST: Final = 16
 """Uses above the last victim's that ``lfu`` counts."""
@@ -49,12 +49,6 @@ class Entries(Protocol):
     def deadline(self, key: bytes) -> int:
         """Machine time at which it expires."""
         ...
-
-
-def hash_of(key: bytes) -> int:
-    """A hash that is the same on every replica."""
-    hashed: int = mmh3.hash64(key, signed=False)[0]
-    return hashed
 
 
 class Ghosts:

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.calls import (
     MAX_COMMAND_ELEMENTS,
     WRONG_TYPE,
@@ -22,6 +21,7 @@ from raftcache.cache.collection import Value, length_of, pack, unpack
 from raftcache.cache.commands import NUMBERED, Changed, DeclaredCommand
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.declaration import declared, operation
+from raftcache.cache.errors import RedisError
 from raftcache.cache.events import Event, completed
 from raftcache.cache.ops import (
     Call,

@@ -19,7 +19,7 @@ from math import inf, sqrt
 from struct import unpack_from
 from typing import Final
 
-from raftcache.cache.arguments import RedisError
+from raftcache.cache.errors import RedisError
 
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import ClassVar, Final
 
 from raftcache.cache.elements import Element, Elements, walk
-from raftcache.cache.eviction import hash_of
+from raftcache.cache.hashing import hash_of
 
 PLACE_BYTES: Final = 4
 SMALL_BYTES: Final = 64

@@ -20,8 +20,9 @@ from raftcache.cache.collection import length_of
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.databases import name_of
 from raftcache.cache.events import Event, is_on
-from raftcache.cache.eviction import FORMER, ORDERS, RULES, Ghosts, Scope, hash_of
+from raftcache.cache.eviction import FORMER, ORDERS, RULES, Ghosts, Scope
 from raftcache.cache.expiring import Expiring
+from raftcache.cache.hashing import hash_of
 from raftcache.cache.ops import Configure, Result, Status
 from raftcache.cache.refresh_leases import RefreshLeases
 from raftcache.cache.scan import KeyIndex

@@ -15,6 +15,7 @@ from raftcache.cache.collection import length_of
 from raftcache.cache.declaration import operation
 from raftcache.cache.events import Event, of_operation
 from raftcache.cache.floats import MAX_TEXT_BYTES, FloatError, add_floats
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
@@ -351,14 +352,3 @@ def _delay(entry: Entry | None, deadline: int, date: int) -> int:
     if not old_deadline:
         return -1
     return date - old_date if date and old_date else deadline - old_deadline
-
-
-def parse_integer(value: bytes) -> int | None:
-    """A signed 64-bit integer as Redis writes and accepts it: canonical decimal."""
-    if len(value) > 20:  # before int(), which refuses thousands of digits
-        return None
-    digits = value[1:] if value[:1] == b"-" else value
-    if not digits.isdigit() or (digits[:1] == b"0" and value != b"0"):
-        return None
-    number = int(value)
-    return number if INT64_MIN <= number <= INT64_MAX else None

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from raftcache.cache.collection import Value, length_of
 from raftcache.cache.databases import database_of
-from raftcache.cache.eviction import ORDERS, Ghosts, Queue, hash_of
+from raftcache.cache.eviction import ORDERS, Ghosts, Queue
+from raftcache.cache.hashing import hash_of
 from raftcache.native import core
 
 MAX_KEY_BYTES: Final = 65_535

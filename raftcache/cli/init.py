@@ -17,7 +17,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli import certs
+from raftcache.cli import ca
 from raftcache.cli.removal import fail
 
 UNIT: Final = Path(__file__).with_name("raftcache.service")
@@ -137,7 +137,7 @@ class NewCluster:
 
     def _write_nodes(self) -> None:
         shared = {"password": f"{secrets.token_hex(24)}\n".encode()}
-        authority = certs.Directory(self.directory / _CERTS)
+        authority = ca.Directory(self.directory / _CERTS)
         if self.tls:
             authority.init()
             shared |= {path.name: path.read_bytes() for path in (authority.ca, authority.crl)}
@@ -187,7 +187,7 @@ class NewCluster:
             authority = self.directory / _CERTS
             lines += [
                 f"They have to trust {authority / 'ca.crt'}.",
-                f"The nodes' certificates last {certs.DAYS} days; `raftcache certs node` renews"
+                f"The nodes' certificates last {ca.DAYS} days; `raftcache certs node` renews"
                 f" them with the key in {authority}, which no node needs.",
             ]
         return "\n".join(lines)
@@ -308,7 +308,7 @@ def init(
         cluster = NewCluster(directory, planned, tls, names or (), max_memory)
         cluster.check()
         cluster.write()
-    except (InitError, certs.CertsError) as error:
+    except (InitError, ca.CertsError) as error:
         fail(str(error), 1, "init")
     except OSError as error:
         fail(f"{error.filename or directory}: {error.strerror}", 1, "init")

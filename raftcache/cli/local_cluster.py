@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcache.cli import client
-from raftcache.cli.certs import CertsError, Directory
+from raftcache.cli.ca import CertsError, Directory
 from raftcache.cli.client import password_given
 from raftcache.cli.ports import HOST, free_ports
 from raftcache.config.limits import usual_groups

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Final
 
 from raftcache.cache.declaration import keys_used
-from raftcache.cache.eviction import hash_of
+from raftcache.cache.hashing import hash_of
 from raftcache.cache.ops import Atomic, Result, SetMany, Simple, Status
 from raftcache.cluster.batches import size_of
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS

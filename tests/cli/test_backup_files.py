@@ -14,7 +14,8 @@ import typer
 
 from raftcache.cache.ops import Restore, Status
 from raftcache.cache.records import StringRecord, encode_page
-from raftcache.cli.backups import BackupError, storage
+from raftcache.cli.backups import storage
+from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.file import MAGIC, Head, Reader, SavedUser, Writer
 from tests.cache.declared import Server
 from tests.cache.test_records import contents, filled, pages_of

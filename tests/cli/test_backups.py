@@ -12,7 +12,8 @@ import redis
 from pymemcache.client.base import Client as Memcached
 
 from raftcache.cli import client
-from raftcache.cli.backups import BackupError, restoring, taking
+from raftcache.cli.backups import restoring, taking
+from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.nodes import Nodes
 from raftcache.cli.backups.progress import Progress
 from raftcache.cli.local_cluster import Cluster, Plan

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from jepsen_like.checkers.linearizability import Verdict, check
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cluster.slots import SlotMap
 from tests.docker.cluster import GROUPS, NODES, Cluster, until
 from tests.docker.workload import Load

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cli.migration.values import Group, Stream, Value, difference
 from raftcache.cli.ports import free_ports

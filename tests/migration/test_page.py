@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster
 from raftcache.cli.ports import free_ports
 from tests.docs.pages import expected_end, read, shell_lines

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import aiohttp
 import pytest
 
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster, Plan, Process, cluster_status, is_ready
 from raftcache.config import load
 from raftcache.raft.credentials import NodeCredentials

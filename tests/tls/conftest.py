@@ -17,7 +17,7 @@ from typing import Any, Final
 import pytest
 import redis
 
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cli.ports import HOST, free_ports
 from raftcache.config.settings import PROTOCOLS

@@ -24,7 +24,7 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from raftcache.cli import build
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.ports import HOST, free_ports
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS

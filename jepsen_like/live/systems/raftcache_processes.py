@@ -32,7 +32,7 @@ from jepsen_like.live.systems.machine_faults import Machine
 from jepsen_like.live.systems.namespaces import Namespaces
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, names
 from jepsen_like.live.systems.proxy import ProxyNetwork
-from raftcache.cli.certs import Directory
+from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import serve_command, settings_toml, write_private
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap

@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import NUMBERED, Args, DeclaredCommand, Keys, command, lists
 from raftcache.cache.commands.lists import List
@@ -19,6 +18,7 @@ from raftcache.cache.commands.sorted_sets import members
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.cache.commands.streams.ids import unpack_id
 from raftcache.cache.commands.streams.stream import Stream
+from raftcache.cache.errors import RedisError
 from raftcache.cache.floats import parse_double
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.replies import NULL_ARRAY, Reply

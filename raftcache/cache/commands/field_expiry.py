@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import EXPIRIES, SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import EXPIRIES, SYNTAX, integer_argument
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.hashes import Hash, command
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.replies import Reply
 

@@ -11,10 +11,11 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands, geohash
-from raftcache.cache.arguments import SYNTAX, RedisError, double_argument, integer_argument
+from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.sorted_sets.members import Additions, zadd
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet, elements_in, store
+from raftcache.cache.errors import RedisError
 from raftcache.cache.geohash import MAX_LATITUDE, MAX_LONGITUDE, Area, Place
 from raftcache.cache.replies import NULL_ARRAY, Array, Double, Reply
 

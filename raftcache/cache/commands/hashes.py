@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import NOT_FLOAT, RedisError, integer_argument
+from raftcache.cache.arguments import NOT_FLOAT, integer_argument
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.picking import (
@@ -21,6 +21,7 @@ from raftcache.cache.commands.picking import (
     scan_options,
 )
 from raftcache.cache.elements import Element, Elements
+from raftcache.cache.errors import RedisError
 from raftcache.cache.floats import FloatError, add_floats, is_float
 from raftcache.cache.members import MemberMap
 from raftcache.cache.ops import INT64_MAX, INT64_MIN

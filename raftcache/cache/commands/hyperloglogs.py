@@ -7,9 +7,9 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands, hyperloglog
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.calls import WRONG_TYPE
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.errors import RedisError
 
 command = partial(commands.command, "hyperloglog")
 

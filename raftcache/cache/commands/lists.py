@@ -8,10 +8,11 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument, options
+from raftcache.cache.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.elements import Elements, walk
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
 from raftcache.cache.replies import NULL_ARRAY, Array, Reply
 

@@ -6,9 +6,10 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args
 from raftcache.cache.elements import Element
+from raftcache.cache.errors import RedisError
 from raftcache.cache.glob import MAX_PATTERN_BYTES, glob
 from raftcache.cache.ops import INT64_MAX
 

@@ -8,7 +8,7 @@ from itertools import chain, islice
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, options
+from raftcache.cache.arguments import SYNTAX, options
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.picking import (
@@ -19,9 +19,10 @@ from raftcache.cache.commands.picking import (
     scan_options,
 )
 from raftcache.cache.elements import Element, Elements, walk
+from raftcache.cache.errors import RedisError
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.members import MemberMap
 from raftcache.cache.replies import Array, Members, Reply
-from raftcache.cache.strings import parse_integer
 
 command = partial(commands.command, "set")
 

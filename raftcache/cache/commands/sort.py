@@ -13,13 +13,14 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.calls import typed
 from raftcache.cache.collection import Value
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet, elements_in
+from raftcache.cache.errors import RedisError
 from raftcache.cache.floats import parse_double
 from raftcache.cache.replies import Reply
 

@@ -16,6 +16,7 @@ from typing import Annotated, Final
 import typer
 
 from raftcache.cli import client
+from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.keys import Urls
 from raftcache.cli.removal import fail
 
@@ -35,14 +36,6 @@ Wait = Annotated[
         help="How long the cluster may be unable to go on, as during an election.",
     ),
 ]
-
-
-class BackupError(Exception):
-    """A command cannot go on. The message says why; ``code`` is the exit status."""
-
-    def __init__(self, reason: str, code: int = client.EXIT_NO) -> None:
-        super().__init__(reason)
-        self.code = code
 
 
 def add_to(app: typer.Typer) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcache.cache.records import Record, decode_page, is_first
-from raftcache.cli.backups import BackupError
+from raftcache.cli.backups.errors import BackupError
 from raftcache.runtime.checksums import crc32
 
 try:

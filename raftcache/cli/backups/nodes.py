@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 from raftcache.cli import client
-from raftcache.cli.backups import BackupError
+from raftcache.cli.backups.errors import BackupError
 
 TIMEOUT_S: Final = 8.0
 """Time after which a node counts as gone; it answers within five by default."""

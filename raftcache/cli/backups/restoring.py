@@ -16,7 +16,8 @@ from raftcache.cache.databases import name_of
 from raftcache.cache.records import Record, StringRecord, is_first
 from raftcache.cache.store import ENTRY_BYTES
 from raftcache.cli import client
-from raftcache.cli.backups import BackupError, storage
+from raftcache.cli.backups import storage
+from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.file import Head, Reader
 from raftcache.cli.backups.nodes import BYTES_PER_S, Nodes, succeeded
 from raftcache.cli.backups.progress import Progress, megabytes

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import typer
 
-from raftcache.cli.backups import BackupError
+from raftcache.cli.backups.errors import BackupError
 
 STANDARD: Final = "-"
 _UPLOADS: Final = ("s3", "s3a", "gs", "gcs")

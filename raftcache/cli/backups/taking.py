@@ -14,7 +14,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from raftcache.cli import client
-from raftcache.cli.backups import BackupError, storage
+from raftcache.cli.backups import storage
+from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.file import Head, Writer
 from raftcache.cli.backups.nodes import Nodes, succeeded
 from raftcache.cli.backups.progress import Progress, megabytes

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftcache.cache.strings import parse_integer
+from raftcache.cache.integers import parse_integer
 from raftcache.server import foreign
 from raftcache.server.resp.replies import ProtocolError, RedisError
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from raftcache.cache.arguments import RedisError as RedisError  # most who reply need it
 from raftcache.cache.calls import WRONG_TYPE
+from raftcache.cache.errors import RedisError as RedisError
 from raftcache.cache.ops import Result, Status
 
 REDIS_VERSION: Final = "7.4.0"

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS
+from raftcache.cache.errors import RedisError
 from raftcache.server.resp.rdb.packed import listpack
 from raftcache.server.resp.rdb.payload import Reader, footer, length, string
 from raftcache.server.resp.rdb.values import dump_of, read_collection

@@ -14,7 +14,7 @@ from math import isnan
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, RedisError, double_argument, integer_argument
+from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import (
@@ -26,6 +26,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     listed,
     store,
 )
+from raftcache.cache.errors import RedisError
 from raftcache.cache.replies import Reply
 
 Aggregate = Callable[[float, float], float]

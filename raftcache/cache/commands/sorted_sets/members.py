@@ -8,12 +8,7 @@ from itertools import takewhile
 from math import isnan
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import (
-    SYNTAX,
-    RedisError,
-    double_argument,
-    integer_argument,
-)
+from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands import Args, Keys, picking
 from raftcache.cache.commands.sorted_sets.sorted_set import (
     SCORE_BYTES,
@@ -24,6 +19,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     listed,
     unpack_score,
 )
+from raftcache.cache.errors import RedisError
 from raftcache.cache.members import page
 from raftcache.cache.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.sorted_sets.sorted_set import (
     Decorator,
@@ -15,6 +15,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     elements_in,
     store,
 )
+from raftcache.cache.errors import RedisError
 from raftcache.cache.floats import parse_bound
 from raftcache.cache.replies import Array, Pairs, Reply
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument, options
+from raftcache.cache.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.streams.ids import (
     INVALID,
@@ -20,6 +20,7 @@ from raftcache.cache.commands.streams.ids import (
     parse_start,
 )
 from raftcache.cache.commands.streams.stream import ID_WORK, NODE_ENTRIES, Header, Stream
+from raftcache.cache.errors import RedisError
 from raftcache.cache.replies import NULL_ARRAY, Reply
 
 command = partial(commands.command, "stream")

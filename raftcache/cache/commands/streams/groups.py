@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.streams.ids import (
     format_id,
@@ -29,6 +29,7 @@ from raftcache.cache.commands.streams.stream import (
     existing_group,
     quoted,
 )
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.replies import Reply
 

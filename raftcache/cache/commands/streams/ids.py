@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftcache.cache.arguments import RedisError
+from raftcache.cache.errors import RedisError
 
 ID_BYTES: Final = 16
 MAX_PART: Final = 2**64 - 1

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.streams.groups import named_group, subcommand_error
 from raftcache.cache.commands.streams.ids import format_id, parse_end, parse_start
@@ -18,6 +18,7 @@ from raftcache.cache.commands.streams.stream import (
     Stream,
     existing_group,
 )
+from raftcache.cache.errors import RedisError
 from raftcache.cache.replies import NULL_ARRAY, Array, Reply
 
 command = partial(commands.command, "stream")

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, RedisError, integer_argument
+from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.streams.ids import MAX_ID, parse_id, unpack_id
 from raftcache.cache.commands.streams.stream import (
@@ -19,6 +19,7 @@ from raftcache.cache.commands.streams.stream import (
     existing_group,
 )
 from raftcache.cache.elements import walk
+from raftcache.cache.errors import RedisError
 from raftcache.cache.replies import NULL_ARRAY, Map, Reply
 
 command = partial(commands.command, "stream")

@@ -23,11 +23,11 @@ from typing import Final, NamedTuple
 
 from msgspec import msgpack
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.streams.ids import MAX_ID, format_id, pack_id, unpack_id
 from raftcache.cache.elements import Elements, walk
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.replies import NULL_ARRAY, Array, Reply
 

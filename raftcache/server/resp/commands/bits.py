@@ -11,8 +11,8 @@ from typing import Final
 
 from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.bits import read_integer
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import BitField, Bits, Change, Excess, Get, Result, Status
-from raftcache.cache.strings import parse_integer
 from raftcache.native import core
 from raftcache.server.resp.commands.command import (
     ONE_KEY,

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftcache.cache.databases import PREFIXES, database_of
 from raftcache.cache.draft import Draft, Pattern
 from raftcache.cache.glob import MAX_PATTERN_BYTES
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import Atomic, Read, Result, Write
-from raftcache.cache.strings import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.messages import Publication
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS

@@ -13,7 +13,7 @@ from raftcache.cache.arguments import (
     integer_argument,
     options,
 )
-from raftcache.cache.strings import parse_integer
+from raftcache.cache.integers import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.messages import Topic
 from raftcache.server.resp.commands.command import (

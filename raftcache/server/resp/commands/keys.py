@@ -15,6 +15,7 @@ from raftcache.cache.arguments import (
 )
 from raftcache.cache.collection import type_name
 from raftcache.cache.databases import PREFIXES
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import (
     Clear,
     Condition,
@@ -28,7 +29,6 @@ from raftcache.cache.ops import (
     Status,
     with_doubt,
 )
-from raftcache.cache.strings import parse_integer
 from raftcache.server.resp.commands.command import (
     ALL_KEYS,
     KEY_OF_SUBCOMMAND,

@@ -6,9 +6,9 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import RedisError
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS, too_many_elements
-from raftcache.cache.strings import parse_integer
+from raftcache.cache.errors import RedisError
+from raftcache.cache.integers import parse_integer
 from raftcache.native import core
 
 FOOTER_BYTES: Final = 10

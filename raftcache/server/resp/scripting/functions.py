@@ -16,9 +16,9 @@ import msgspec
 from raftcache.cache.arguments import check_flush
 from raftcache.cache.draft import Draft
 from raftcache.cache.glob import MAX_PATTERN_BYTES, matches
+from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import Result, Status
 from raftcache.cache.replies import Members, encoded
-from raftcache.cache.strings import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.command import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftcache.cache.strings import parse_integer
+from raftcache.cache.integers import parse_integer
 from tests.valkey import Word
 
 from ..family import Draw, Family, Words, within

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from raftcache.cache.arguments import RedisError
+from raftcache.cache.errors import RedisError
 from raftcache.server.resp.commands.dispatch import TABLE
 from tests.valkey import Reply, Word
 

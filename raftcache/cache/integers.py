@@ -1,0 +1,20 @@
+"""Integers stored as decimal strings."""
+
+from __future__ import annotations
+
+from raftcache.cache.ops import INT64_MAX, INT64_MIN
+
+
+def parse_integer(value: bytes) -> int | None:
+    """Parse a signed 64-bit integer in canonical decimal form, as Redis's ``string2ll`` does.
+
+    Returns:
+        The integer, or ``None`` if ``value`` is malformed or out of range.
+    """
+    if len(value) > 20:  # int() raises an error for thousands of digits
+        return None
+    digits = value[1:] if value[:1] == b"-" else value
+    if not digits.isdigit() or (digits[:1] == b"0" and value != b"0"):
+        return None
+    number = int(value)
+    return number if INT64_MIN <= number <= INT64_MAX else None
