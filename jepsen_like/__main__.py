@@ -26,9 +26,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     simulation = commands.add_parser("sim", help="simulate clusters under virtual time")
     real = commands.add_parser("run", help="test real processes with real faults")
     again = commands.add_parser("judge", help="judge the history of a run again")
-    table = commands.add_parser(
-        "table", help="run each nemesis alone, and make a table of the verdicts"
-    )
     mistakes = commands.add_parser("mutants", help="plant mistakes, and see which are convicted")
     given = sys.argv[1:] if arguments is None else arguments
     # Imported only when needed: judging a history must not need the system that it is of.
@@ -44,10 +41,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.live.judge_command import add_arguments as add_judge_arguments
 
         add_judge_arguments(again)
-    if "table" in given[:1]:
-        from jepsen_like.live.table_command import add_arguments as add_table_arguments
-
-        add_table_arguments(table)
     if "mutants" in given[:1]:
         from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
 

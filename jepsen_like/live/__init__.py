@@ -15,7 +15,6 @@ Two parts, and the run that puts them together; its clients are those of ``jepse
 ``run``             one run from the first start to the verdict
 ``command``         ``python -m jepsen_like run``
 ``judge_command``   ``python -m jepsen_like judge``
-``table_command``   ``python -m jepsen_like table``
 
 Virtual time is the matter of ``jepsen_like.simulation``. Both write the same histories, and use the
 same checkers.

@@ -4,5 +4,4 @@
 ``judge``       checks the history of each key, during the run
 ``results``     ``verdict.json``, and the other files of the report
 ``page``        ``report.html``
-``table``       the table of many runs with one nemesis each
 """
