@@ -152,7 +152,7 @@ def _split(text: str) -> list[str]:
     return [name for name in text.split(",") if name and name != "none"]
 
 
-def named(text: str) -> tuple[str, ...]:
+def _named(text: str) -> tuple[str, ...]:
     """The families with these names, or with these beginnings before a dash. ``UsageError``."""
     try:
         return expand(_split(text), nemeses.FAMILIES)
@@ -161,16 +161,20 @@ def named(text: str) -> tuple[str, ...]:
 
 
 def families_of(text: str, system: System, durable: bool) -> tuple[str, ...]:
-    """The families that ``--faults`` selects. ``UsageError``."""
+    """Return the families that ``--faults`` selects.
+
+    Raises:
+        UsageError: A name is unknown, or the system supports none of the families that it selects.
+    """
     able = nemeses.possible(system, durable=durable)
-    if "all" in _split(text):
-        named(",".join(name for name in _split(text) if name != "all"))
-        return able
-    wanted = named(text)
-    chosen = tuple(name for name in wanted if name in able)
-    if wanted and not chosen:
-        raise UsageError(f"{system.name} does not support {text}; it supports: {', '.join(able)}")
-    return chosen
+    names = _split(text)
+    unsupported = [name for name in names if name != "all" and set(_named(name)).isdisjoint(able)]
+    if unsupported:
+        raise UsageError(
+            f"{system.name} does not support {', '.join(unsupported)};"
+            f" it supports: {', '.join(able)}"
+        )
+    return able if "all" in names else tuple(name for name in _named(text) if name in able)
 
 
 def workloads_of(text: str, system: System) -> tuple[str, ...]:

@@ -39,8 +39,6 @@ def merged(links: Iterable[Link]) -> Link:
         delay_s=sum(link.delay_s for link in found),
         jitter_s=max(link.jitter_s for link in found),
         loss=max(link.loss for link in found),
-        duplicate=max(link.duplicate for link in found),
-        reorder=max(link.reorder for link in found),
         bytes_per_s=min(rates, default=None),
     )
 

@@ -111,17 +111,11 @@ async def _delay(context: FaultContext, draw: random.Random, seconds: float) -> 
         await context.sleep(seconds)
 
 
-def _everywhere(family: str, links: Sequence[Link]) -> Action:
-    """A nemesis that gives one of ``links`` to all directions."""
-
-    async def act(context: FaultContext, draw: random.Random, seconds: float) -> None:
-        link = draw.choice(links)
-        pairs = [(a, b) for a in context.nodes for b in context.nodes if a != b]
-        value = link.loss or link.duplicate or link.reorder
-        async with context.fault(family, f"{value:.0%}"), context.links(pairs, link):
-            await context.sleep(seconds)
-
-    return act
+async def _loss(context: FaultContext, draw: random.Random, seconds: float) -> None:
+    link = Link(loss=draw.choice((0.01, 0.1, 0.3)))
+    pairs = [(a, b) for a in context.nodes for b in context.nodes if a != b]
+    async with context.fault("loss", f"{link.loss:.0%}"), context.links(pairs, link):
+        await context.sleep(seconds)
 
 
 async def _rate(context: FaultContext, draw: random.Random, seconds: float) -> None:
@@ -286,11 +280,7 @@ NEMESES: Final[dict[str, Nemesis]] = {
     "reset": _of(_reset, _K.RESET),
     "orphan": _of(_orphan, _K.ORPHAN, _K.DELAY),
     "delay": _of(_delay, _K.DELAY),
-    "loss": _of(_everywhere("loss", [Link(loss=x) for x in (0.01, 0.1, 0.3)]), _K.LOSS),
-    "duplicate": _of(
-        _everywhere("duplicate", [Link(duplicate=x) for x in (0.05, 0.5)]), _K.DUPLICATE
-    ),
-    "reorder": _of(_everywhere("reorder", [Link(reorder=x) for x in (0.05, 0.3)]), _K.REORDER),
+    "loss": _of(_loss, _K.LOSS),
     "rate": _of(_rate, _K.RATE),
     "kill-one": _of(_kill("kill-one", _one), _K.KILL),
     "kill-leader": _of(_kill("kill-leader", _one_leader), _K.KILL),

@@ -29,9 +29,6 @@ class Link:
     """Largest additional delay, drawn for each piece of data. One connection keeps its order."""
     loss: float = 0.0
     """Probability that a packet is lost, which TCP turns into a delay."""
-    duplicate: float = 0.0
-    reorder: float = 0.0
-    """Probability that a packet overtakes others."""
     bytes_per_s: float | None = None
 
 
@@ -55,8 +52,6 @@ class FaultKind(enum.StrEnum):
     """One end of a connection can be reset alone."""
     DELAY = "delay"
     LOSS = "loss"
-    DUPLICATE = "duplicate"
-    REORDER = "reorder"
     RATE = "rate"
     TRANSFER = "transfer"
     """Leadership can be handed over."""

@@ -164,11 +164,8 @@ def test_in_network_namespaces_raftcache_is_acquitted(namespaces: None, tmp_path
         for place, (family, start, seconds) in enumerate(
             [
                 ("partition-one-way", 1.0, 1.0),
-                ("reorder", 2.5, 1.5),
-                ("duplicate", 2.6, 1.5),
+                ("reset", 2.5, 1.5),
                 ("loss", 6.5, 1.0),
-                ("orphan", 8.0, 1.0),
-                ("delay", 8.5, 1.5),
                 ("kill-one", 9.0, 1.0),
             ]
         )
@@ -178,4 +175,4 @@ def test_in_network_namespaces_raftcache_is_acquitted(namespaces: None, tmp_path
     more = ["--rate", "300", "--schedule", str(path)]
     ended = run(tmp_path / "out", "netns", *more, seconds=16.0)
     assert_valid(ended, operations=500)
-    assert set(ended.verdict["faults"]) >= {"partition-one-way", "reorder", "duplicate", "loss"}
+    assert set(ended.verdict["faults"]) >= {"partition-one-way", "reset", "loss"}

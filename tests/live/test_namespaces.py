@@ -23,7 +23,7 @@ NODES = ("n1", "n2", "n3")
 PACKETS = 400
 
 COLLECT = """
-import json, socket, sys, time
+import json, socket, sys
 host, port, seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
 got = []
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as here:
@@ -35,26 +35,24 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as here:
         if data.startswith(b"end"):
             here.settimeout(seconds)
             break
-        number, sent = data.split()[:2]
-        got.append([int(number), time.monotonic() - float(sent)])
+        got.append(int(data))
     try:
         while True:
             data = here.recv(2000)
             if not data.startswith(b"end"):
-                number, sent = data.split()[:2]
-                got.append([int(number), time.monotonic() - float(sent)])
+                got.append(int(data))
     except TimeoutError:
         pass
 print(json.dumps(got))
 """
-"""Prints [number, seconds on the way] of every datagram, until ``seconds`` after the last."""
+"""Prints the number of every datagram, until ``seconds`` after the last."""
 
 SEND = """
 import socket, sys, time
 there, count = (sys.argv[1], int(sys.argv[2])), int(sys.argv[3])
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as here:
     for number in range(count):
-        here.sendto(b"%d %f " % (number, time.monotonic()) + b"." * 100, there)
+        here.sendto(b"%d" % number, there)
         time.sleep(0.0005)
 """
 
@@ -87,8 +85,8 @@ async def start(
     )
 
 
-async def arrivals(network: Namespaces, source: str, target: str) -> list[tuple[int, float]]:
-    """Number and seconds on the way of each datagram from one node that another gets."""
+async def arrivals(network: Namespaces, source: str, target: str) -> list[int]:
+    """Send numbered datagrams from ``source``, and return the numbers that ``target`` receives."""
     there = network.reach(source, target, "peer")
     collector = await start(network, target, COLLECT, *there, 1.0)
     assert collector.stdout is not None
@@ -99,11 +97,11 @@ async def arrivals(network: Namespaces, source: str, target: str) -> list[tuple[
         here.sendto(b"end", network.client(target, "peer"))
     output = await collector.stdout.read()
     await collector.wait()
-    return [(number, seconds) for number, seconds in json.loads(output)]
+    return json.loads(output)
 
 
 async def test_a_healthy_link_delivers_everything_once_and_in_order(network: Namespaces) -> None:
-    assert [number for number, _ in await arrivals(network, "n1", "n2")] == list(range(PACKETS))
+    assert await arrivals(network, "n1", "n2") == list(range(PACKETS))
 
 
 async def test_a_cut_stops_one_direction_only_and_heals(network: Namespaces) -> None:
@@ -117,34 +115,14 @@ async def test_a_cut_stops_one_direction_only_and_heals(network: Namespaces) -> 
 
 async def test_packets_are_lost_at_random(network: Namespaces) -> None:
     await network.shape("n1", "n2", Link(loss=0.3))
-    numbers = [number for number, _ in await arrivals(network, "n1", "n2")]
+    numbers = await arrivals(network, "n1", "n2")
     assert 0.5 * PACKETS < len(numbers) < 0.9 * PACKETS and numbers == sorted(set(numbers))
 
 
-async def test_packets_are_late_one_way_and_keep_their_order(network: Namespaces) -> None:
-    await network.shape("n1", "n2", Link(delay_s=0.1, jitter_s=0.05))
-    late = await arrivals(network, "n1", "n2")
-    assert [number for number, _ in late] == list(range(PACKETS))
-    assert min(seconds for _, seconds in late) >= 0.1
-    assert len({round(seconds, 3) for _, seconds in late}) > 5
-    assert len(await arrivals(network, "n2", "n1")) == PACKETS
-    await network.shape("n1", "n2", HEALTHY)
-    assert min(seconds for _, seconds in await arrivals(network, "n1", "n2")) < 0.1
-
-
-async def test_packets_are_doubled_and_overtake_each_other(network: Namespaces) -> None:
-    await network.shape("n1", "n2", Link(delay_s=0.05, duplicate=0.3, reorder=0.3))
-    numbers = [number for number, _ in await arrivals(network, "n1", "n2")]
-    assert set(numbers) == set(range(PACKETS))
-    assert 1.1 * PACKETS < len(numbers) < 1.6 * PACKETS
-    assert numbers != sorted(numbers)
-
-
-async def test_a_link_with_a_limited_rate_delays_packets(network: Namespaces) -> None:
-    await network.shape("n1", "n2", Link(bytes_per_s=20_000))
-    late = await arrivals(network, "n1", "n2")
-    assert len(late) == PACKETS
-    assert late[-1][1] > 0.5 > late[0][1]
+@pytest.mark.parametrize("link", [Link(delay_s=0.1), Link(jitter_s=0.1), Link(bytes_per_s=1000)])
+async def test_shape_rejects_delays_and_rate_limits(link: Link) -> None:
+    with pytest.raises(NotImplementedError, match="delays or rate limits"):
+        await Namespaces().shape("n1", "n2", link)
 
 
 async def ask(host: str, port: int, network: Namespaces, node: str) -> str:
@@ -231,26 +209,6 @@ async def test_a_refusing_link_resets_what_exists_and_what_is_new_but_not_client
         writer.close()
         await network.shape("n1", "n2", HEALTHY)
         assert await ask(*there, network, "n1") == "x"
-
-
-async def test_an_orphaned_connection_ends_at_one_node_first(
-    network: Namespaces,
-) -> None:
-    there = network.reach("n1", "n2", "http")
-    loop = asyncio.get_running_loop()
-    async with echo(network, "n2") as server:
-        holder = await start(network, "n1", HOLD, *there)
-        assert holder.stdout is not None and server.stdout is not None
-        assert await holder.stdout.readline() == b"ready\n"
-        orphaning = loop.create_task(network.orphan("n1", "n2", 1.0))
-        async with asyncio.timeout(10):
-            assert await holder.stdout.readline() == b"ConnectionAbortedError\n"
-            before = loop.time()
-            assert await ask(*there, network, "n1") == "x"  # a new connection is not held up
-            assert await server.stdout.readline() == b"ConnectionResetError\n"
-        assert loop.time() - before > 0.5
-        await holder.wait()
-        await orphaning
 
 
 async def test_closing_removes_all_namespaces(network: Namespaces) -> None:

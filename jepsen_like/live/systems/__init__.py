@@ -6,7 +6,6 @@
 ``raftcache_containers``    raftcache in docker containers
 ``proxy``                   a network of TCP proxies on loopback
 ``namespaces``              a network of Linux network namespaces
-``packet_switch``           delays, duplicates and reorders packets between namespaces
 ``machine_faults``          wrong clocks (with ``wall_clock.c``), slow disks and full disks
 
 The controls are in ``jepsen_like.controls``.

@@ -6,12 +6,11 @@ changed. ``close`` removes everything, and what a killed run has left the next r
 
 - Cuts and losses are nftables rules at the receiver: ``STALL`` drops packets, ``REFUSE`` answers
   them with resets.
-- Delay, jitter, duplicates, reordering and a limited rate need a queueing discipline that not every
-  kernel has. So the packets of a direction with one of these faults are routed through a switch in
-  userspace (``packet_switch``); all others stay in the kernel.
 - Connections are reset as by ``ss -K``: the socket is destroyed, and its peer is told.
 
 Faults are those of IP packets; what a node sees of them is the work of the kernel's TCP.
+Delays, rate limits and half-open connections are not supported, because they need a queueing
+discipline that not every kernel has. ``proxy`` injects them.
 """
 
 from __future__ import annotations
@@ -28,15 +27,11 @@ from typing import Final
 
 from jepsen_like.faults.partitions import Cut
 from jepsen_like.live.system import HEALTHY, FaultKind, Link, StartError
-from jepsen_like.live.systems.packet_switch import DEVICE, PacketSwitch
 from jepsen_like.live.systems.processes import missing_program
 
 PROGRAMS: Final = {"ip": "iproute2", "ss": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 """Programs that are needed, and the Debian packages that contain them."""
 FIRST_PORT: Final = 7001
-ORPHAN_S: Final = 0.02
-"""Time for which data is held back before the end of its connection is destroyed, so that some is
-on its way."""
 _NAMES: Final = Path("/run/netns")
 _PREFIX: Final = "jepsen"
 _OURS: Final = re.compile(rf"{_PREFIX}-(\d+)-.+")
@@ -50,8 +45,6 @@ def why_not() -> str | None:
         return "network namespaces need root"
     if (missing := missing_program(PROGRAMS)) is not None:
         return missing
-    if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
-        return "there is no /dev/net/tun"
     probe = f"{_PREFIX}-{os.getpid()}-probe"
     try:
         _run(["ip", "netns", "add", probe])
@@ -65,18 +58,7 @@ class Namespaces:
     """Implements ``system.Network``."""
 
     faults: frozenset[FaultKind] = frozenset(
-        {
-            FaultKind.CUT,
-            FaultKind.ONE_WAY,
-            FaultKind.REFUSE,
-            FaultKind.RESET,
-            FaultKind.ORPHAN,
-            FaultKind.DELAY,
-            FaultKind.LOSS,
-            FaultKind.DUPLICATE,
-            FaultKind.REORDER,
-            FaultKind.RATE,
-        }
+        {FaultKind.CUT, FaultKind.ONE_WAY, FaultKind.REFUSE, FaultKind.RESET, FaultKind.LOSS}
     )
 
     def __init__(self) -> None:
@@ -84,7 +66,6 @@ class Namespaces:
         self._services: tuple[str, ...] = ()
         self._subnet = _RANGE
         self._links: dict[tuple[str, str], Link] = {}
-        self._switch: PacketSwitch | None = None
         self._lock = asyncio.Lock()
 
     # -- addresses
@@ -119,9 +100,6 @@ class Namespaces:
             raise StartError(reason)
         self._names, self._services = tuple(nodes), tuple(services)
         await asyncio.to_thread(self._build)
-        self._switch = await PacketSwitch.start(
-            {node: (self.namespace(node), self.address(node)) for node in nodes}
-        )
 
     def _build(self) -> None:
         _remove_leftovers()
@@ -145,26 +123,23 @@ class Namespaces:
                     f"addr add {self.address(node)}/{self._subnet.prefixlen} dev eth0",
                     "link set eth0 up",
                     "link set lo up",
-                    f"tuntap add dev {DEVICE} mode tun",
-                    f"link set {DEVICE} up",
                 ],
             )
 
     async def close(self) -> None:
         """Implements ``Network.close``. Never raises."""
-        if self._switch is not None:
-            await self._switch.close()
         with contextlib.suppress(StartError):
             await asyncio.to_thread(_remove, os.getpid())
 
     # -- faults
 
     async def shape(self, source: str, target: str, link: Link) -> None:
+        if link.delay_s or link.jitter_s or link.bytes_per_s is not None:
+            raise NotImplementedError("network namespaces do not support delays or rate limits")
         async with self._lock:
             before = self._links.get((source, target), HEALTHY)
             self._links[source, target] = link
             await asyncio.to_thread(self._filter, target)
-            await self._divert(source, target, link)
         if link.cut is Cut.REFUSE and before.cut is not Cut.REFUSE:
             await self.reset(source, target)
 
@@ -173,30 +148,13 @@ class Namespaces:
         await asyncio.to_thread(self._destroy, b, a)
 
     async def orphan(self, source: str, target: str, late_s: float) -> None:
-        """Implements ``Network.orphan``: the switch delays all packets of the old connections, also
-        the resets at their end."""
-        switch, route = self._switch, f"{self.address(target)}/32 dev {DEVICE}"
-        assert switch is not None
-        async with self._lock:
-            if switch.used(source, target):  # another fault uses the switch: then only reset
-                await asyncio.to_thread(self._destroy, source, target)
-                return
-            await switch.hold(source, target, late_s)
-            await self._route(source, f"route replace {route} src {self.address(source)}")
-            await asyncio.sleep(ORPHAN_S)
-            await asyncio.to_thread(self._destroy, source, target)
-            await asyncio.sleep(late_s)
-            await self._route(source, f"route del {route}")
-            await switch.hold(source, target, 0.0)
+        raise NotImplementedError("network namespaces do not support half-open connections")
 
     def _destroy(self, here: str, there: str) -> None:
         """Destroy a node's ends of all connections with another node."""
         # It fails for ends that are closed already.
         command = ["ss", "-K", "-t", "dst", self.address(there)]
         _run(self.command(here, command), lenient=True)
-
-    async def _route(self, node: str, line: str) -> None:
-        await asyncio.to_thread(_batch, self.namespace(node), [line])
 
     def _filter(self, target: str) -> None:
         """Replace the nftables rules of a node, in one transaction."""
@@ -222,21 +180,6 @@ class Namespaces:
             text += "\n".join([f"chain {hook} {{", head, *lines, "}", ""])
         text += "}\n"
         _run(self.command(target, ["nft", "-f", "-"]), text)
-
-    async def _divert(self, source: str, target: str, link: Link) -> None:
-        """Route a direction through the switch if its faults need that, and back when they end."""
-        switch = self._switch
-        assert switch is not None
-        shaped = switch.wanted(link)
-        if not shaped and not switch.used(source, target):
-            return
-        route = f"{self.address(target)}/32 dev {DEVICE}"
-        if shaped:
-            await switch.shape(source, target, link)
-            await self._route(source, f"route replace {route} src {self.address(source)}")
-        else:
-            await self._route(source, f"route del {route}")
-            await switch.shape(source, target, HEALTHY)
 
 
 def _run(command: Sequence[str], text: str | None = None, lenient: bool = False) -> str:
