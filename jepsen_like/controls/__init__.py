@@ -4,7 +4,6 @@
 ``redis_replicated``  Debian's redis-server: a primary and its replicas, with Sentinel
 ``stock_pysyncobj``   a ``ReplDict`` of PySyncObj as shipped
 ``stock_node``        the process of one of its nodes
-``networks``          the fault proxy for systems whose nodes know each other by one address only
 
 ``schedules/`` has faults that show in seconds what random faults show now and then:
 
@@ -14,6 +13,7 @@
                       them on its disk
 ``refused-leader``    connections of the leader are reset and refused for 2 s, four times
 
-Each system runs on loopback behind the fault proxy, or in namespaces with ``--setting
-network=netns``.
+etcd and Redis run in network namespaces, which need root: their nodes advertise one address to all
+peers, so the fault proxy cannot identify the source of a connection. PySyncObj runs on loopback
+behind the fault proxy. ``benchmarks/`` starts etcd and Redis with these classes on plain loopback.
 """

@@ -4,7 +4,7 @@ Its reads and writes are linearizable by default. It has no request for ``incr``
 transactions that compute. These are done as etcd's own library does them (``concurrency.STM``):
 read, compute, and write in a transaction on the condition that no key that was read has changed.
 
-``--setting network=netns`` uses namespaces. On loopback the members' requests pass the fault proxy.
+``--setting NAME=VALUE`` passes the flag ``--NAME=VALUE`` to every member.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from jepsen_like.clients.http_connection import HttpConnection
 from jepsen_like.clients.target import Refused, Unknown
-from jepsen_like.controls.networks import HttpNetwork, chosen
-from jepsen_like.live.system import FaultKind, Options
+from jepsen_like.live.system import FaultKind, Network, Options
+from jepsen_like.live.systems.namespaces import Namespaces
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
 ASK_TIMEOUT_S: Final = 0.5
@@ -183,8 +183,9 @@ class Etcd(ProcessSystem):
     protocols: tuple[str, ...] = ("http",)
     services = ("peer", "client")
 
-    def __init__(self, options: Options) -> None:
-        super().__init__(options.nodes, chosen(options, HttpNetwork))
+    def __init__(self, options: Options, network: Network) -> None:
+        super().__init__(options.nodes, network)
+        self._flags = options.settings
         # No wipe: a member whose disk is lost has to be replaced by a new member.
         own = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
         self.faults = own | self.network.faults
@@ -205,17 +206,12 @@ class Etcd(ProcessSystem):
             "heartbeat-interval": "50",
             "election-timeout": "500",
             "logger": "zap",
+            **self._flags,
         }
         return [["etcd", *(f"--{name}={value}" for name, value in flags.items())]]
 
-    def environment(self, node: str) -> Mapping[str, str]:
-        network = self.network
-        return network.environment(node) if isinstance(network, HttpNetwork) else {}
-
     def _url(self, node: str) -> str:
         """The URL by which all members know a member."""
-        if isinstance(self.network, HttpNetwork):
-            return self.network.url(node)
         return "http://{}:{}".format(*self.network.reach(node, node, "peer"))
 
     def connect(self, node: str, protocol: str) -> EtcdClient:
@@ -269,4 +265,4 @@ class Etcd(ProcessSystem):
 
 def etcd(options: Options) -> Etcd:
     """Creates the system of ``--system etcd``."""
-    return Etcd(options)
+    return Etcd(options, Namespaces())

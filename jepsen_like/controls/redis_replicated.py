@@ -6,22 +6,23 @@ connect, after an error, and once a second. Redis promises no more than this, bu
 consistent.
 
 Data is in an append-only file that is synced before every acknowledgement (``appendfsync always``),
-so that restarts lose nothing, and only a failover does. ``--setting network=netns`` uses
-namespaces, and ``--setting down_after_ms=5000`` has Sentinel wait longer.
+so that restarts lose nothing, and only a failover does. ``--setting down_after_ms=5000`` has
+Sentinel wait longer.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import hiredis
 
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import Refused, Unknown
-from jepsen_like.controls.networks import SourceNetwork, chosen
-from jepsen_like.live.system import FaultKind, Options, StartError
+from jepsen_like.live.system import FaultKind, Network, Options, StartError
+from jepsen_like.live.systems.namespaces import Namespaces
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
 ASK_TIMEOUT_S: Final = 0.5
@@ -77,7 +78,69 @@ class FollowingClient:
             await self._primary.close()
 
 
-class RedisReplicated(ProcessSystem):
+class RedisServers(ProcessSystem):
+    """A Redis primary on the first node and replicas on the others, without failover."""
+
+    programs: Mapping[str, str] = {"redis-server": "redis-server"}
+    services: Sequence[str] = ("redis",)
+
+    def __init__(self, options: Options, network: Network) -> None:
+        super().__init__(options.nodes, network)
+        self._durable = options.durable
+
+    async def prepare(self) -> None:
+        """Write the configuration file of each server."""
+        first = self.nodes[0]
+        for node in self.nodes:
+            lines = [
+                f"dir {self.data(node)}",
+                'save ""',
+                f"appendonly {'yes' if self._durable else 'no'}",
+                "appendfsync always",
+                "repl-diskless-sync-delay 0",
+                "repl-timeout 5",
+                "repl-ping-replica-period 1",
+            ]
+            if node != first:
+                lines.append("replicaof {} {}".format(*self.network.reach(node, first, "redis")))
+            self._write_config(node, "redis", lines)
+
+    def _write_config(self, node: str, service: str, lines: Sequence[str]) -> None:
+        host, port = self.network.listen(node, service)
+        listener = [f"bind {host}", f"port {port}", "protected-mode no"]
+        self._config(node, service).write_text("\n".join([*listener, *lines]) + "\n")
+
+    def _config(self, node: str, service: str) -> Path:
+        return self.directory / f"{node}.{service}.conf"
+
+    def commands(self, node: str) -> Sequence[Sequence[str]]:
+        return [["redis-server", str(self._config(node, "redis"))]]
+
+    async def serves(self, node: str) -> bool:
+        """Return whether the server is a primary, or a replica that has synchronized."""
+        role = await self._ask(node, "redis", ("ROLE",))
+        return isinstance(role, list) and (role[0] == "master" or role[3] == "connected")
+
+    async def leaders(self) -> list[str]:
+        """The nodes that take themselves for the primary."""
+        roles = [(node, await self._ask(node, "redis", ("ROLE",))) for node in self.nodes]
+        return [node for node, role in roles if isinstance(role, list) and role[0] == "master"]
+
+    async def _ask(self, node: str, service: str, command: tuple[str, ...]) -> Any:
+        """Send a command to a node; ``None``: there is no reply."""
+        if not self.running(node) or node in self._paused:
+            return None
+        client = RespClient(self.network.client(node, service), ifeq=False)
+        try:
+            (reply,) = await client.send([command], ASK_TIMEOUT_S)
+        except (Refused, Unknown):
+            return None
+        finally:
+            await client.close()
+        return None if isinstance(reply, hiredis.ReplyError) else reply
+
+
+class RedisReplicated(RedisServers):
     """Implements ``system.System``."""
 
     name = "redis-replicated"
@@ -91,38 +154,22 @@ class RedisReplicated(ProcessSystem):
     ttl_slack_ms = 2.0
     ttl_drift = 0.05
 
-    def __init__(self, options: Options) -> None:
-        super().__init__(options.nodes, chosen(options, SourceNetwork))
+    def __init__(self, options: Options, network: Network) -> None:
+        super().__init__(options, network)
         # No wipe: no promise covers the loss of a disk.
         own = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
         self.faults = own | self.network.faults
-        self._durable = options.durable
         self._down_after_ms = options.settings.get("down_after_ms", str(DOWN_AFTER_MS))
         if not self._down_after_ms.isdigit():
             raise StartError(f"down_after_ms={self._down_after_ms}: it should be a number")
 
     async def prepare(self) -> None:
-        """Write the settings files, which Redis and Sentinel change later."""
-        first = self.nodes[0]
+        """Write the configuration files, which Redis and Sentinel rewrite after a failover."""
+        await super().prepare()
         quorum = len(self.nodes) // 2 + 1
         for node in self.nodes:
-            redis = self._shared(node, "redis")
-            redis += [
-                f"dir {self.data(node)}",
-                'save ""',
-                f"appendonly {'yes' if self._durable else 'no'}",
-                "appendfsync always",
-                "repl-diskless-sync-delay 0",
-                "repl-timeout 5",
-                "repl-ping-replica-period 1",
-                *self._announced(node, "redis", "replica-announce"),
-            ]
-            host, port = self.network.reach(node, first, "redis")
-            if node != first:
-                redis.append(f"replicaof {host} {port}")
-            sentinel = [
-                *self._shared(node, "sentinel"),
-                *self._announced(node, "sentinel", "sentinel announce"),
+            host, port = self.network.reach(node, self.nodes[0], "redis")
+            lines = [
                 f"sentinel monitor cache {host} {port} {quorum}",
                 f"sentinel down-after-milliseconds cache {self._down_after_ms}",
                 f"sentinel failover-timeout cache {FAILOVER_TIMEOUT_MS}",
@@ -131,31 +178,12 @@ class RedisReplicated(ProcessSystem):
             for other in self.nodes[1:]:
                 # Otherwise Sentinel learns of the replicas after ten seconds.
                 host, port = self.network.reach(node, other, "redis")
-                sentinel.append(f"sentinel known-replica cache {host} {port}")
-            for name, lines in (("redis", redis), ("sentinel", sentinel)):
-                self._settings(node, name).write_text("\n".join(lines) + "\n")
-
-    def _shared(self, node: str, service: str) -> list[str]:
-        host, port = self.network.listen(node, service)
-        lines = [f"bind {host}", f"port {port}", "protected-mode no"]
-        if isinstance(self.network, SourceNetwork):
-            lines.append(f"bind-source-addr {self.network.source(node)}")
-        return lines
-
-    def _announced(self, node: str, service: str, prefix: str) -> list[str]:
-        """Settings with the address at which other nodes reach a service of this one."""
-        host, port = self.network.reach(node, node, service)
-        return [f"{prefix}-ip {host}", f"{prefix}-port {port}"]
-
-    def _settings(self, node: str, name: str) -> Any:
-        return self.directory / f"{node}.{name}.conf"
+                lines.append(f"sentinel known-replica cache {host} {port}")
+            self._write_config(node, "sentinel", lines)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
         """The processes of a node: Redis and Sentinel."""
-        return [
-            ["redis-server", str(self._settings(node, "redis"))],
-            ["redis-sentinel", str(self._settings(node, "sentinel"))],
-        ]
+        return [*super().commands(node), ["redis-sentinel", str(self._config(node, "sentinel"))]]
 
     def connect(self, node: str, protocol: str) -> FollowingClient:
         del protocol
@@ -180,18 +208,9 @@ class RedisReplicated(ProcessSystem):
         if not isinstance(replies, list):
             return False
         said = dict(zip(replies[::2], replies[1::2], strict=True))
-        role = await self._ask(node, "redis", ("ROLE",))
         others = str(len(self.nodes) - 1)
-        return (
-            said["num-other-sentinels"] == said["num-slaves"] == others
-            and isinstance(role, list)
-            and (role[0] == "master" or role[3] == "connected")
-        )
-
-    async def leaders(self) -> list[str]:
-        """The nodes that take themselves for the primary."""
-        roles = [(node, await self._ask(node, "redis", ("ROLE",))) for node in self.nodes]
-        return [node for node, role in roles if isinstance(role, list) and role[0] == "master"]
+        complete = said["num-other-sentinels"] == said["num-slaves"] == others
+        return complete and await super().serves(node)
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Order a failover by the first Sentinel that accepts. It chooses the new primary."""
@@ -200,20 +219,7 @@ class RedisReplicated(ProcessSystem):
             if await self._ask(node, "sentinel", ("SENTINEL", "failover", "cache")) == "OK":
                 return
 
-    async def _ask(self, node: str, service: str, command: tuple[str, ...]) -> Any:
-        """Send a command to a node; ``None``: there is no reply."""
-        if not self.running(node) or node in self._paused:
-            return None
-        client = RespClient(self.network.client(node, service), ifeq=False)
-        try:
-            (reply,) = await client.send([command], ASK_TIMEOUT_S)
-        except (Refused, Unknown):
-            return None
-        finally:
-            await client.close()
-        return None if isinstance(reply, hiredis.ReplyError) else reply
-
 
 def redis_replicated(options: Options) -> RedisReplicated:
     """Creates the system of ``--system redis-replicated``."""
-    return RedisReplicated(options)
+    return RedisReplicated(options, Namespaces())

@@ -7,7 +7,6 @@ It keeps data in memory (``--memory``), or in its journal and dump file (the def
   (``barrier``) the node first waits for a command of its own to come back through the log, so that
   only data that PySyncObj loses is found.
 - ``compaction=N``: PySyncObj's setting ``logCompactionMinEntries`` (default 5,000).
-- ``network=netns``: use namespaces.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from typing import Any, Final
 
 from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import Refused, Unknown
-from jepsen_like.controls.networks import chosen
 from jepsen_like.controls.stock_node import Config
 from jepsen_like.live.system import FaultKind, Options, StartError
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
@@ -93,7 +91,7 @@ class StockPySyncObj(ProcessSystem):
     promises_liveness = False
 
     def __init__(self, options: Options) -> None:
-        super().__init__(options.nodes, chosen(options, ProxyNetwork))
+        super().__init__(options.nodes, ProxyNetwork(options.seed))
         # No wipe: no promise covers the loss of a disk. In memory mode a killed node loses its
         # data.
         self.faults = (PROCESS_FAULTS - {FaultKind.WIPE}) | self.network.faults

@@ -25,13 +25,13 @@ ATTEMPTS = 6
 
 
 @pytest.fixture(scope="module")
-def etcd_server() -> None:
+def etcd_server(namespaces: None) -> None:
     for name, package in etcd.PROGRAMS.items():
         program(name, package)
 
 
 @pytest.fixture(scope="module")
-def redis() -> None:
+def redis(namespaces: None) -> None:
     for name, package in redis_replicated.PROGRAMS.items():
         program(name, package)
 
@@ -149,13 +149,6 @@ def test_pysyncobj_with_its_journal_is_convicted_of_losing_writes(tmp_path: Path
     more = ["--concurrency", "60", "--rate", "0", "--setting", "compaction=20"]
     faults = schedule("refused-leader")
     assert_convicted(convicted_in_time(tmp_path, "pysyncobj", *more, *faults, seconds=16.0))
-
-
-def test_in_network_namespaces_redis_is_convicted_too(
-    redis: None, namespaces: None, tmp_path: Path
-) -> None:
-    more = ["--setting", "network=netns", *schedule("isolated-leader")]
-    assert_convicted(convicted_in_time(tmp_path, "redis-replicated", *more, seconds=8.0))
 
 
 def test_in_network_namespaces_raftcache_is_acquitted(namespaces: None, tmp_path: Path) -> None:
