@@ -152,6 +152,15 @@ def test_only_supported_faults_are_selected() -> None:
         families_of("wipe", fake, durable=True)
 
 
+@pytest.mark.parametrize("faults", ["delay", "rate", "orphan", "loss,delay", "all,rate"])
+def test_run_rejects_faults_that_namespaces_cannot_inject(
+    faults: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    arguments = ["--system", "netns", "--faults", faults, "--out", str(tmp_path)]
+    assert main(["run", *arguments]) == 2
+    assert f"does not support {faults.split(',')[-1]};" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("groups", ["0", "-1", "1025"])
 def test_groups_have_bounds(groups: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--groups", groups]) == 2
