@@ -13,7 +13,9 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import functools
 import itertools
+import json
 import random
 import signal
 import statistics
@@ -46,6 +48,8 @@ MADE = 40_000
 LONGEST = 16
 """Requests in a pipeline."""
 FILLED_AT_ONCE = 1000
+BATCH_SIZE = 100
+"""Operations in one request to ``/v1/batch``."""
 
 Requests = Callable[[bytes], Sequence[bytes]]
 
@@ -119,6 +123,19 @@ def transaction(first: bytes, second: bytes) -> list[bytes]:
     return [b"".join((command(b"MULTI"), *sets, command(b"EXEC")))]
 
 
+@functools.cache
+def batches(op: str) -> list[bytes]:
+    """Return 200 requests to ``/v1/batch``. Loads reuse them, since each takes up to 15 kB."""
+    value = {"value": VALUE.decode()} if op == "set" else {}
+    headers = {"Content-Type": "application/json"}
+    requests = []
+    for _ in range(200):
+        keys = (f"k:{random.randrange(KEYS)}" for _ in range(BATCH_SIZE))
+        body = json.dumps([{"op": op, "key": key, **value} for key in keys]).encode()
+        requests.append(http_message("POST", "/v1/batch", body, headers))
+    return requests
+
+
 RELEASE = redis.Redis().register_script(Lock.LUA_RELEASE_SCRIPT).sha
 LOADS = [
     Load("SET", lambda key: [command(b"SET", key, VALUE)]),
@@ -169,10 +186,20 @@ LOADS = [
     ),
     Load("memcached get", lambda key: [b"get %b\r\n" % key], protocol="memcached"),
     Load(
-        "PUT ?ttl=",
+        "HTTP PUT",
+        lambda key: [http_message("PUT", f"/v1/keys/{key.decode()}", VALUE)],
+        protocol="http",
+    ),
+    Load(
+        "HTTP PUT ?ttl=",
         lambda key: [http_message("PUT", f"/v1/keys/{key.decode()}?ttl=60s", VALUE)],
         protocol="http",
     ),
+    Load(
+        "HTTP GET", lambda key: [http_message("GET", f"/v1/keys/{key.decode()}")], protocol="http"
+    ),
+    Load(f"HTTP batch of {BATCH_SIZE} sets", lambda _: batches("set"), protocol="http"),
+    Load(f"HTTP batch of {BATCH_SIZE} gets", lambda _: batches("get"), protocol="http"),
 ]
 
 
