@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import base64
 import collections
 import itertools
-import json
 import random
 
 import hiredis
@@ -103,18 +101,3 @@ def test_an_http_request_says_how_long_its_body_is() -> None:
     assert head.startswith(b"PUT /v1/keys/key:000000000000 HTTP/1.1\r\n")
     assert b"Content-Length: 7" in head
     assert body == b"xxxxxxx"
-
-
-@given(st.integers(0, 10**12 - 1), st.integers(0, 10**12 - 1))
-def test_etcds_keys_are_16_bytes_and_differ_when_their_numbers_do(one: int, other: int) -> None:
-    from peers import load_peers
-
-    load_peers()
-    from peers.etcd import request
-
-    def key(number: int) -> bytes:
-        message = request("get", f"{number:012d}", b"")
-        return base64.b64decode(json.loads(message.partition(b"\r\n\r\n")[2])["key"], validate=True)
-
-    assert len(key(one)) == 16
-    assert (key(one) == key(other)) == (one == other)

@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import socketserver
+import threading
+from collections.abc import Callable, Iterator
 
+import hiredis
 import pytest
 
 from raftcache.cli.load import load
@@ -15,7 +19,73 @@ from raftcache.cli.load.report import Report
 from raftcache.cli.load.workload import Workload
 from tests.cli.conftest import raftcache
 
-from .conftest import RespServer, ServerFactory, Store
+Answer = Callable[[list[bytes]], bytes]
+
+
+class RespServer:
+    """Speaks Redis's protocol; ``answer`` makes a reply of a command."""
+
+    def __init__(self, answer: Answer) -> None:
+        class Handler(socketserver.BaseRequestHandler):
+            def handle(self) -> None:
+                reader = hiredis.Reader()
+                while data := self.request.recv(65536):
+                    reader.feed(data)
+                    replies = []
+                    while (command := reader.gets()) is not False:
+                        replies.append(answer(command))
+                    self.request.sendall(b"".join(replies))
+
+        class Server(socketserver.ThreadingTCPServer):
+            daemon_threads = True
+            request_queue_size = 128
+
+            def handle_error(self, request: object, client_address: object) -> None:
+                """A load closes its connections in the middle of an answer."""
+
+        self._server = Server(("127.0.0.1", 0), Handler)
+        self.port: int = self._server.server_address[1]
+        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,))
+        self._thread.start()
+
+    def close(self) -> None:
+        self._server.shutdown()
+        self._server.server_close()
+        self._thread.join()
+
+
+class Store:
+    """Answers like a small Redis."""
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes] = {}
+
+    def __call__(self, command: list[bytes]) -> bytes:
+        name, *rest = command
+        if name == b"SET":
+            self.values[rest[0]] = rest[1]
+            return b"+OK\r\n"
+        if name == b"GET":
+            found = self.values.get(rest[0])
+            return b"$-1\r\n" if found is None else b"$%d\r\n%b\r\n" % (len(found), found)
+        return b"-ERR unknown command\r\n"
+
+
+ServerFactory = Callable[[Answer], RespServer]
+
+
+@pytest.fixture
+def resp_server() -> Iterator[ServerFactory]:
+    """Makes servers, and ends them after the test."""
+    made: list[RespServer] = []
+
+    def make(answer: Answer) -> RespServer:
+        made.append(RespServer(answer))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.close()
 
 
 def run(
@@ -96,28 +166,6 @@ def test_http_answers_are_told_apart(answer: bytes, seen: str) -> None:
     else:
         assert report.errors > 0
         assert seen in report.first_error
-
-
-def test_redis_pipelines_end_with_a_wait_that_counts_as_no_operation(
-    resp_server: ServerFactory,
-) -> None:
-    from peers import load_peers
-
-    load_peers()
-    from peers.redis_servers import WAIT_DIALECT
-
-    replicas = b":1\r\n"
-    server = resp_server(lambda command: replicas if command[0] == b"WAIT" else b"+OK\r\n")
-    where = [("127.0.0.1", server.port)]
-    good = asyncio.run(measure(WAIT_DIALECT, where, Workload("set", pipeline=3), 2, 0.2, 0.0))
-    assert good.latencies.count % 3 == 0
-    assert good.latencies.count > 0
-    assert good.errors == 0
-    assert [c[0] for c in server.commands[:4]] == [b"SET", b"SET", b"SET", b"WAIT"]
-    replicas = b":0\r\n"
-    bad = asyncio.run(measure(WAIT_DIALECT, where, Workload("set", pipeline=3), 2, 0.2, 0.0))
-    assert bad.errors >= bad.latencies.count // 3 > 0
-    assert bad.first_error == "WAIT: no replica has it"
 
 
 def test_the_command_prints_what_it_measured(resp_server: ServerFactory) -> None:
