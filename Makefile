@@ -56,8 +56,7 @@ format: $(VENV)/installed-dev ## Put the code into its format
 	@$(BIN)/ruff format .
 
 bench: $(VENV)/installed-dev ## Measure speed and memory, and compare with what else is installed
-	@set -e; for name in compare degradation http_speed restart memory cluster_memory failover \
-	    growth hit_ratio; do \
+	@set -e; for name in compare everyday memory cluster_memory failover growth hit_ratio; do \
 	    echo "== benchmarks/$$name.py"; $(BIN)/python benchmarks/$$name.py; done
 
 # The wheel is built from the source distribution, which therefore lacks nothing. auditwheel finds

@@ -61,12 +61,10 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 
 
 class Watch:
-    """Measures the CPU time of the servers, and of other work, as long as this context lasts.
-    ``client_pids`` are processes of the load that are no children of this one."""
+    """Measures the CPU time of the servers, and of other work, as long as this context lasts."""
 
-    def __init__(self, pids: Sequence[int], client_pids: Sequence[int] = ()) -> None:
+    def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
-        self._client_pids = client_pids
         self.servers_s = 0.0
         self.others = 0.0
         """Share of all cores that neither the servers nor the load used."""
@@ -87,7 +85,6 @@ class Watch:
             usage.ru_utime + usage.ru_stime
             for usage in map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
         )
-        ours += cpu_seconds(self._client_pids)
         return time.monotonic(), _busy_s(), cpu_seconds(self._pids), ours
 
 

@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 
@@ -55,11 +55,6 @@ class Servers:
         """Process ids, in the order of their start."""
         return [process.pid for process, _ in self._running]
 
-    @property
-    def logs(self) -> list[Path]:
-        """The files with their output."""
-        return [log for _, log in self._running]
-
     def start(self, *command: str) -> None:
         """Start a program."""
         # setpriv (util-linux) has the kernel kill the program when this process ends, however it
@@ -98,16 +93,6 @@ def ask(port: int, request: bytes, timeout_s: float = 2.0) -> bytes:
             return connection.recv(65536)
     except OSError:
         return b""
-
-
-def listening(ports: Sequence[int]) -> bool:
-    """Whether a process listens on each of these ports."""
-    for port in ports:
-        try:
-            socket.create_connection((HOST, port), timeout=1.0).close()
-        except OSError:
-            return False
-    return True
 
 
 def _tail(log: Path, lines: int = 12) -> str:

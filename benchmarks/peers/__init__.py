@@ -8,7 +8,6 @@ twenty lines: see ``README.md`` in this directory.
 ``raftcache_nodes``  raftcache, over Redis's protocol and over HTTP, also in plain Python
 ``etcd``             etcd, over its HTTP gateway
 ``redis_servers``    Redis: a primary with two replicas and WAIT, and one server alone
-``plain_pysyncobj``  PySyncObj without changes
 """
 
 from __future__ import annotations
@@ -76,8 +75,6 @@ class Running:
 
     pids: Sequence[int] = ()
     """Processes of its nodes, whose CPU time is measured."""
-    client_pids: Sequence[int] = ()
-    """Processes of the load generator that last for several loads."""
 
     def generators(self, load: Load) -> Sequence[str]:
         """The load generators that can run this load; none if the peer does not support it
