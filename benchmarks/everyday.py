@@ -32,7 +32,7 @@ from measuring.servers import HOST, Servers, ask
 from measuring.wire import Address
 from peers import Setup
 from peers.raftcache_nodes import MAX_MEMORY, leader_first, of_checkout
-from peers.redis_servers import Redis
+from peers.redis_servers import run_redis
 from redis.lock import Lock
 
 from raftcache.cli.load.dialects import Client, HttpClient, RespClient, Run, http_message
@@ -244,7 +244,8 @@ def started(path: str | None) -> Iterator[dict[str, Server]]:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         alone = stack.enter_context(Servers(directory))
-        [redis_port] = Redis().start_servers(Setup(directory, durable=False), alone)
+        redis_alone = stack.enter_context(run_redis(Setup(directory, durable=False), nodes=1))
+        [(_, redis_port)] = redis_alone.leader_first()
         ports = {"resp": redis_port, "memcached": free_ports(1)[0]}
         alone.start("memcached", "-u", "nobody", "-l", HOST, "-p", str(ports["memcached"]))
         filling = b"".join(
@@ -254,7 +255,8 @@ def started(path: str | None) -> Iterator[dict[str, Server]]:
             lambda: ask(ports["memcached"], filling + b"version\r\n").startswith(b"VERSION"),
             "memcached should answer",
         )
-        found = {"alone": Server(alone.pids, lambda protocol: [(HOST, ports[protocol])])}
+        pids = [*redis_alone.pids, *alone.pids]
+        found = {"alone": Server(pids, lambda protocol: [(HOST, ports[protocol])])}
         for name, plan in {
             "one group": Plan(groups=1, port=0, memory=True, settings={"max_memory": MAX_MEMORY}),
             "demo": Plan(port=0, settings={"max_memory": MAX_MEMORY}),

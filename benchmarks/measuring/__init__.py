@@ -1,5 +1,6 @@
 """Code that the benchmark scripts share.
 
+``controls``           etcd and Redis, started by ``jepsen_like.controls``
 ``servers``            programs of other stores, started and stopped
 ``wire``               peers that are measured over sockets
 ``machine``            the machine, and the CPU time that other work takes

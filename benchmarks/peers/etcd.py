@@ -14,15 +14,22 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from measuring.servers import HOST, Servers, ask
-from measuring.wire import Address, WireRunning
+from measuring.controls import run_control
+from measuring.wire import WireRunning
 
+from jepsen_like.controls import etcd
+from jepsen_like.live.system import Options
 from peers import Peer, PeerError, Running, Setup, output_of
 from raftcache.cli.load.dialects import Dialect, HttpClient, http_message
-from raftcache.cli.ports import free_ports
 
 SHARED_MEMORY = Path("/dev/shm")
-QUOTA_BYTES = 8 * 1024**3
+FLAGS = {
+    "quota-backend-bytes": str(8 * 1024**3),
+    "log-level": "error",
+    # etcd's defaults. The control uses shorter timeouts.
+    "heartbeat-interval": "100",
+    "election-timeout": "1000",
+}
 _KEY = "a2V5Onh4e{}A=="
 """A key of 16 bytes in base64, without the twelve digits of its number, which are valid base64
 themselves."""
@@ -71,58 +78,12 @@ class Etcd(Peer):
 
     @contextmanager
     def start(self, setup: Setup) -> Iterator[Running]:
+        parent = setup.directory if setup.durable else SHARED_MEMORY
         with (
-            TemporaryDirectory(
-                prefix="raftcache-etcd-", dir=setup.directory if setup.durable else SHARED_MEMORY
-            ) as data,
-            Servers(setup.directory) as servers,
+            TemporaryDirectory(prefix="raftcache-etcd-", dir=parent) as data,
+            run_control(etcd.Etcd, Options(settings=FLAGS), Path(data), "client") as cluster,
         ):
-            ports = free_ports(6)
-            members = [
-                (f"m{i + 1}", f"http://{HOST}:{peer}", f"http://{HOST}:{client}")
-                for i, (peer, client) in enumerate(zip(ports[:3], ports[3:], strict=True))
-            ]
-            cluster = ",".join(f"{name}={peer}" for name, peer, _ in members)
-            for name, peer, client in members:
-                servers.start(
-                    "etcd",
-                    *("--name", name, "--data-dir", f"{data}/{name}"),
-                    *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-                    *("--listen-client-urls", client, "--advertise-client-urls", client),
-                    *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
-                    *("--quota-backend-bytes", str(QUOTA_BYTES), "--log-level", "error"),
-                )
-            clients = ports[3:]
-            servers.wait(lambda: _leader(clients) is not None, "etcd should elect a leader")
-            yield WireRunning(
-                servers.pids, lambda: _leader_first(clients), GATEWAY, pipelines=False
-            )
-
-
-def _status(port: int) -> dict[str, str]:
-    """The ids of a member and of its leader; empty: it does not answer, or knows no leader."""
-    answer = ask(port, http_message("POST", "/v3/maintenance/status", b"{}"))
-    try:
-        found = json.loads(answer.partition(b"\r\n\r\n")[2])
-        return {"id": found["header"]["member_id"], "leader": found["leader"]}
-    except (ValueError, KeyError):
-        return {}
-
-
-def _leader(ports: Sequence[int]) -> int | None:
-    """The port of the leader, once all members agree on one."""
-    statuses = [_status(port) for port in ports]
-    leaders = {status.get("leader") for status in statuses}
-    if len(leaders) != 1 or None in leaders:
-        return None
-    return next((p for p, s in zip(ports, statuses, strict=True) if s["id"] == s["leader"]), None)
-
-
-def _leader_first(ports: Sequence[int]) -> list[Address]:
-    leader = _leader(ports)
-    if leader is None:
-        raise PeerError("etcd: its members agree on no leader")
-    return [(HOST, port) for port in sorted(ports, key=lambda port: port != leader)]
+            yield WireRunning(cluster.pids, cluster.leader_first, GATEWAY, pipelines=False)
 
 
 PEERS: list[Peer] = [Etcd()]

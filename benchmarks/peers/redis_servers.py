@@ -9,15 +9,16 @@ the machine can do without replication.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import hiredis
-from measuring.servers import HOST, Servers, ask
+from measuring.controls import Control, run_control
 from measuring.wire import WireRunning
 
+from jepsen_like.controls.redis_replicated import RedisServers
+from jepsen_like.live.system import Options
 from peers import Peer, Running, Setup, output_of
 from raftcache.cli.load.dialects import DIALECTS, Dialect, RespClient, resp_command, resp_request
-from raftcache.cli.ports import free_ports
 
 WAIT_TIMEOUT_MS = 5_000
 
@@ -49,6 +50,12 @@ def closing(workload: str) -> bytes:
 WAIT_DIALECT = Dialect(WaitingClient, resp_request, closing, fill_pipeline=64)
 
 
+def run_redis(setup: Setup, nodes: int) -> AbstractContextManager[Control]:
+    """Return a context that runs a primary and ``nodes - 1`` replicas."""
+    options = Options(nodes=nodes, durable=setup.durable)
+    return run_control(RedisServers, options, setup.directory, "redis")
+
+
 class Redis(Peer):
     """One server without replicas."""
 
@@ -68,24 +75,10 @@ class Redis(Peer):
 
     @contextmanager
     def start(self, setup: Setup) -> Iterator[Running]:
-        with Servers(setup.directory) as servers:
-            ports = self.start_servers(setup, servers)
-            yield self.running(servers, ports)
-
-    def running(self, servers: Servers, ports: Sequence[int]) -> Running:
-        return WireRunning(
-            servers.pids,
-            lambda: [(HOST, port) for port in ports[:1]],
-            DIALECTS["resp"],
-            redis_benchmark=("set", "get"),
-        )
-
-    def start_servers(self, setup: Setup, servers: Servers) -> list[int]:
-        """Start the servers. Returns their ports."""
-        ports = free_ports(1)
-        launch(servers, setup, ports[0])
-        servers.wait(lambda: ask(ports[0], b"PING\r\n").startswith(b"+PONG"), "Redis should answer")
-        return ports
+        with run_redis(setup, nodes=1) as redis:
+            yield WireRunning(
+                redis.pids, redis.leader_first, DIALECTS["resp"], redis_benchmark=("set", "get")
+            )
 
 
 class RedisWait(Redis):
@@ -102,36 +95,12 @@ class RedisWait(Redis):
             "redis-benchmark cannot send WAIT, so that it measures reads only.",
         )
 
-    def start_servers(self, setup: Setup, servers: Servers) -> list[int]:
-        ports = free_ports(3)
-        launch(servers, setup, ports[0])
-        for port in ports[1:]:
-            launch(servers, setup, port, "--replicaof", f"{HOST} {ports[0]}")
-        servers.wait(lambda: _online(ports[0]) == 2, "both replicas should be in sync")
-        return ports
-
-    def running(self, servers: Servers, ports: Sequence[int]) -> Running:
-        return WireRunning(
-            servers.pids,
-            lambda: [(HOST, port) for port in ports[:1]],
-            WAIT_DIALECT,
-            redis_benchmark=("get",),
-        )
-
-
-def launch(servers: Servers, setup: Setup, port: int, *more: str) -> None:
-    """Start a redis-server."""
-    directory = setup.directory / str(port)
-    directory.mkdir()
-    kept = ["--appendonly", "yes", "--appendfsync", "always"] if setup.durable else []
-    common = ["--port", str(port), "--bind", HOST, "--save", "", "--dir", str(directory)]
-    quick = ["--repl-diskless-sync-delay", "0"]
-    servers.start("redis-server", *common, *quick, *kept, *more)
-
-
-def _online(port: int) -> int:
-    """Number of replicas that are in sync with the primary."""
-    return ask(port, b"INFO replication\r\n").count(b"state=online")
+    @contextmanager
+    def start(self, setup: Setup) -> Iterator[Running]:
+        with run_redis(setup, nodes=3) as redis:
+            yield WireRunning(
+                redis.pids, lambda: redis.leader_first()[:1], WAIT_DIALECT, redis_benchmark=("get",)
+            )
 
 
 PEERS: list[Peer] = [RedisWait(), Redis()]
