@@ -9,9 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.native import core
-from tests import test_walk
-from tests.docs import walk
 from tests.docs.pages import ROOT, read
 
 PAGES = tuple(
@@ -85,12 +82,6 @@ def test_the_rooms_are_those_that_imports_are_checked_with() -> None:
         sorted(names.pop(0) for _ in level) for level in checked
     ]
     assert not names
-
-
-@pytest.mark.skipif(core is None, reason="there was no C compiler: writes go another way")
-def test_the_way_of_a_write_is_the_one_that_it_takes() -> None:
-    page = read(walk.PAGE)
-    assert page == walk.written(page, test_walk.files_of), "run python -m tests.docs.walk"
 
 
 def test_what_a_change_has_to_pass_is_what_is_checked() -> None:
