@@ -198,8 +198,16 @@ LOADS = [
     Load(
         "HTTP GET", lambda key: [http_message("GET", f"/v1/keys/{key.decode()}")], protocol="http"
     ),
-    Load(f"HTTP batch of {BATCH_SIZE} sets", lambda _: batches("set"), protocol="http"),
-    Load(f"HTTP batch of {BATCH_SIZE} gets", lambda _: batches("get"), protocol="http"),
+    Load(
+        f"HTTP batch of {BATCH_SIZE} sets",
+        lambda _: [random.choice(batches("set"))],
+        protocol="http",
+    ),
+    Load(
+        f"HTTP batch of {BATCH_SIZE} gets",
+        lambda _: [random.choice(batches("get"))],
+        protocol="http",
+    ),
 ]
 
 
