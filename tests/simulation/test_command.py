@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 
 import pytest
-from measuring.machine import cpu_seconds
 
+from benchmarks.measuring.machine import cpu_seconds
 from jepsen_like.__main__ import main
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.simulation import command
