@@ -21,8 +21,6 @@ SYSTEMS: Final = {
     "pysyncobj": "jepsen_like.controls.stock_pysyncobj:pysyncobj",
 }
 """Name -> module and function, which is a ``system.Factory``."""
-CONTROLS: Final = frozenset({"etcd", "redis-replicated", "pysyncobj"})
-"""The controls; all others are raftcache."""
 MEMBERS: Final = frozenset(
     name
     for protocol in (Target, System)
