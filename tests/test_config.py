@@ -13,6 +13,7 @@ import pytest
 from raftcache.cache.eviction import RULES, name_for_redis
 from raftcache.config import Member, Settings, SettingsError, exposure, load, split_address
 from raftcache.config.reference import settings_table
+from tests.support.paths import ROOT
 
 KEEP = "at most 64 prefixes of keys, such as lock:,session: (none of them empty)"
 ADDRESSES = "peer-host:port/http-host:port; /redis-host:port and /memcached-host:port may follow"
@@ -378,7 +379,7 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 
 
 def test_the_page_about_settings_is_the_one_that_the_declaration_gives() -> None:
-    page = Path(__file__).parent.parent / "docs" / "configuration.md"
+    page = ROOT / "docs" / "configuration.md"
     assert settings_table() in page.read_text(), "run: python -m raftcache.config.reference"
 
 

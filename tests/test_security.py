@@ -18,9 +18,9 @@ import redis
 
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.config.load import load
-from tests.programs import program
+from tests.support.paths import ROOT
+from tests.support.programs import program
 
-ROOT: Final = Path(__file__).parents[1]
 PAGE: Final = (ROOT / "docs" / "security.md").read_text()
 PASSWORD: Final = "open sesame of the clients"
 VALUE: Final = b"a value that nobody else has"

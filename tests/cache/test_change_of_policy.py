@@ -17,7 +17,7 @@ from raftcache.cache.state_machine import SORTED_PER_OPERATION
 from raftcache.cache.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.table import BEST, Table
 from raftcache.runtime.levels import LEVEL
-from tests.cache.machine_strategies import at_pace, contents, image, kept
+from tests.support.cache.strategies import at_pace, contents, image, kept
 
 ENTRIES = 6_000
 COST = ENTRY_BYTES + 10 + 20

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache import Machine, Restoring
-from raftcache.cache.collection import TYPES, type_name
+from raftcache.cache.collection import type_name
 from raftcache.cache.commands import NAMED, operation_for
 from raftcache.cache.ops import (
     Append,
@@ -27,17 +27,9 @@ from raftcache.cache.ops import (
 from raftcache.cache.snapshot import PIECE_BYTES
 from raftcache.cache.table import BEST, Table
 from raftcache.runtime.levels import LEVEL
-
-from .declared import Server
-
-ADD = {
-    "hash": "HSET k {} v",
-    "list": "RPUSH k {}",
-    "set": "SADD k {}",
-    "zset": "ZADD k 1 {}",
-    "stream": "XADD k * f {}",
-}
-each_type = pytest.mark.parametrize("kind", sorted(each.name for each in TYPES.values()))
+from tests.support.cache.commands import Server
+from tests.support.cache.data_types import ADD, each_type
+from tests.support.cache.strategies import image
 
 
 def op(line: str) -> Call:
@@ -54,10 +46,6 @@ def started(budget: int = 0, table: type[Table] = BEST) -> Server:
 def fill(server: Server, kind: str, count: int, start: int = 0) -> None:
     for number in range(start, start + count):
         assert server.call(*ADD[kind].format(f"member{number}").split())[:1] != b"-"
-
-
-def image(machine: Machine) -> bytes:
-    return b"".join(machine.snapshot())
 
 
 @each_type

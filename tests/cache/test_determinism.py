@@ -18,7 +18,7 @@ from raftcache.cache.ops import (
     decode_command,
     encode_command,
 )
-from tests.cache.machine_strategies import image, logs, wild_logs
+from tests.support.cache.strategies import image, logs, wild_logs
 
 many = settings(deadline=None)
 

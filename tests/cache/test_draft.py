@@ -22,9 +22,8 @@ from raftcache.cache.ops import (
     encode_command,
 )
 from raftcache.cache.table import Entry
-
-from .declared import Server
-from .drafts import draft_on
+from tests.support.cache.commands import Server
+from tests.support.cache.drafts import draft_on
 
 KEYS = (b"a", b"b", b"c")
 LATER_MS = 40

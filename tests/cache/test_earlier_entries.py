@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.ops import MAX_TTL_MS, LogCommand, Set
-from tests.cache.machine_strategies import configured, image, keeps, keys, policies, ttls, values
+from tests.support.cache.strategies import configured, image, keeps, keys, policies, ttls, values
 
 some_ttls = st.one_of(ttls, st.sampled_from([-1, MAX_TTL_MS, MAX_TTL_MS + 1]))
 

@@ -15,8 +15,8 @@ from raftcache.cache import Machine
 from raftcache.cache.eviction import POLICIES
 from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
 from raftcache.cache.store import ENTRY_BYTES
-from tests.cache.cache_trace import load_trace, machine_hits, reference_hits, served_hits
-from tests.cache.machine_strategies import configured, contents, image
+from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
+from tests.support.cache.strategies import configured, contents, image
 
 KEYS = [b"key:%012d" % n for n in range(40)]
 keys = st.sampled_from(KEYS)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from raftcache.cache import Machine
 from raftcache.cache.ops import MAX_TTL_MS, Delete, Expire, Get, Incr, LogCommand, Set, Status
 from raftcache.cache.store import PURGES_PER_BATCH
-from tests.cache.machine_strategies import (
+from tests.support.cache.strategies import (
     configured,
     contents,
     image,

@@ -12,11 +12,10 @@ from raftcache.cache.commands import NAMED, operation_for
 from raftcache.cache.ops import Clear, Delete, Expire, Get, LogCommand, Move, Set
 from raftcache.cache.store import PURGED_MEMBERS
 from raftcache.cache.table import Table
-from tests.cluster.conftest import Stage
-from tests.server.resp.staged import Client
-from tests.valkey import Reply
-
-from .declared import Server
+from tests.support.cache.commands import Server
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+from tests.support.valkey import Reply
 
 
 def store(server: Server, key: str, ttl_ms: int, *fields: str) -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.floats import FloatError, add_floats
-from tests.turns import cpu_s, quiet_ms
+from tests.support.event_loop import cpu_s, quiet_ms
 
 # The nearest number of 64 significant bits to 10**4500.
 _UNIT = 2 ** ((10**4500).bit_length() - 64)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.glob import MAX_PATTERN_BYTES, Glob, matches
-from tests.turns import cpu_s, quiet_ms
+from tests.support.event_loop import cpu_s, quiet_ms
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,8 @@ from raftcache.cache import Machine
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS
 from raftcache.cache.elements import Elements
 from raftcache.cache.members import PAGE_MEMBERS, page
-from tests.valkey import Reply
-
-from .declared import Server
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply
 
 
 def texts(server: Server, *words: bytes | str | int) -> list[bytes]:

@@ -6,8 +6,8 @@ import pytest
 
 from raftcache.cache import hyperloglog
 from raftcache.cache.ops import Get, Set
-from tests.cache.declared import Server
-from tests.valkey import Reply, running
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply, running
 
 
 def test_bytes_and_counts_are_those_of_valkey_from_sparse_to_dense() -> None:

@@ -25,13 +25,13 @@ from raftcache.cache.ops import (
     Match,
     Move,
     Once,
-    Result,
     Set,
     SetMany,
     SetRange,
     Status,
 )
-from tests.cache.machine_strategies import (
+from tests.support.cache.operations import do
+from tests.support.cache.strategies import (
     configured,
     contents,
     image,
@@ -45,10 +45,6 @@ from tests.cache.machine_strategies import (
 
 NEW = Condition(Match.ABSENT)
 FULL = Status.OUT_OF_MEMORY
-
-
-def do(machine: Machine, *ops: Any, now_ms: int = 0) -> list[Result]:
-    return machine.apply(LogCommand(now_ms, (), ops))
 
 
 def pages(machine: Machine, count: int) -> list[Status]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.lists import COMPARISONS, SEARCH_PIECE
-from tests.cache.declared import Server
+from tests.support.cache.commands import Server
 
 TOO_MANY = b"max_command_elements"
 

@@ -20,29 +20,19 @@ from raftcache.cache.ops import (
     Get,
     LogCommand,
     Move,
-    Result,
     Set,
     SetRange,
     Status,
     encode_command,
 )
 from raftcache.cache.table import BEST, Table
-from tests.cache.drafts import draft_on
-from tests.cache.machine_strategies import image
+from tests.support.cache.drafts import draft_on
+from tests.support.cache.long_values import MOST, SIZE, bit, do
+from tests.support.cache.strategies import image
 
-SIZE = 2**20
-MOST = 8 * SIZE
 tables = pytest.mark.parametrize(
     "table_type", dict.fromkeys((Table, BEST)), ids=lambda each: each.__module__
 )
-
-
-def bit(key: bytes, offset: int, number: int = 1) -> BitField:
-    return BitField(key, (Bits(offset, 1, False, Change.SET, number),), MOST)
-
-
-def do(machine: Machine, *ops: Any) -> list[Result]:
-    return machine.apply(LogCommand(0, (), ops))
 
 
 def made_by(action: Callable[[], object]) -> int:

@@ -24,7 +24,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.store import PURGES_PER_BATCH, RENAMES_SHARE
-from tests.cache.machine_strategies import (
+from tests.support.cache.strategies import (
     atomics,
     bit_fields,
     configured,

@@ -36,12 +36,9 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.transaction import MAX_EDITED_BYTES
-from tests.cache.drafts import draft_on
-from tests.cache.machine_strategies import configured, image, logs, simple
-
-
-def do(machine: Machine, *ops: Any, now_ms: int = 0) -> list[Result]:
-    return machine.apply(LogCommand(now_ms, (), ops))
+from tests.support.cache.drafts import draft_on
+from tests.support.cache.operations import do
+from tests.support.cache.strategies import configured, image, logs, simple
 
 
 def test_a_stored_value_is_read_with_its_version_flags_and_time_left() -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftcache.cache import Machine
 from raftcache.cache.ops import Atomic, Decide, Incr, LogCommand, Once, Prepare, Result, Set, Status
 from raftcache.cache.snapshot import MAGIC
-from tests.cache.machine_strategies import image
+from tests.support.cache.strategies import image
 
 
 def do(machine: Machine, op: Any) -> Result:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import records
-from raftcache.cache.ops import Configure, Delete, Get, Restore, Set, Status
+from raftcache.cache.ops import Configure, Delete, Get, Restore, Status
 from raftcache.cache.records import (
     HashRecord,
     ListRecord,
@@ -24,47 +24,15 @@ from raftcache.cache.records import (
     encode_page,
     pages,
 )
-from raftcache.cache.table import rows
-from tests.cache.declared import EPOCH_MS, Server
+from tests.support.cache.commands import Server
+from tests.support.cache.records import contents, filled, pages_of
 
 ID = bytes(15) + b"\1"
-
-
-def pages_of(server: Server) -> list[bytes]:
-    entries = rows(server.machine.cache.table)
-    return [*pages((key, x.value, x.date, x.flags) for key, x in entries)]
-
-
-def contents(server: Server) -> dict[bytes, tuple[object, int, int]]:
-    return {key: (x.value, x.date, x.flags) for key, x in rows(server.machine.cache.table)}
 
 
 def store(server: Server, given: Iterable[bytes], evict: bool = False) -> list[tuple[Status, int]]:
     results = [server.apply(Restore(b"", page, evict)) for page in given]
     return [(result.status, result.number) for result in results]
-
-
-def filled(count: int) -> Server:
-    """All types, of which the collections have about so many rows."""
-    server, numbers = Server(), range(1, count + 1)
-    server.apply(Set(b"string", b"\xff\0", flags=7, at_ms=EPOCH_MS + 50_000))
-    server.apply(Set(b"\0db3:empty", b""))
-    server.call("RPUSH", "list", *numbers, 1, 1)
-    server.call("SADD", "numbers", *numbers)
-    server.call("SADD", "set", *(f"m{n}" for n in numbers))
-    server.call("HSET", "hash", *(word for n in numbers for word in (f"f{n}", n)))
-    server.call("HPEXPIREAT", "hash", EPOCH_MS + 9000, "FIELDS", 2, "f1", "f3")
-    server.call("ZADD", "zset", "inf", "top", *(word for n in numbers for word in (n / 7, f"z{n}")))
-    for number in numbers:
-        server.call("XADD", "stream", f"{2**64 - 1}-{number}", "n", number, "n", "")
-    server.call("XGROUP", "CREATE", "stream", "workers", "0")
-    server.call("XGROUP", "CREATECONSUMER", "stream", "workers", "idle")
-    server.call(
-        "XREADGROUP", "GROUP", "workers", "ann", "COUNT", count - 1, "STREAMS", "stream", ">"
-    )
-    server.call("XDEL", "stream", f"{2**64 - 1}-2")  # it stays pending
-    server.call("XGROUP", "CREATE", "no entries", "early", "$", "MKSTREAM")
-    return server
 
 
 @pytest.mark.parametrize("count", [3, 1500])

@@ -12,7 +12,7 @@ from jepsen_like.reference.drawing import Drawing
 from jepsen_like.simulation.state_checker import results_of, wakes_in_time
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Result
-from tests.cache.machine_strategies import contents, keeps, logs, operations, policies, wild_logs
+from tests.support.cache.strategies import contents, keeps, logs, operations, policies, wild_logs
 
 
 def visible(machine: Machine) -> dict[bytes, Result]:

@@ -24,7 +24,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.sessions import BUDGET_SHARE, BYTES_PER_SESSION
-from tests.cache.machine_strategies import (
+from tests.support.cache.strategies import (
     atomics,
     configured,
     contents,

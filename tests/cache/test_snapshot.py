@@ -15,7 +15,7 @@ from raftcache.cache import Machine, Restoring, SnapshotError
 from raftcache.cache.eviction import POLICIES
 from raftcache.cache.ops import Delete, Get, Incr, LogCommand, Once, Result, Set, Status
 from raftcache.cache.snapshot import MAGIC, PIECE_BYTES
-from tests.cache.machine_strategies import (
+from tests.support.cache.strategies import (
     at_pace,
     configured,
     contents,

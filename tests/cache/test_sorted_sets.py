@@ -13,8 +13,8 @@ from raftcache.cache.collection import pack
 from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.sorted_sets.sorted_set import pack_score, unpack_score
 from raftcache.cache.ops import Import
-from tests.cache.declared import Server
-from tests.valkey import Reply
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply
 
 LARGE = 2 * MAX_COMMAND_ELEMENTS + 2
 

@@ -13,7 +13,7 @@ from raftcache.cache.commands.streams.reading import (
     MAX_DELIVERED_FIELDS,
 )
 from raftcache.cache.commands.streams.stream import MAX_NAME_BYTES, NODE_BYTES
-from tests.cache.declared import EPOCH_MS, Server
+from tests.support.cache.commands import EPOCH_MS, Server
 
 
 def filled(count: int, *fields: bytes) -> Server:

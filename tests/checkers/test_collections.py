@@ -14,7 +14,7 @@ from jepsen_like.checkers.history import parse
 from jepsen_like.checkers.linearizability import Verdict, check
 from jepsen_like.clients.collections import Drawer
 from jepsen_like.clients.keys import COLLECTIONS, Key
-from tests.valkey import Reply, running
+from tests.support.valkey import Reply, running
 
 
 def plain(reply: Reply) -> Any:

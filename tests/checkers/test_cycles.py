@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,8 +17,9 @@ from jepsen_like.checkers.dependencies import AnomalyType
 from jepsen_like.checkers.history import Operation, load, parse
 from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.checkers.transactions import run
+from tests.support.paths import ROOT
 
-HISTORIES = Path(__file__).parent / "histories"
+HISTORIES = ROOT / "tests/checkers/histories"
 Micros = list[tuple[Any, ...]]
 
 

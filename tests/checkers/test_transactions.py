@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from jepsen_like.checkers.history import HistoryError, Operation, load, parse
 from jepsen_like.checkers.linearizability import Verdict, check
 from jepsen_like.checkers.transactions import run
-from tests.checkers.test_linearizability import brute_force
+from tests.support.jepsen.brute_force import brute_force
 
 
 def txn(start: int, end: int | None, args: list[list[Any]], result: list[Any] | None) -> Operation:

@@ -17,12 +17,13 @@ from raftcache.cache.records import StringRecord, encode_page
 from raftcache.cli.backups import storage
 from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.file import MAGIC, Head, Reader, SavedUser, Writer
-from tests.cache.declared import Server
-from tests.cache.test_records import contents, filled, pages_of
-from tests.cli.conftest import raftcache
-from tests.docs.pages import blocks
+from tests.support.cache.commands import Server
+from tests.support.cache.records import contents, filled, pages_of
+from tests.support.cli.runner import raftcache
+from tests.support.docs.pages import blocks
+from tests.support.paths import ROOT
 
-GOLDEN = Path(__file__).parent / "data" / "format-1.backup"
+GOLDEN = ROOT / "tests/cli/data/format-1.backup"
 """``filled(3)``, as release 0.2 wrote it. It never changes."""
 HEAD = Head(
     "golden", "0.2.0", 1_800_000_001_000, [b"#!lua name=lib\n"], [SavedUser(b"user ann on")]

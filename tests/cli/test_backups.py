@@ -17,8 +17,8 @@ from raftcache.cli.backups.errors import BackupError
 from raftcache.cli.backups.nodes import Nodes
 from raftcache.cli.backups.progress import Progress
 from raftcache.cli.local_cluster import Cluster, Plan
-from tests.cli.conftest import raftcache
-from tests.waiting import until
+from tests.support.cli.runner import raftcache
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 LIBRARY = "#!lua name=lib\nredis.register_function('answer', function() return 42 end)"

@@ -17,9 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import alive, until
-
-from .conftest import PYTHON, TIMEOUT_S, clean_environment, raftcache, terminal
+from tests.support.cli.runner import PYTHON, TIMEOUT_S, clean_environment, raftcache, terminal
+from tests.support.waiting import alive, until
 
 SHELL = f"alias raftcache='{PYTHON} -m raftcache'\n"
 DEMO = ("demo", "--port", "0")

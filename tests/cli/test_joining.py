@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.cli import client
 from raftcache.cli.local_cluster import Cluster, Plan, is_ready
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def test_who_knows_the_secret_joins_and_needs_no_password(monkeypatch: pytest.MonkeyPatch) -> None:

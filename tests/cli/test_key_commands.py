@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli import build
-
-from .conftest import PYTHON, StubFactory, raftcache, terminal
+from tests.support.cli.runner import PYTHON, raftcache, terminal
+from tests.support.cli.stub import StubFactory
 
 KEYS = "/v1/keys/"
 

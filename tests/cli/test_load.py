@@ -17,7 +17,7 @@ from raftcache.cli.load.dialects import DIALECTS
 from raftcache.cli.load.load import BenchError, fill, measure
 from raftcache.cli.load.report import Report
 from raftcache.cli.load.workload import Workload
-from tests.cli.conftest import raftcache
+from tests.support.cli.runner import raftcache
 
 Answer = Callable[[list[bytes]], bytes]
 

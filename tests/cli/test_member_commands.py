@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from raftcache.cli import build, client, recovery, removal
-from tests.cli.views import MOVE, replica, view_of
+from tests.support.cli.cluster_views import MOVE, replica, view_of
 
 FOUR = "n1 n2 n3 n4"
 PLACEMENT = ["n1 n2 n3", "n2 n3 n4", "n4 n1 n2", "n1 n3 n4"]

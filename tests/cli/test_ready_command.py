@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli import ready
-from tests.cli.conftest import StubFactory, raftcache
+from tests.support.cli.runner import raftcache
+from tests.support.cli.stub import StubFactory
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.config.reference import rows
-
-from .conftest import TIMEOUT_S, clean_environment, raftcache
+from tests.support.cli.runner import TIMEOUT_S, clean_environment, raftcache
 
 
 def test_help_shows_every_setting_but_secrets() -> None:

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raftcache.cli.status import changing, healthy, members_table, notes, show
-from tests.cli.views import MOVE, replica, view_of
+from tests.support.cli.cluster_views import MOVE, replica, view_of
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from raftcache.cache.ops import Adjust, Status
-
-from .conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def test_it_is_the_same_on_all_replicas_whoever_leads(stage: Stage) -> None:

@@ -10,7 +10,7 @@ from raftcache.cache.command_batch import weight_of
 from raftcache.cache.ops import Append, Atomic, Get, Result, Set, Status
 from raftcache.cache.result_size import trimmed
 from raftcache.cluster.forwarder import PART_BYTES
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 VALUES = st.one_of(st.none(), st.integers(0, 30).map(bytes))
 PLAIN = st.builds(Result, st.just(Status.OK), st.integers(1, 9), VALUES)

@@ -14,7 +14,7 @@ from raftcache.cache.records import StringRecord, decode_page
 from raftcache.cluster import backups, transactions
 from raftcache.cluster.backups import Moment, NotNowError, RefusedError
 from raftcache.cluster.messages import BackupStep
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 T = TypeVar("T")
 

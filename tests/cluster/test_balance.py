@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.balancer import BALANCE_INTERVAL_S, FLAPPING_FOR, GATHER_AFTER
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def test_a_node_that_all_clients_ask_leads_many_groups_as_soon_as_few() -> None:

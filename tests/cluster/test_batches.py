@@ -18,13 +18,8 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import Kind
 from raftcache.cluster.replica import ENTRY_BYTES
-from tests.cluster.conftest import Stage
-from tests.cluster.test_full_disk import fill
-
-
-def entries(stage: Stage, group: int) -> int:
-    """Log entries of the group's writers so far."""
-    return sum(n.group_metrics[group].batch_operations.count for n in stage.cluster.nodes.values())
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.writes import entries, fill
 
 
 def batch(kind: Kind = Kind.WRITE, deadline: float = 1.0) -> Batch:

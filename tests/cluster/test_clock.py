@@ -7,8 +7,7 @@ import pytest
 from jepsen_like.simulation.process import EPOCH
 from raftcache.cache.ops import Set
 from raftcache.cluster.clock import SLEWING
-
-from .conftest import Stage
+from tests.support.cluster.stage import Stage
 
 CLOSE_S = 0.1
 

@@ -15,7 +15,7 @@ from raftcache.cluster.messages import Forward, Kind
 from raftcache.config.limits import Limits
 from raftcache.raft import messages as wire
 from raftcache.raft.proposals import Outcome
-from tests.cluster.conftest import topology_of
+from tests.support.cluster.stage import topology_of
 
 
 class Peers:

@@ -3,22 +3,8 @@
 from __future__ import annotations
 
 from raftcache.cache.ops import Incr, Once, Set, Status
-from tests.cluster.conftest import Stage
-
-
-def fill(stage: Stage, *names: str) -> dict[bytes, bytes]:
-    """Write until a group refuses; what was acknowledged."""
-    acknowledged: dict[bytes, bytes] = {}
-    for name in names:
-        stage.cluster.disks[name].free_bytes = 0
-    for i in range(3000):
-        key, value = stage.key_of(0, i % 20), b"%d" % i * 2000
-        result = stage.set(key, value)
-        if result.status is Status.STORAGE_FULL:
-            return acknowledged
-        assert result.status in (Status.OK, Status.CREATED)
-        acknowledged[key] = value
-    raise AssertionError("the disks do not get full")
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.writes import fill
 
 
 def test_a_full_group_refuses_writes_through_every_node_at_once_and_serves_reads(

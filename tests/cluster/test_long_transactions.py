@@ -17,8 +17,8 @@ from raftcache.cache.ops import (
     mark_of,
 )
 from raftcache.cluster import slices
-from tests.cluster.conftest import Stage
-from tests.cluster.test_transactions import do, done, settled
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import do, done, settled
 
 KEYS = [b"key:%d" % number for number in range(60)]
 

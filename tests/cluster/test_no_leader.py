@@ -10,7 +10,7 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.ops import Atomic, Get, Incr, Once, Result, Scan, Set, Status
 from raftcache.cluster.service import Consistency
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 LONG_S = 30.0
 """Deadlines that are not to matter."""

@@ -7,7 +7,7 @@ import pytest
 from raftcache.cluster.overview import STEP_S, STEPS, quantile_ms
 from raftcache.cluster.service import Overview
 from raftcache.runtime.counters import SECONDS, Histogram
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def shown(stage: Stage, node: str) -> Overview:

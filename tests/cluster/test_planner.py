@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.cluster.placement import place_groups
 from raftcache.cluster.planner import (
     Move,
     NodeState,
@@ -23,26 +22,10 @@ from raftcache.cluster.planner import (
     plan,
 )
 from raftcache.config.limits import usual_groups
+from tests.support.cluster.planner import MB, changed, founded, names
 
-MB = 2**20
 MOST_MOVES = 500
 """A plan with so many has no end."""
-
-
-def names(count: int) -> tuple[str, ...]:
-    return tuple(f"n{i + 1}" for i in range(count))
-
-
-def founded(count: int, groups: int = 6, size: int = 0) -> Situation:
-    """Equal nodes with 240 MB each, as they begin."""
-    placement = place_groups(groups, names(count), min(3, count))
-    return Situation(
-        placement, dict.fromkeys(names(count), NodeState(240 * MB)), 3, [size] * groups
-    )
-
-
-def changed(situation: Situation, **nodes: NodeState) -> Situation:
-    return situation._replace(nodes={**situation.nodes, **nodes})
 
 
 def with_voters(situation: Situation, group: int, voters: Voters) -> Situation:

@@ -14,7 +14,7 @@ from raftcache.cluster.balancer import (
     PreferredLeaders,
 )
 from raftcache.cluster.placement import place_groups
-from tests.cluster.conftest import topology_of
+from tests.support.cluster.stage import topology_of
 
 NODES = ("n1", "n2", "n3")
 

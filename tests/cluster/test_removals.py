@@ -7,8 +7,7 @@ from typing import Any
 from raftcache.cluster.messages import Remove
 from raftcache.cluster.planner import NodeState, Situation
 from raftcache.cluster.removals import refusal
-
-from .test_planner import MB, changed, founded
+from tests.support.cluster.planner import MB, changed, founded
 
 AWAY = NodeState(240 * MB, up=False)
 

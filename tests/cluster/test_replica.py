@@ -8,7 +8,7 @@ from raftcache.cache import Machine
 from raftcache.cache.ops import Incr, Result, Set, Status
 from raftcache.cache.table import rows
 from raftcache.cluster.service import Consistency
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def state(machine: Machine) -> bytes:

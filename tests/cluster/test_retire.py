@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from raftcache.cluster.balancer import BALANCE_INTERVAL_S
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 @pytest.mark.parametrize("group", range(2))

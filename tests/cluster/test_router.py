@@ -8,7 +8,7 @@ from raftcache.cache.ops import Condition, Delete, Get, Incr, Match, Once, Set, 
 from raftcache.cache.table import rows
 from raftcache.cluster import replica
 from raftcache.config.limits import Limits
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def test_every_node_answers_for_every_key(stage: Stage) -> None:

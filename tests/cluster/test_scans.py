@@ -13,7 +13,7 @@ from raftcache.cache.scan import KeyIndex
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import Kind
 from raftcache.raft.peers import SILENCE_LIMIT_S
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 GROUP = 0
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftcache.cache.ops import Result, Set, Status
-from tests.cluster.conftest import Stage
-from tests.cluster.test_batches import entries
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.writes import entries
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])

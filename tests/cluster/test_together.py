@@ -14,8 +14,9 @@ from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.declaration import QUEUES
 from raftcache.server.resp.replies import array, bulk, integer
-from tests.cluster.conftest import Stage
-from tests.server.resp.staged import GROUPS, Client
+from tests.support.cluster.stage import Stage
+from tests.support.paths import ROOT
+from tests.support.resp.simulated_client import GROUPS, Client
 
 SLOTS = SlotMap(6, QUEUES)
 
@@ -93,7 +94,7 @@ def slots_told(cluster: Cluster) -> set[int]:
 def test_a_cluster_of_an_earlier_release_keeps_none_together_nor_does_a_node_that_joins(
     tmp_path: Path,
 ) -> None:
-    with ZipFile(Path(__file__).parents[1] / "processes" / "data" / "log.zip") as archive:
+    with ZipFile(ROOT / "tests/processes/data/log.zip") as archive:
         archive.extractall(tmp_path)
     with Cluster(Plan(port=0, directory=tmp_path)) as cluster:
         cluster.wait_until_ready()

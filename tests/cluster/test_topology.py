@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.cluster.conftest import topology_of
+from tests.support.cluster.stage import topology_of
 
 
 def test_listeners_hear_of_each_new_leader_once() -> None:

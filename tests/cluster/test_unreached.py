@@ -11,8 +11,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cli import process
 from raftcache.config import load
 from raftcache.runtime.effects import AsyncioRuntime
-
-from .conftest import Stage
+from tests.support.cluster.stage import Stage
 
 
 def test_a_first_start_without_names_says_which_are_missing_and_goes_on_once_they_exist() -> None:

@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from raftcache.cache.ops import Incr, Result, Status
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 WRITE_S = 5.0
 EVERY_S = 0.01

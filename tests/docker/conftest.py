@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.docker import cluster as clusters
-from tests.docker.engine import engine
+from tests.support.deploy import compose as clusters
+from tests.support.deploy.docker_engine import engine
 
 
 @pytest.fixture(scope="package")

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 import redis
 
-from jepsen_like.checkers.linearizability import Verdict, check
 from raftcache.cli.ca import Directory
 from raftcache.cluster.slots import SlotMap
-from tests.docker.cluster import GROUPS, NODES, Cluster, until
-from tests.docker.workload import Load
-from tests.docs.pages import blocks
+from tests.support.deploy.compose import GROUPS, NODES, Cluster
+from tests.support.deploy.workload import Load, judge
+from tests.support.docs.pages import blocks
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.docker
 FAULT_S = 3.0
@@ -178,13 +178,6 @@ def until_all_groups_work(cluster: Cluster, *nodes: str) -> None:
                 lambda n=node, p=path: cluster.get(n, p) == (200, b"x"),
                 f"{node} reads keys of group {group}",
             )
-
-
-def judge(load: Load) -> None:
-    """The history has something in it from every node, and is linearizable."""
-    assert all(load.acknowledged[node] > 50 for node in NODES), load.acknowledged
-    report = check(load.history, seconds=60)
-    assert report.verdict is Verdict.VALID, report.bad
 
 
 def test_testcontainers_starts_the_image_as_its_page_says(cluster: Cluster) -> None:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import re
 import socket
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
 from raftcache.config import Settings, load
+from tests.support.deploy.image import DOCKER, image_environment
 
-DOCKER = Path(__file__).parents[2] / "docker"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -26,14 +25,6 @@ def environment(service: str) -> dict[str, str]:
     """A service's environment, where no variable is set."""
     given = services()[service]["environment"]
     return {name: re.sub(r"\$\{\w+:-(.*)\}", r"\1", value) for name, value in given.items()}
-
-
-def image_environment() -> dict[str, str]:
-    """Variables that the image itself sets."""
-    text = (DOCKER / "Dockerfile").read_text().replace("\\\n", " ")
-    last_stage = text[text.rindex("\nFROM ") :]
-    lines = [line for line in last_stage.splitlines() if line.startswith("ENV ")]
-    return dict(pair.split("=", 1) for line in lines for pair in line.split()[1:])
 
 
 def settings_of(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Settings:

@@ -10,7 +10,6 @@ import contextlib
 import itertools
 import json
 import re
-import signal
 import subprocess
 import urllib.parse
 import urllib.request
@@ -23,21 +22,23 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.cli.local_cluster import Cluster, Plan
-from raftcache.cli.ports import free_ports
-from tests.programs import program
-from tests.waiting import until
+from tests.support.deploy.monitoring import (
+    DASHBOARD,
+    DOCKER,
+    GRAFANA,
+    NODES,
+    PROMETHEUS,
+    ask,
+    plain,
+    prometheus,
+)
+from tests.support.programs import program
+from tests.support.waiting import until
 
-DOCKER = Path(__file__).parents[2] / "docker"
-PROMETHEUS = DOCKER / "prometheus"
-GRAFANA = DOCKER / "grafana"
-DASHBOARD = json.loads((GRAFANA / "dashboards" / "raftcache.json").read_text())
 COMPOSE = yaml.safe_load((DOCKER / "compose.yaml").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 TARGETS = [(panel["title"], target) for panel in PANELS for target in panel["targets"]]
 RULES = yaml.safe_load((PROMETHEUS / "rules.yml").read_text())["groups"][0]["rules"]
-NODES = ("n1", "n2", "n3")
-# What a rate is taken over: Grafana sets it to four scrapes or more.
-_VARIABLES = {"$__rate_interval": "10s", "$instance": ".*"}
 
 
 @pytest.fixture(scope="module")
@@ -186,69 +187,9 @@ def quiet(url: str) -> bool:
     return all(rule["state"] == "inactive" for rule in group["rules"])
 
 
-@contextlib.contextmanager
-def prometheus(cluster: Cluster, directory: Path) -> Iterator[str]:
-    """The base URL of a Prometheus that is configured as that of the profile, but for where the
-    nodes are and how often it asks them."""
-    binary = program("prometheus", "prometheus")
-    config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
-    config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
-    config["rule_files"] = [str(PROMETHEUS / "rules.yml")]
-    (job,) = config["scrape_configs"]
-    del job["relabel_configs"], job["dns_sd_configs"]
-    (directory / "password").touch()
-    job["basic_auth"]["password_file"] = str(directory / "password")
-    job["static_configs"] = [
-        {"targets": [urllib.parse.urlsplit(url).netloc], "labels": {"instance": node}}
-        for node, url in zip(NODES, cluster.urls, strict=True)
-    ]
-    (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
-    (port,) = free_ports(1)
-    command = [
-        binary,
-        f"--config.file={directory}/prometheus.yml",
-        f"--storage.tsdb.path={directory}/data",
-        f"--web.listen-address=127.0.0.1:{port}",
-    ]
-    with (directory / "log").open("wb") as log:
-        process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
-    try:
-        url = f"http://127.0.0.1:{port}"
-        until(lambda: process.poll() is not None or answers(url), "Prometheus is ready")
-        assert process.poll() is None, (directory / "log").read_text()
-        yield url
-    finally:
-        process.send_signal(signal.SIGKILL)
-        process.wait()
-
-
-def answers(url: str) -> bool:
-    try:
-        with urllib.request.urlopen(f"{url}/-/ready", timeout=5):
-            return True
-    except OSError:
-        return False
-
-
-def ask(url: str, what: str, **parameters: str) -> Any:
-    """The data of an answer of Prometheus's API; it has to succeed."""
-    with urllib.request.urlopen(
-        f"{url}/api/v1/{what}?{urllib.parse.urlencode(parameters)}", timeout=10
-    ) as answer:
-        return json.loads(answer.read())["data"]
-
-
 def query(url: str, expression: str) -> list[dict[str, Any]]:
     """The samples that an expression has now."""
     data = ask(url, "query", query=expression)
     assert data["resultType"] == "vector", expression
     found: list[dict[str, Any]] = data["result"]
     return found
-
-
-def plain(expression: str) -> str:
-    """The expression with values for Grafana's variables."""
-    for name, value in _VARIABLES.items():
-        expression = expression.replace(name, value)
-    assert "$" not in expression
-    return expression

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.ports import free_ports
-from tests.docker.cluster import NODES, Cluster, until
-from tests.programs import program
+from tests.support.deploy.compose import NODES, Cluster
+from tests.support.programs import program
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.docker
 PASSWORD = "open sesame 100%"

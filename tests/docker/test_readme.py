@@ -6,10 +6,11 @@ import re
 
 import pytest
 
-from tests.docker.cluster import COMPOSE, GROUPS, NODES, ROOT, Cluster, until
-from tests.docker.test_cluster import judge
-from tests.docker.workload import Load
-from tests.docs.pages import check, expected_end, shell_lines, showing_status
+from tests.support.deploy.compose import COMPOSE, GROUPS, NODES, Cluster
+from tests.support.deploy.workload import Load, judge
+from tests.support.docs.pages import check, expected_end, shell_lines, showing_status
+from tests.support.paths import ROOT
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.docker
 PAGE = "docker/README.md"

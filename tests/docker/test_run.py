@@ -16,8 +16,10 @@ from jepsen_like.faults.partitions import Cut
 from jepsen_like.live.nemeses import possible
 from jepsen_like.live.system import HEALTHY, Link, Options
 from jepsen_like.live.systems.raftcache_containers import DockerRaftcache
-from tests.docker.cluster import ROOT, Cluster, until
-from tests.live.schedules import write_schedule
+from tests.support.deploy.compose import Cluster
+from tests.support.jepsen.schedules import write_schedule
+from tests.support.paths import ROOT
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.docker
 COMMAND = [sys.executable, "-m", "jepsen_like", "run", "--system", "docker"]

@@ -28,9 +28,9 @@ from PIL import Image
 
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cli.ports import free_ports
-from tests.docker.test_monitoring import DASHBOARD, ask, plain, prometheus
-from tests.docs.pages import ROOT
-from tests.programs import program
+from tests.support.deploy.monitoring import DASHBOARD, ask, plain, prometheus
+from tests.support.paths import ROOT
+from tests.support.programs import program
 
 PICTURES: Final = ROOT / "docs" / "pictures"
 SECONDS: Final = 75

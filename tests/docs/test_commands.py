@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, is_ready
-from tests.docs.commands import PYTHON, run, run_python, workplace
-from tests.docs.pages import PAGES, ROOT, blocks, read, shell_lines
-from tests.programs import program
-from tests.waiting import until
+from tests.support.docs.commands import PYTHON, run, run_python, workplace
+from tests.support.docs.pages import PAGES, blocks, read, shell_lines
+from tests.support.paths import ROOT
+from tests.support.programs import program
+from tests.support.waiting import until
 
 ELSEWHERE = {
     "docker/README.md": "tests/docker/test_readme.py",

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, read
+from tests.support.docs.pages import read
+from tests.support.paths import ROOT
 
 PAGES = tuple(
     sorted(

@@ -11,9 +11,10 @@ import pytest
 import redis
 
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
-from tests.docs.commands import on, run
-from tests.docs.pages import ROOT, blocks, read, shell_lines
-from tests.waiting import LIMIT_S, until
+from tests.support.docs.commands import on, run
+from tests.support.docs.pages import blocks, read, shell_lines
+from tests.support.paths import ROOT
+from tests.support.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/operations.md"

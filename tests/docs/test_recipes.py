@@ -16,10 +16,11 @@ import pytest
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cli.ports import free_ports
 from raftcache.config import load
-from tests.docs.commands import on, run, run_python
-from tests.docs.pages import blocks, shell_lines
-from tests.works_with.uses import Use
-from tests.works_with.uses import run as run_use
+from tests.support.clients.runner import Use
+from tests.support.clients.runner import run as run_use
+from tests.support.docs.commands import on, run, run_python
+from tests.support.docs.pages import blocks, shell_lines
+from tests.support.paths import ROOT
 
 PAGE = "docs/recipes.md"
 OUTLIVES = "A node may die"
@@ -242,7 +243,7 @@ def test_a_python_recipe_works(heading: str, package: str, use: str, cluster: Cl
 
 
 def test_the_password_is_said_where_the_page_says(monkeypatch: pytest.MonkeyPatch) -> None:
-    page = Path(__file__).parents[2].joinpath(PAGE).read_text()
+    page = ROOT.joinpath(PAGE).read_text()
     assert 'write `"password": "..."` into both `once` and `again`' in page
     text, number = re.subn(
         r"^(once|again) = {", r'\1 = {"password": "sesame", ', recipe(OUTLIVES), flags=re.M
@@ -337,5 +338,5 @@ def test_the_page_says_what_to_install_and_which_settings_there_are(tmp_path: Pa
         path.write_text(f'node = "n1"\nmemory = true\n{settings.text}{members}')
         kept += load({}, path).keep
     assert {"session:", "bull:"} <= {*kept}
-    text = Path(__file__).parents[2].joinpath(PAGE).read_text()
+    text = ROOT.joinpath(PAGE).read_text()
     assert re.search(rf"`npm install {' '.join(PACKAGES)}`", text)

@@ -6,7 +6,7 @@ import argparse
 import random
 from pathlib import Path
 
-from .fuzzer import fuzz, limited, names, target
+from tests.fuzz.fuzzer import fuzz, limited, names, target
 
 
 def main() -> None:

@@ -19,8 +19,7 @@ from typing import Any, Final
 from structlog.testing import capture_logs
 
 import raftcache
-
-from . import targets
+from tests.fuzz import targets
 
 HERE: Final = Path(__file__).parent
 MAX_BYTES: Final = 1024

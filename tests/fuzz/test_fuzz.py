@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from . import fuzzer
-from .fuzzer import FaultError, corpus, fuzz, limited, names, target
+from tests.fuzz import fuzzer
+from tests.fuzz.fuzzer import FaultError, corpus, fuzz, limited, names, target
 
 SECONDS = 40.0 / len(names())
 """Forty for all of them."""

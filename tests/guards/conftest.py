@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from jepsen_like.guards import without
-from tests.raft.conftest import quiet
+from tests.support.logs import quiet
 
 __all__ = ["quiet"]
 

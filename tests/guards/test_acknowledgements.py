@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from raftcache.raft import messages as wire
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import outcomes
-
-from .scenario import (
+from tests.support.raft.harness import outcomes
+from tests.support.raft.scenario import (
     cluster,
     lost,
     lost_without,

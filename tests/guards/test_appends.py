@@ -6,14 +6,13 @@ import pytest
 
 from raftcache.raft import messages as wire
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import GROUP, Cluster, command, outcomes
-
-from .scenario import (
+from tests.support.raft.harness import GROUP, command, outcomes
+from tests.support.raft.replication import divergent
+from tests.support.raft.scenario import (
     SMALL_MESSAGES,
     campaign,
     cluster,
     lost_without,
-    other_leader,
     scenario,
 )
 
@@ -70,23 +69,6 @@ def test_no_peer_can_replace_a_committed_entry(guarded: bool) -> None:
     else:
         b.group.on_message("a", wrong)
         assert b.log[:-1] == before[:-2] and b.log[-1][1] == b"z", "y is not even there"
-
-
-def divergent(c: Cluster, tail: int, entries: list[bytes]) -> str:
-    """a leads, is cut off and appends ``tail`` entries that nobody gets; b or c leads and commits
-    ``entries``; then leadership changes once more, so that the new leader, returned, knows nothing
-    of a."""
-    c.elect("a")
-    c.isolate("a")
-    for i in range(tail):
-        c["a"].propose(b"lost-%d" % i)
-    leader = c[other_leader(c, c["a"].term)]
-    c.write(leader.name, *entries)
-    other = "c" if leader.name == "b" else "b"
-    leader.group.transfers.begin(other)
-    c.until(lambda: c[other].leads and c[other].group.leader_ready)
-    c.reconnect("a")
-    return other
 
 
 @scenario("conflict-answer")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Get
-from tests.cluster.conftest import Stage
-from tests.raft.stamps import TICK_MS, stamped
-from tests.server.resp.staged import Client
-
-from .scenario import scenario
+from tests.support.cluster.stage import Stage
+from tests.support.raft.scenario import scenario
+from tests.support.raft.timestamps import TICK_MS, stamped
+from tests.support.resp.simulated_client import Client
 
 BUCKET = """
 local time = redis.call('TIME')

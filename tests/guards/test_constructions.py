@@ -20,11 +20,16 @@ from raftcache.raft import replication as transport
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.pysyncobj.transport import CoreNode
 from raftcache.storage import group_log as durable
-from tests.raft.harness import GROUP, Cluster
-from tests.raft.test_messages import Bomb
-
-from .scenario import SMALL_MESSAGES, TINY_LOG, construction, entries_sent, other_leader
-from .test_appends import divergent
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.raft.peers import Bomb
+from tests.support.raft.replication import divergent
+from tests.support.raft.scenario import (
+    SMALL_MESSAGES,
+    TINY_LOG,
+    construction,
+    entries_sent,
+    other_leader,
+)
 
 
 def eventful(c: Cluster) -> None:

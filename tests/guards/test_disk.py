@@ -16,10 +16,8 @@ from raftcache.storage import group_log as durable
 from raftcache.storage import segments
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
 from raftcache.storage.group_log import GroupLog
-from tests.raft.harness import GROUP, Cluster
-from tests.storage.machine import Machine, NodeMachine, commands, fill, fill_segments
-
-from .scenario import (
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.raft.scenario import (
     broke,
     cluster,
     construction,
@@ -29,6 +27,7 @@ from .scenario import (
     slow_disk,
     tear_the_last_write,
 )
+from tests.support.storage import Machine, NodeMachine, commands, fill, fill_segments
 
 
 def flip_bit_of(c: Cluster, name: str, payload: bytes) -> None:

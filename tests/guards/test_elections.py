@@ -6,9 +6,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import Cluster, outcomes
-
-from .scenario import cluster, scenario
+from tests.support.raft.harness import Cluster, outcomes
+from tests.support.raft.scenario import cluster, scenario
 
 
 @scenario("pre-vote")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Condition, Configure, LogCommand, Match, Set, Status
-
-from .scenario import scenario
+from tests.support.raft.scenario import scenario
 
 
 @scenario("kept-entries")

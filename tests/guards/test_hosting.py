@@ -9,9 +9,8 @@ from raftcache.cache.ops import Set, Status
 from raftcache.cluster.messages import GroupReport, Remove
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
-from tests.cluster.conftest import Stage
-
-from .scenario import scenario
+from tests.support.cluster.stage import Stage
+from tests.support.raft.scenario import scenario
 
 
 def with_a_spare(*, durable: bool = True) -> Stage:

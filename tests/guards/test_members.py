@@ -11,9 +11,16 @@ from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.log_entries import CONFIGURATION
 from raftcache.raft.proposals import Outcome
 from raftcache.storage import group_log
-from tests.raft.harness import GROUP, Cluster, Member
-
-from .scenario import TINY_LOG, alone, campaign, cluster, lost, other_leader, scenario
+from tests.support.raft.harness import GROUP, Cluster, Member
+from tests.support.raft.scenario import (
+    TINY_LOG,
+    alone,
+    campaign,
+    cluster,
+    lost,
+    other_leader,
+    scenario,
+)
 
 LONG_S = 2.0
 """If a leader can be elected at all, it is by then."""

@@ -16,8 +16,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     mark_of,
 )
-
-from .scenario import scenario
+from tests.support.raft.scenario import scenario
 
 
 def do(machine: Machine, op: Op) -> Result:

@@ -8,12 +8,18 @@ import pytest
 
 from raftcache.cache.ops import Set, Status
 from raftcache.raft.proposals import Outcome
-from tests.cluster.conftest import Stage
-from tests.cluster.test_transactions import leave_open, settled
-from tests.raft.harness import Cluster, ListMachine, outcomes
-from tests.server.resp.staged import Client
-
-from .scenario import TINY_LOG, cluster, construction, lost, other_leader, scenario
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import leave_open, settled
+from tests.support.raft.harness import Cluster, ListMachine, outcomes
+from tests.support.raft.scenario import (
+    TINY_LOG,
+    cluster,
+    construction,
+    lost,
+    other_leader,
+    scenario,
+)
+from tests.support.resp.simulated_client import Client
 
 
 @scenario("outcome-term")

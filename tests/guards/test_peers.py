@@ -9,9 +9,8 @@ from raftcache.raft.messages import Payload
 from raftcache.raft.old_way import TLS_LEVEL
 from raftcache.raft.peers import ALIVE_S
 from tests.raft.test_old_way import old_node
-from tests.raft.test_peers import LIMIT, Net, admitted
-
-from .scenario import scenario
+from tests.support.raft.peers import LIMIT, Net, admitted
+from tests.support.raft.scenario import scenario
 
 
 @scenario("peer-authentication")

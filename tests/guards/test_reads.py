@@ -5,9 +5,8 @@ from __future__ import annotations
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import Cluster, Member, Read
-
-from .scenario import campaign, cluster, scenario
+from tests.support.raft.harness import Cluster, Member, Read
+from tests.support.raft.scenario import campaign, cluster, scenario
 
 LEASE = RaftOptions(lease_s=0.2, max_clock_drift=0.05)
 LONG_LEASE = RaftOptions(lease_s=10.0, max_clock_drift=0.05)

@@ -12,9 +12,8 @@ from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import GROUP, Cluster, Proposal, outcomes
-
-from .scenario import (
+from tests.support.raft.harness import GROUP, Cluster, Proposal, outcomes
+from tests.support.raft.scenario import (
     TINY_LOG,
     alone,
     broke,

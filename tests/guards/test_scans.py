@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from tests.cluster.conftest import Stage
-
-from .scenario import scenario
+from tests.support.cluster.stage import Stage
+from tests.support.raft.scenario import scenario
 
 
 @scenario("scan-index")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from raftcache.raft import messages as wire
 from raftcache.raft.proposals import Outcome
-from tests.raft.harness import Cluster, Proposal, outcomes
-from tests.raft.test_snapshots import hold_snapshot, refuse
-
-from .scenario import TINY_LOG, broke, cluster, lost, other_leader, scenario
+from tests.support.raft.harness import Cluster, Proposal, outcomes
+from tests.support.raft.scenario import TINY_LOG, broke, cluster, lost, other_leader, scenario
+from tests.support.raft.snapshots import hold_snapshot, refuse
 
 
 def far_behind(c: Cluster, tail: int) -> tuple[str, list[Proposal]]:

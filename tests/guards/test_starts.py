@@ -11,8 +11,7 @@ import pytest
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.ops import Set, Status
-
-from .scenario import nothing_unsynced_survives, scenario
+from tests.support.raft.scenario import nothing_unsynced_survives, scenario
 
 T = TypeVar("T")
 SLOW_S = (0.2, 0.2)

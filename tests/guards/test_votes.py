@@ -7,9 +7,8 @@ import contextlib
 import pytest
 
 from raftcache.raft import messages as wire
-from tests.raft.harness import GROUP, Cluster
-
-from .scenario import (
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.raft.scenario import (
     alone,
     broke,
     campaign,

@@ -23,7 +23,7 @@ from jepsen_like.clients.workloads import (
     Workload,
     kinds_of,
 )
-from tests.live.fake import Fake
+from tests.support.jepsen.fake_system import Fake
 
 STRIDE = 10
 

@@ -13,7 +13,7 @@ from jepsen_like.clients.target import Client, Refused, StorageFull, Unknown
 from raftcache.cache.ops import Result, Status
 from raftcache.server.http.problems import code_of, failure
 from raftcache.server.resp.replies import RedisError, checked, error
-from tests.live.answering import answering
+from tests.support.jepsen.stub_server import answering
 
 PARTS = (("set", "k", ("1",)), ("get", "k", ()), ("incr", "n", (2,)), ("del", "k", ()))
 

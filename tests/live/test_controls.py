@@ -17,7 +17,7 @@ import pytest
 
 from jepsen_like.controls import etcd, redis_replicated
 from jepsen_like.live.systems.namespaces import PROGRAMS, why_not
-from tests.programs import program
+from tests.support.programs import program
 
 SCHEDULES = Path(redis_replicated.__file__).parent / "schedules"
 ATTEMPTS = 6

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from jepsen_like.live.fault_context import FaultContext
-from tests.live.fake import Fake
+from tests.support.jepsen.fake_system import Fake
 
 
 class Starting(Fake):

@@ -21,9 +21,9 @@ from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.nemeses import NEMESES
 from jepsen_like.live.system import FaultKind
 from jepsen_like.live.verdict import results
-from tests.live.fake import Fake
-from tests.live.schedules import write_schedule
-from tests.live.test_run import played
+from tests.support.jepsen.fake_system import Fake
+from tests.support.jepsen.runs import played
+from tests.support.jepsen.schedules import write_schedule
 
 WRITES = frozenset({"set", "cas", "incr", "del"})
 

@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -21,22 +20,8 @@ from jepsen_like.faults.partitions import Cut
 from jepsen_like.live.nemeses import FAMILIES, possible
 from jepsen_like.live.system import HEALTHY, Link, Options
 from jepsen_like.live.systems.raftcache_processes import Raftcache, local
-from tests.live.schedules import write_schedule
-
-COMMAND = [sys.executable, "-m", "jepsen_like", "run", "--system", "local"]
-
-
-def nodes_of(out: Path) -> list[int]:
-    """Process ids of the nodes of the run in ``out``."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        try:
-            command = (entry / "cmdline").read_bytes() if entry.name.isdigit() else b""
-        except OSError:
-            continue
-        if str(out / "nodes").encode() in command:
-            found.append(int(entry.name))
-    return found
+from tests.support.jepsen.runs import COMMAND, nodes_of
+from tests.support.jepsen.schedules import write_schedule
 
 
 def test_a_short_run_with_faults_is_valid(tmp_path: Path) -> None:

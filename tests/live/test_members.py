@@ -20,9 +20,9 @@ from jepsen_like.live.nemeses import NEMESES, possible
 from jepsen_like.live.system import ANYBODY, FaultKind, Link, Options, StartError, View
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from jepsen_like.live.systems.raftcache_processes import local
-from tests.live.fake import Fake
-from tests.live.schedules import write_schedule
-from tests.live.test_local import COMMAND
+from tests.support.jepsen.fake_system import Fake
+from tests.support.jepsen.runs import COMMAND
+from tests.support.jepsen.schedules import write_schedule
 
 FAMILIES = [family for family in NEMESES if family.startswith("members-")]
 

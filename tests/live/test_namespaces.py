@@ -17,7 +17,7 @@ import pytest
 from jepsen_like.faults.partitions import Cut
 from jepsen_like.live.system import HEALTHY, Link
 from jepsen_like.live.systems.namespaces import PROGRAMS, Namespaces, why_not
-from tests.programs import program
+from tests.support.programs import program
 
 NODES = ("n1", "n2", "n3")
 PACKETS = 400

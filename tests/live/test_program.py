@@ -14,9 +14,10 @@ import pytest
 from jepsen_like.__main__ import main
 from jepsen_like.live.verdict.outcome import InjectedFault, ProgramEnd
 from jepsen_like.live.verdict.results import about_program
-from tests.waiting import alive, until
+from tests.support.paths import ROOT
+from tests.support.waiting import alive, until
 
-FAKE = ["run", "--system", "tests.live.fake:system"]
+FAKE = ["run", "--system", "tests.support.jepsen.fake_system:system"]
 
 
 def run(*arguments: str) -> int:
@@ -90,7 +91,7 @@ def test_nothing_is_left_when_a_run_is_stopped(number: signal.Signals, directory
     [
         ("lokal", "write package.module:function, or one of: docker, etcd, local"),
         ("no.such:system", "No module named 'no'"),
-        ("tests.live.fake:nothing", "has no attribute 'nothing'"),
+        ("tests.support.jepsen.fake_system:nothing", "has no attribute 'nothing'"),
         ("builtins:repr", "which lacks addresses, connect"),
     ],
 )
@@ -102,7 +103,7 @@ def test_a_system_that_is_none_is_refused(
 
 
 def test_the_examples_do_what_they_say(capfd: pytest.CaptureFixture[str]) -> None:
-    examples = Path(__file__).parent / "examples"
+    examples = ROOT / "tests/live/examples"
     visits = f"{sys.executable} {examples / 'visits.py'}"
     assert main(["run", "--command", visits]) == 0
     assert "2000 visits, 2000 counted" in capfd.readouterr().out

@@ -13,8 +13,8 @@ from jepsen_like.clients.measurements import Measurements
 from jepsen_like.live.verdict import results
 from jepsen_like.live.verdict.outcome import InjectedFault
 from jepsen_like.report.charts import Curve, Span, chart, lanes, ticks
-from tests.live.fake import Fake
-from tests.live.test_run import played
+from tests.support.jepsen.fake_system import Fake
+from tests.support.jepsen.runs import played
 
 VOID = {"meta", "rect", "line", "polyline", "i", "br"}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from pathlib import Path
@@ -19,40 +18,9 @@ from jepsen_like.live import nemeses
 from jepsen_like.live.command import UsageError, families_of, workloads_of
 from jepsen_like.live.run import Run, faults_of
 from jepsen_like.live.verdict import judge, results
-from jepsen_like.live.verdict.outcome import Outcome, Plan
-from tests.live.fake import DEFECTS, Fake
-
-
-def played(
-    fake: Fake,
-    directory: Path,
-    seconds: float = 2.0,
-    faults: tuple[Fault, ...] = (),
-    operations: int = 0,
-) -> tuple[Outcome, Run]:
-    """Run without quiet time at the end. With ``operations`` the run lasts until there were that
-    many."""
-    plan = Plan(
-        seconds=seconds if not operations else 100.0,
-        seed=1,
-        durable=True,
-        workloads=workloads.possible(fake),
-        faults=faults,
-        rate=0.0,
-        concurrency=16,
-        without_faults_s=0.0,
-    )
-    run = Run(fake, plan, directory)
-
-    async def play() -> Outcome:
-        playing = asyncio.create_task(run.play())
-        while operations and not playing.done():
-            if sum(run.measurements.by_op.values()) >= operations and run.clock() >= seconds:
-                run.stop()
-            await asyncio.sleep(0.05)
-        return await playing
-
-    return uvloop.run(play()), run
+from jepsen_like.live.verdict.outcome import Plan
+from tests.support.jepsen.fake_system import DEFECTS, Fake
+from tests.support.jepsen.runs import played
 
 
 def test_a_correct_system_is_acquitted(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, Plan
-from tests.migration import servers
-from tests.migration.servers import Redis, ask, port_of
+from tests.support.processes import servers
+from tests.support.processes.servers import Redis, ask, port_of
 
 
 @pytest.fixture(scope="package")

@@ -15,8 +15,8 @@ from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.cli.migration.values import Group, Stream, Value, difference
 from raftcache.cli.ports import free_ports
-from tests import valkey
-from tests.migration.servers import (
+from tests.support import valkey
+from tests.support.processes.servers import (
     LIBRARY,
     Redis,
     Run,
@@ -29,8 +29,8 @@ from tests.migration.servers import (
     run,
     running,
 )
-from tests.programs import from_conda_forge
-from tests.waiting import LIMIT_S, until
+from tests.support.programs import from_conda_forge
+from tests.support.waiting import LIMIT_S, until
 
 FOLLOWING = "Following changes"
 

@@ -11,9 +11,9 @@ import pytest
 from raftcache.cli.ca import Directory
 from raftcache.cli.local_cluster import Cluster
 from raftcache.cli.ports import free_ports
-from tests.docs.pages import expected_end, read, shell_lines
-from tests.migration.servers import Redis, Run, ask, contents, port_of, running
-from tests.waiting import LIMIT_S
+from tests.support.docs.pages import expected_end, read, shell_lines
+from tests.support.processes.servers import Redis, Run, ask, contents, port_of, running
+from tests.support.waiting import LIMIT_S
 
 PAGE = "docs/moving.md"
 

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.mutants.mutant import Hunk, Mutant, PatchError, mutants
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 
 @pytest.mark.parametrize("mutant", mutants().values(), ids=lambda mutant: mutant.name)

@@ -13,12 +13,13 @@ from raftcache.cache import Machine, Restoring
 from raftcache.cache.collection import pack
 from raftcache.cache.command_batch import CommandBatch, decode_commands, encode_entry
 from raftcache.cache.commands import NAMED, NUMBERED, operation_for
-from raftcache.cache.elements import PythonElements, free_dropped
+from raftcache.cache.elements import PythonElements
 from raftcache.cache.eviction import RULES
 from raftcache.cache.ops import Call, Configure, Delete, Expire, Op, Query, Result, Set
 from raftcache.cache.replies import with_replies
 from raftcache.cache.table import Table
 from raftcache.native import core
+from tests.support.native.memory import blocks
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
@@ -136,12 +137,6 @@ def compare(seed: int, entries: int) -> None:
             assert b"".join(pieces) == then, (seed, number)
     assert all(pack(value) == then for value, then in held)
     assert len({b"".join(machine.snapshot()) for machine in machines}) == 1, seed
-
-
-def blocks() -> int:
-    while free_dropped(1000):
-        pass
-    return int(core.count_blocks())
 
 
 @pytest.mark.parametrize("seed", range(16))

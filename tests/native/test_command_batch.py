@@ -24,9 +24,9 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.state_machine import Machine
 from raftcache.native import core
-from tests.cache.machine_strategies import keys, operations
-from tests.native import EXAMPLES
-from tests.native.twin import in_python
+from tests.support.cache.strategies import keys, operations
+from tests.support.native.pure_python import in_python
+from tests.support.native.settings import EXAMPLES
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 

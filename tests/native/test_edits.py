@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from raftcache.cache import Machine
 from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set, SetRange
 from raftcache.cache.table import BEST, Table
-from tests.cache.machine_strategies import image
-from tests.cache.test_long_values import bit, do
-from tests.native import EXAMPLES
+from tests.support.cache.long_values import bit, do
+from tests.support.cache.strategies import image
+from tests.support.native.settings import EXAMPLES
 
 long_edits = st.one_of(
     st.builds(Set, st.just(b"a"), st.integers(4000, 4200).map(bytes), st.integers(0, 9)),

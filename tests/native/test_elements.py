@@ -11,19 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.elements import Elements, PythonElements, free_dropped
+from raftcache.cache.elements import Elements, PythonElements
 from raftcache.cache.store import Cache
 from raftcache.native import core
+from tests.support.native.memory import blocks
 
 pytestmark = pytest.mark.skipif(core is None, reason="the parts in C were not built")
 
 SMALL = {"leaf_bytes": 48, "fanout": 4, "dropped_at_once": 0}
-
-
-def blocks() -> int:
-    while free_dropped(1000):
-        pass
-    return int(core.count_blocks())
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from raftcache.cache.ops import Configure, LogCommand, ReadUnchanged, Set, encod
 from raftcache.cache.table import Table
 from raftcache.native import core
 from raftcache.runtime.levels import LEVEL
-from tests.cache.machine_strategies import (
+from tests.support.cache.strategies import (
     at_pace,
     image,
     keeps,
@@ -29,8 +29,8 @@ from tests.cache.machine_strategies import (
     usual_transactions,
     values,
 )
-from tests.fuzz.targets import log_entries
-from tests.native import EXAMPLES
+from tests.support.native.log_entries import assert_applied_identically
+from tests.support.native.settings import EXAMPLES
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
@@ -180,4 +180,4 @@ def test_damaged_entries_mean_the_same_to_both(
     for at, byte in damage:
         data[at % len(data)] = byte
     payload = bytes(data) + (tail if damage else b"")
-    log_entries.run(payload)
+    assert_applied_identically(payload)

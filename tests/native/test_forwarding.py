@@ -6,8 +6,8 @@ import pytest
 
 from raftcache.cluster import forwarder
 from raftcache.native import core
-from tests.cluster.conftest import Stage
-from tests.server.resp.staged import Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 

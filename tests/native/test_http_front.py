@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from functools import cache
 from typing import cast
 
 import pytest
@@ -13,18 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache.ops import Set
-from raftcache.config.limits import Limits
 from raftcache.native import core
-from raftcache.server.context import ServerContext
-from raftcache.server.http import HttpServer
 from raftcache.server.recaching import PLACEHOLDER, STALE
-from tests.cluster.conftest import Stage
-from tests.native import EXAMPLES
-from tests.server.transport import SlowReader, Transport
+from tests.support.native.http import answers, served, served_client
+from tests.support.native.settings import EXAMPLES
+from tests.support.server.transport import SlowReader, Transport
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
-GROUPS = 3
 targets = st.sampled_from(
     [
         "/v1/keys/a",
@@ -111,54 +106,6 @@ sent = st.lists(
     max_size=6,
 )
 """What comes in one piece, or cut in two; whether the client waits for answers before the next."""
-
-
-@cache
-def served(native: bool) -> tuple[Stage, HttpServer]:
-    stage = Stage(durable=False, size=1, groups=GROUPS)
-    node = stage.node("n1")
-    asyncio._set_running_loop(node.process.loop)
-    try:
-        context = ServerContext(node, Limits(), native=native)
-        return stage, HttpServer(context, node.metrics.front_end("http"))
-    finally:
-        asyncio._set_running_loop(None)
-
-
-def answers(native: bool, pieces: list[tuple[bytes, int, bool]]) -> tuple[bytes, bool]:
-    """Without dates and numbers: versions go on from one example to the next."""
-    client = served_client(native, pieces)
-    return re.sub(rb"Date: [^\r]*|\d+", b"", client.data), client.closed
-
-
-def served_client(native: bool, pieces: list[tuple[bytes, int, bool]]) -> Transport:
-    stage, server = served(native)
-    loop = stage.node("n1").process.loop
-    transport = Transport()
-    connection = server.connection()
-
-    def do(*steps: object) -> None:
-        function, *arguments = steps
-        assert callable(function)
-        asyncio._set_running_loop(loop)
-        try:
-            function(*arguments)
-        finally:
-            asyncio._set_running_loop(None)
-
-    do(connection.connection_made, cast(asyncio.Transport, transport))
-    flush = b"DELETE /v1/keys/%s HTTP/1.1\r\nHost: localhost\r\n\r\n"
-    do(connection.data_received, b"".join(flush % key for key in (b"a", b"b", b"a%2Fb%00")))
-    stage.wait(0.1)
-    for data, cut, waits in pieces:
-        for part in (data[:cut], data[cut:]):
-            if part and not transport.closed:
-                do(connection.data_received, part)
-        if waits:
-            stage.wait(0.05)
-    stage.wait(0.3)
-    do(connection.connection_lost, None)
-    return transport
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.native import core
-from tests.cluster.conftest import Stage
-from tests.server.resp.staged import Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 

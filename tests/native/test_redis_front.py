@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import tracemalloc
 from collections.abc import Callable, Sequence
-from functools import cache
 from itertools import pairwise
 from typing import Any, cast
 
@@ -18,19 +17,18 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica import ENTRY_BYTES
 from raftcache.native import core
 from raftcache.runtime.turn import Turn
-from raftcache.server.resp import RespServer
 from raftcache.server.resp.commands.command import TABLE
 from raftcache.server.resp.commands.slowlog import SlowLog
 from raftcache.server.resp.parser import Parser
-from tests.cluster.conftest import Stage
-from tests.native import EXAMPLES
-from tests.server.resp.staged import front_end
-from tests.server.resp.wire import command
-from tests.server.transport import SlowReader, Transport
+from tests.support.cluster.stage import Stage
+from tests.support.native.resp import GROUPS, replies, served
+from tests.support.native.settings import EXAMPLES
+from tests.support.resp.simulated_client import front_end
+from tests.support.resp.wire import command
+from tests.support.server.transport import SlowReader, Transport
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
-GROUPS = 3
 names = st.sampled_from(["a", "b", "c", "{a}d", "", "k" * 30, "long" * 300])
 values = st.sampled_from(["", "1", "v" * 20, "\r\n$1\r\n", "x" * 9000, "x" * 70_000])
 numbers = st.sampled_from(["0", "1", "7", "100", "-3", "+1", "07", "x", "", str(2**63 - 1)])
@@ -118,31 +116,6 @@ sent = st.lists(
     max_size=8,
 )
 """Pipelines; where each is cut in two; whether the client waits for replies before the next one."""
-
-
-@cache
-def served(native: bool, groups: int = GROUPS) -> tuple[Stage, RespServer]:
-    stage = Stage(durable=False, size=1, groups=groups)
-    return stage, front_end(stage, "n1", native)
-
-
-def replies(
-    native: bool, pieces: list[tuple[bytes, int, bool]], groups: int = GROUPS
-) -> tuple[bytes, bool]:
-    stage, server = served(native, groups)
-    client, connection = Transport(), server.connection()
-    connection.connection_made(cast(Any, client))
-    connection.data_received(command("FLUSHALL"))
-    stage.wait(0.1)
-    for data, cut, waits in pieces:
-        for part in (data[:cut], data[cut:]):
-            if part and not client.closed:
-                connection.data_received(part)
-        if waits:
-            stage.wait(0.05)
-    stage.wait(0.3)
-    connection.connection_lost(None)
-    return client.data, client.closed
 
 
 @settings(deadline=None, max_examples=2 * EXAMPLES)

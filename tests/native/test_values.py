@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftcache.native import core
 from raftcache.server.resp.commands import bitop
 from raftcache.server.resp.rdb import payload
-from tests.native import EXAMPLES
+from tests.support.native.settings import EXAMPLES
 
 pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 

@@ -13,10 +13,10 @@ import pytest
 import yaml
 
 from raftcache.config import Settings
-from tests.docs.pages import ROOT
-from tests.packages.pods import Objects, Pods, only, pods_of
-from tests.programs import from_conda_forge
-from tests.waiting import until
+from tests.support.deploy.pods import Objects, Pods, only, pods_of
+from tests.support.paths import ROOT
+from tests.support.programs import from_conda_forge
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 CHART = ROOT / "docker" / "chart"

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 from raftcache.cli import build, init
 from raftcache.cli.ports import free_ports
 from raftcache.config import load
-from tests.cli.conftest import clean_environment, raftcache
-from tests.docs.pages import shell_lines
+from tests.support.cli.runner import clean_environment, raftcache
+from tests.support.docs.pages import shell_lines
 
 
 def run_init(directory: Path, *arguments: str) -> Any:

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.docker.cluster import base_for, pip_settings
-from tests.docker.engine import engine
-from tests.docs.pages import ROOT, check, expected_end, shell_lines
-from tests.packages.kubernetes import PAUSE, Kubernetes, kubernetes
+from tests.support.deploy.compose import base_for, pip_settings
+from tests.support.deploy.docker_engine import engine
+from tests.support.deploy.kubernetes import PAUSE, Kubernetes, kubernetes
+from tests.support.docs.pages import check, expected_end, shell_lines
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.docker]
 BUILD, PUSH, INSTALL, *LATER = shell_lines("docker/README.md", "In Kubernetes")

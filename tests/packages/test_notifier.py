@@ -13,7 +13,7 @@ import pytest
 
 from raftcache.cli.local_cluster import Cluster, Plan, is_ready
 from raftcache.cli.systemd import PATIENCE_S, Notifier
-from tests.waiting import LIMIT_S
+from tests.support.waiting import LIMIT_S
 
 
 @pytest.fixture(params=["abstract"])

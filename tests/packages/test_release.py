@@ -17,8 +17,9 @@ import yaml
 
 from raftcache import __version__
 from raftcache.runtime.levels import LEVEL, RELEASES
-from tests.docs.pages import ROOT, read
-from tests.programs import from_conda_forge
+from tests.support.docs.pages import read
+from tests.support.paths import ROOT
+from tests.support.programs import from_conda_forge
 
 
 def test_the_changelog_the_levels_and_the_chart_know_this_version() -> None:

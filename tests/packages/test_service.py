@@ -16,10 +16,10 @@ import pytest
 
 from raftcache.cli import init
 from raftcache.config import Settings
-from tests.docs.pages import check, shell_lines
-from tests.packages.machines import Network, network
-from tests.programs import program
-from tests.waiting import LIMIT_S, until
+from tests.support.deploy.namespaces import Network, network
+from tests.support.docs.pages import check, shell_lines
+from tests.support.programs import program
+from tests.support.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.slow
 

@@ -32,7 +32,7 @@ from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.levels import LEVEL
 from raftcache.runtime.mutual_tls import stretched
 from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
-from tests.waiting import until
+from tests.support.waiting import until
 
 DATA = Path(__file__).parent / "data"
 OWN = DATA / f"level-{LEVEL}"

@@ -19,9 +19,9 @@ from raftcache.raft.credentials import NodeCredentials
 from raftcache.raft.peers import PING_INTERVAL_S
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.watched import UnusableFileError
-from tests.cli.conftest import raftcache
-from tests.processes.conftest import Writer, missing
-from tests.waiting import until
+from tests.support.cli.runner import raftcache
+from tests.support.processes.cluster import Writer, missing
+from tests.support.waiting import until
 
 OLD, NEW = b"the old secret of the nodes\n", b"the new secret of the nodes\n"
 PEER_FILES = ("peer_cert_file", "peer_key_file", "peer_ca_file", "peer_crl_file")

@@ -27,9 +27,8 @@ from raftcache.cli import client
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready, why_not_ready
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import split_address
-from tests.processes.conftest import kill, missing
-from tests.processes.test_recovery import until_here, write
-from tests.waiting import until
+from tests.support.processes.cluster import kill, missing, until_here, write
+from tests.support.waiting import until
 
 GROUPS = 6
 N1, N2, N3, N4, N5, N6 = range(6)

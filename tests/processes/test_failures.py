@@ -9,8 +9,8 @@ import aiohttp
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, is_ready
-from tests.processes.conftest import NODES, Writer, kill, leads_most, missing
-from tests.waiting import LIMIT_S
+from tests.support.processes.cluster import NODES, Writer, kill, leads_most, missing
+from tests.support.waiting import LIMIT_S
 
 WRITERS = 12
 

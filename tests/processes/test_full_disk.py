@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
-from tests.processes.conftest import NODES, kill, missing
+from tests.support.processes.cluster import NODES, kill, missing
 
 SIZE_MIB = 24
 BALLAST_MIB = 8

@@ -12,7 +12,7 @@ import pytest
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
 from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL
 from tests.processes import golden
-from tests.waiting import until
+from tests.support.waiting import until
 
 each_level = pytest.mark.parametrize("level", range(LOWEST_LEVEL, LEVEL + 1))
 

@@ -14,8 +14,8 @@ import aiohttp
 import raftcache
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
 from raftcache.runtime.levels import LEVEL, RELEASES
-from tests.processes.conftest import Writer, missing
-from tests.waiting import until
+from tests.support.processes.cluster import Writer, missing
+from tests.support.waiting import until
 
 OLD, NEW = raftcache.__version__, "99.1.0"
 REPORTS_S = 1.0

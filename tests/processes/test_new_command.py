@@ -9,8 +9,7 @@ import redis
 
 import raftcache
 from raftcache.cli.local_cluster import Cluster, Plan
-from tests.processes.conftest import kill
-from tests.processes.test_recovery import until_here
+from tests.support.processes.cluster import kill, until_here
 
 FAMILY = '''
 """Words."""

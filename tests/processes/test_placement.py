@@ -5,7 +5,7 @@ from __future__ import annotations
 import aiohttp
 
 from raftcache.cli.local_cluster import Cluster, Plan
-from tests.processes.conftest import kill
+from tests.support.processes.cluster import kill
 
 KEYS = 120
 

@@ -9,38 +9,12 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
-from tests.processes.conftest import NODES, kill, missing
-from tests.waiting import until
+from tests.support.processes.cluster import NODES, kill, missing, until_here, write
+from tests.support.waiting import until
 
-KEYS = 60
 ADVICE = r"(n1 and n2|n2 and n1).*raftcache force-recovery"
-
-
-def write(cluster: Cluster, name: str, url: str | None = None) -> dict[str, str]:
-    """Keys that are acknowledged."""
-    made = {f"{name}-{i}": str(i) for i in range(KEYS)}
-    for key, value in made.items():
-        body = value.encode()
-        request = Request(f"{url or cluster.urls[0]}/v1/keys/{key}", body, method="PUT")
-        assert urlopen(request, timeout=20).status == 201
-    return made
-
-
-def until_here(expected: dict[str, str], url: str) -> None:
-    """Wait until the node itself has all of them: a majority acknowledges without it."""
-    for key, value in expected.items():
-        until(lambda k=key, v=value: _own(f"{url}/v1/keys/{k}?consistency=stale") == v, key)
-
-
-def _own(url: str) -> str | None:
-    try:
-        return urlopen(url, timeout=20).read().decode()
-    except HTTPError:
-        return None
 
 
 def until_ready(cluster: Cluster, urls: list[str] | None = None) -> None:

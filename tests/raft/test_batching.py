@@ -14,8 +14,7 @@ from raftcache.raft.batching import (
     InFlight,
     Linger,
 )
-
-from .harness import Cluster
+from tests.support.raft.harness import Cluster
 
 
 class Turns:

@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import MAX_READING_MS, GroupClock
 from raftcache.raft.options import RaftOptions
-
-from .harness import GROUP
-from .stamps import DRIFT, TICK_MS, stamped
+from tests.support.raft.harness import GROUP
+from tests.support.raft.timestamps import DRIFT, TICK_MS, stamped
 
 # -- one replica
 

@@ -10,8 +10,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.election import CRASH_STAGGER_S
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
-
-from .harness import GROUP, Cluster, outcomes
+from tests.support.raft.harness import GROUP, Cluster, outcomes
 
 
 def test_at_the_first_start_the_first_replica_is_elected() -> None:

@@ -13,7 +13,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft import replication as transport
 from raftcache.raft.proposals import Outcome
 from raftcache.storage import segments
-from tests.raft.harness import Cluster, Member, Proposal, outcomes
+from tests.support.raft.harness import Cluster, Member, Proposal, outcomes
 
 
 @pytest.fixture(autouse=True)

@@ -14,8 +14,7 @@ import pytest
 from raftcache.raft import messages as wire
 from raftcache.raft.group import APPLY_ENTRIES, Outcome, RaftGroup
 from raftcache.raft.options import RaftOptions
-
-from .harness import Cluster, Proposal, outcomes
+from tests.support.raft.harness import Cluster, Proposal, outcomes
 
 TINY_LOG = RaftOptions(log_retention_bytes=200)
 

@@ -12,8 +12,8 @@ from raftcache.raft.member_list import Listed, MemberList, Profile
 from raftcache.raft.membership import Remembered
 from raftcache.raft.peers import HOLD_OFF_S, Peers
 from raftcache.runtime import levels
-
-from .test_peers import PORT, Net, admitted, logs, reasons
+from tests.support.logs import logs, reasons
+from tests.support.raft.peers import PORT, Net, admitted
 
 __all__ = ["logs"]
 

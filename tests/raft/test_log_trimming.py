@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft.options import RaftOptions
-
-from .harness import Cluster
+from tests.support.raft.harness import Cluster
 
 TINY_LOG = RaftOptions(log_retention_bytes=200)
 SHORT_UNLESS_NEEDED = RaftOptions(log_retention_bytes=5_000, log_recent_bytes=100)

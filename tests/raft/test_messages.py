@@ -18,8 +18,8 @@ from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import Listed, MemberList, Profile
 from raftcache.raft.messages import WireError
 from raftcache.raft.replication import check_commands
-
-from .harness import GROUP, Cluster
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.raft.peers import Bomb
 
 MESSAGES: tuple[type, ...] = typing.get_args(wire.Message)
 NUMBERS = st.integers(0, 2**63)
@@ -144,16 +144,6 @@ def test_the_wrong_shape_is_a_wire_error(body: bytes) -> None:
 
 
 # -- nothing is unpickled
-
-
-class Bomb:
-    """Unpickling it leaves a mark."""
-
-    def __init__(self, mark: str) -> None:
-        self.mark = mark
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return os.mkdir, (self.mark,)
 
 
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))

@@ -20,9 +20,9 @@ from raftcache.raft.old_way import TLS_LEVEL, OldSession, Seal
 from raftcache.raft.peers import LONG_FRAME_BYTES
 from raftcache.runtime.levels import LOWEST_LEVEL
 from raftcache.runtime.mutual_tls import Credentials, TlsError, stretched
-
-from .test_peers import LIMIT, PORT, SECRET, Caller, Intruder, Net, logs, reasons
-from .test_secure_stream import Authority, Relay, change
+from tests.raft.test_secure_stream import Authority, Relay, change
+from tests.support.logs import logs, reasons
+from tests.support.raft.peers import LIMIT, PORT, SECRET, Caller, Intruder, Net
 
 __all__ = ["logs"]
 

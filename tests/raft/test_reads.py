@@ -13,8 +13,7 @@ from raftcache.raft.batching import SMALL_BATCH_WAIT_S
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.read_index import ASK_OTHERS_AFTER_S
 from raftcache.raft.thrifty import RACE_EVERY_S
-
-from .harness import GROUP, Cluster, Member, Read
+from tests.support.raft.harness import GROUP, Cluster, Member, Read
 
 LEASE = RaftOptions(lease_s=0.2, max_clock_drift=0.05)
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
-
-from .harness import GROUP, Cluster
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.raft.scenario import slow_disk
 
 # -- guarantee 1: acknowledgements
 
@@ -97,10 +97,6 @@ def test_a_vote_of_an_earlier_term_does_not_count() -> None:
 
 
 # -- guarantee 4: durability
-
-
-def slow_disk(c: Cluster, name: str, seconds: float = 0.2) -> None:
-    c.disks[name].sync_seconds = (seconds, seconds)
 
 
 def acknowledged(c: Cluster, source: str, target: str) -> int:

@@ -27,8 +27,8 @@ from raftcache.raft.peers import HANDSHAKE_TIMEOUT_S, PING_INTERVAL_S
 from raftcache.runtime import certificates, mutual_tls
 from raftcache.runtime import tls as contexts
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, TlsError, Way
-
-from .test_peers import LIMIT, PORT, SECRET, WITH_SECRET, Intruder, Net, hello, logs, reasons
+from tests.support.logs import logs, reasons
+from tests.support.raft.peers import LIMIT, PORT, SECRET, WITH_SECRET, Intruder, Net, hello
 
 __all__ = ["logs"]
 

@@ -14,8 +14,8 @@ import pytest
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import Outcome
-
-from .harness import GROUP, Cluster, ListRestoring, Member, outcomes
+from tests.support.raft.harness import GROUP, Cluster, ListRestoring, Member, outcomes
+from tests.support.raft.snapshots import hold_snapshot, refuse
 
 TINY_LOG = RaftOptions(log_retention_bytes=200)
 
@@ -34,22 +34,6 @@ def far_behind(c: Cluster, count: int = 100, tail: int = 2) -> tuple[Member, lis
         c.write(leader.name, b"entry-%d" % i)
     c.until(lambda: leader.journal.first_index > 10)
     return leader, proposals
-
-
-def hold_snapshot(c: Cluster, leader: Member) -> None:
-    """Let a come back, up to where the first chunk is on its way to it."""
-    c.reconnect("a")
-    c.held = set()
-    for _ in range(500):
-        if c.pending(leader.name, "a", wire.SnapshotChunk):
-            return
-        for pair in c.queues:
-            if c.queues[pair]:
-                c.deliver(*pair, 1)
-            if c.pending(leader.name, "a", wire.SnapshotChunk):
-                return
-        c.pass_time(0.001)
-    raise AssertionError("no snapshot")
 
 
 def hold_whole_snapshot(c: Cluster, leader: Member) -> None:
@@ -184,30 +168,6 @@ def test_a_chunk_out_of_order_is_ignored() -> None:
     c.pass_time(0.05)
     assert c["a"].group.snapshots.received == 1, "what came twice was taken once"
     c.converge()
-
-
-def refuse(member: Member, times: int, *, at_once: bool = False) -> list[bytes]:
-    """Let ``member`` find the next snapshots unreadable, at their first chunk or at the end. Has an
-    item for each that was."""
-    refused: list[bytes] = []
-
-    class Unreadable(ListRestoring):
-        def add(self, data: bytes) -> None:
-            super().add(data)
-            if at_once:
-                self._refuse()
-
-        def finish(self) -> tuple[int, list[bytes]]:
-            self._refuse()
-            return super().finish()
-
-        def _refuse(self) -> None:
-            if len(refused) < times:
-                refused.append(self.data)
-                raise ValueError("not a snapshot")
-
-    member.machine.restoring = Unreadable  # type: ignore[method-assign]
-    return refused
 
 
 @pytest.mark.parametrize("at_once", [True, False])

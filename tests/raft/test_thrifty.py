@@ -12,8 +12,7 @@ from raftcache.raft.thrifty import (
     RACE_EVERY_S,
     AskOrder,
 )
-
-from .harness import STEP_S, Cluster, Member
+from tests.support.raft.harness import STEP_S, Cluster, Member
 
 HELD_S = RaftOptions().heartbeat_s / 2
 """How long entries are held back at most, if they are committed meanwhile."""

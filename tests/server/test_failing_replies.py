@@ -9,9 +9,8 @@ from raftcache.cache.ops import Set
 from raftcache.cluster.forwarder import Forwarder
 from raftcache.cluster.messages import ForwardReply
 from raftcache.cluster.service import Consistency
-from tests.cluster.conftest import Stage
-
-from .test_deadlines import MEMCACHED_PORT, Connected
+from tests.support.cluster.stage import Stage
+from tests.support.server.connections import MEMCACHED_PORT, Connected
 
 READS = {
     HTTP_PORT: (

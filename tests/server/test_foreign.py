@@ -8,9 +8,8 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
-
-from .guarded import MEMCACHED_PORT, ServedNode, open_node
-from .resp.wire import command
+from tests.support.resp.wire import command
+from tests.support.server.node import MEMCACHED_PORT, ServedNode, open_node
 
 LINES = {
     HTTP_PORT: b"\r\n\r\nPUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx",

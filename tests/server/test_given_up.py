@@ -5,10 +5,11 @@ from __future__ import annotations
 
 import pytest
 
+from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.ops import Status
-from tests.cluster.conftest import Stage
-from tests.server.resp.wire import command
-from tests.server.test_deadlines import HTTP_PORT, MEMCACHED_PORT, PLAIN, RESP_PORT, Connected
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import command
+from tests.support.server.connections import MEMCACHED_PORT, PLAIN, Connected
 
 ANSWERED = {HTTP_PORT: b"200 OK", RESP_PORT: b":1\r\n", MEMCACHED_PORT: b"STORED"}
 COUNTS = {

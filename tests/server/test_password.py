@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT
-
-from .guarded import PASSWORD, READ, RIGHT, TOKEN, GuardedNode, node
+from tests.support.server.node import PASSWORD, READ, RIGHT, TOKEN, GuardedNode, node
 
 WRONG = [
     b"",

@@ -8,9 +8,8 @@ from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.server.clients import RESERVED_PLACES, RESERVED_TICKS, TICK_S
 from raftcache.server.connection import STALL_S
 from raftcache.server.http.endpoint import ENDPOINTS
-from tests.server.resp.wire import command
-
-from .guarded import (
+from tests.support.resp.wire import command
+from tests.support.server.node import (
     HIGH_WATER_BYTES,
     MEMCACHED_PORT,
     PASSWORD,

@@ -15,9 +15,17 @@ from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached.connection import COMMANDS
 from raftcache.server.memcached.parser import FRAME
 from raftcache.server.resp.commands.dispatch import TABLE
-from tests.server.resp.wire import command
-
-from .guarded import MEMCACHED_PORT, PASSWORD, READ, RIGHT, VALUE, ServedNode, node, open_node
+from tests.support.resp.wire import command
+from tests.support.server.node import (
+    MEMCACHED_PORT,
+    PASSWORD,
+    READ,
+    RIGHT,
+    VALUE,
+    ServedNode,
+    node,
+    open_node,
+)
 
 KEY = b"k"
 

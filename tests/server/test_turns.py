@@ -14,10 +14,10 @@ from raftcache.server.http import keys as http_keys
 from raftcache.server.http import server as http
 from raftcache.server.memcached import connection as memcached
 from raftcache.server.resp import connection as resp
-from tests.cluster.conftest import Stage
-from tests.server.guarded import MEMCACHED_PORT
-from tests.server.resp.wire import command
-from tests.server.transport import Transport
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import command
+from tests.support.server.node import MEMCACHED_PORT
+from tests.support.server.transport import Transport
 
 CLIENTS: Final = 20
 COUNT: Final = 50

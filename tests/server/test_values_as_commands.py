@@ -7,10 +7,11 @@ from itertools import pairwise
 
 import pytest
 
+from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.ops import Status
-from tests.cluster.conftest import Stage
-
-from .test_deadlines import HTTP_PORT, MEMCACHED_PORT, PLAIN, RESP_PORT, Connected, command
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import command
+from tests.support.server.connections import MEMCACHED_PORT, PLAIN, Connected
 
 STORE = {
     HTTP_PORT: b"PUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b",

@@ -23,12 +23,7 @@ from raftcache import node
 from raftcache.cache.ops import Atomic, Once, Read, Write
 from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
-
-
-def trace(seed: int, options: Options) -> str:
-    lines: list[str] = []
-    run(seed, options, trace=lines.append)
-    return "\n".join(lines)
+from tests.support.jepsen.simulator import trace
 
 
 @pytest.mark.parametrize("durable", [True, False])

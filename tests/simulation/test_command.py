@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import shlex
@@ -21,12 +20,7 @@ from jepsen_like.simulation import command
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import Outcome
 from jepsen_like.simulation.scheduler import Violation
-
-
-def parsed(*words: str) -> argparse.Namespace:
-    parser = argparse.ArgumentParser()
-    command.add_arguments(parser)
-    return parser.parse_args(words)
+from tests.support.jepsen.simulator import parsed
 
 
 def test_a_seed_draws_what_the_user_has_not_chosen() -> None:

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 
-from .conftest import World
+from tests.support.jepsen.world import World
 
 NAMES = ("a", "b", "c")
 

@@ -10,8 +10,7 @@ import pytest
 
 from jepsen_like.simulation.disk import SimDisk
 from jepsen_like.simulation.runtime import SimRuntime
-
-from .conftest import World
+from tests.support.jepsen.world import World
 
 
 def power_cycle(world: World, name: str = "a") -> None:

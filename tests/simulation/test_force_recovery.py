@@ -8,7 +8,7 @@ import pytest
 from raftcache.cache.ops import Status
 from raftcache.raft import messages as wire
 from raftcache.raft.recovery import SKIPPED_TERMS
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 SURVIVOR = "n3"
 

@@ -11,9 +11,7 @@ from jepsen_like.simulation import command
 from jepsen_like.simulation.guide import SHARE, Guide, Work
 from jepsen_like.simulation.options import Branch, Options, options_of
 from jepsen_like.simulation.run import run
-
-from .test_cluster import trace
-from .test_command import parsed
+from tests.support.jepsen.simulator import parsed, trace
 
 
 def chosen(seeds: int, marks_of: Callable[[int], dict[str, float]]) -> list[Work]:

@@ -16,7 +16,7 @@ from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.ops import Delete, Get, Result, Set, Status
 from raftcache.cluster.messages import Remove
 from raftcache.cluster.slots import SlotMap
-from tests.cluster.conftest import Stage
+from tests.support.cluster.stage import Stage
 
 MB = 1024 * 1024
 MODES = pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])

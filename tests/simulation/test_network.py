@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from jepsen_like.faults.partitions import Cut
-
-from .conftest import Recorder, World, link
+from tests.support.jepsen.world import Recorder, World, link
 
 
 def attempt(world: World, port: int, host: str = "b") -> list[object]:

@@ -8,8 +8,7 @@ import pytest
 
 from jepsen_like.simulation.process import EPOCH, Process
 from jepsen_like.simulation.scheduler import Scheduler, StandstillError
-
-from .conftest import World
+from tests.support.jepsen.world import World
 
 
 def test_timers_run_in_order_and_nothing_sleeps() -> None:

@@ -10,8 +10,7 @@ import pytest
 
 from raftcache.raft.member_list import Founding
 from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, StorageError
-
-from .machine import IDENTITY, LOG, NodeMachine, commands, fill, log_end
+from tests.support.storage import IDENTITY, LOG, NodeMachine, commands, fill, log_end
 
 IDENTITY_FILE: Final = "/data/identity.json"
 EARLIER_IDENTITY: Final = (

@@ -34,7 +34,7 @@ from raftcache.storage.data_directory import DataDirectory, Identity, StorageErr
 from raftcache.storage.format import decode_payload, encode_block, read_block
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
-from tests.storage.machine import (
+from tests.support.storage import (
     DIRECTORY,
     LOG,
     Machine,

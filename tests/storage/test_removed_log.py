@@ -14,8 +14,7 @@ from raftcache.raft.log_entries import CorruptJournalError
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.state_file import State, read_state, write_state
-
-from .machine import (
+from tests.support.storage import (
     DIRECTORY,
     IDENTITY,
     NodeMachine,

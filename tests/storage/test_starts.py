@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .machine import NodeMachine, commands, fill
+from tests.support.storage import NodeMachine, commands, fill
 
 
 def cut_short(machine: NodeMachine, changes: int, *, power: bool) -> bool:

@@ -26,8 +26,8 @@ from raftcache.storage.group_log import GroupLog
 from raftcache.storage.replay import recover
 from raftcache.storage.segments import segment_path
 from raftcache.storage.wal import WriteAheadLog
-from tests.raft.harness import GROUP, Cluster
-from tests.storage.machine import (
+from tests.support.raft.harness import GROUP, Cluster
+from tests.support.storage import (
     LOG,
     NodeMachine,
     PowerCutError,

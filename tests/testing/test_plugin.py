@@ -16,8 +16,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from raftcache.testing.cluster import Cluster
-from tests.docs.pages import blocks
-from tests.waiting import until
+from tests.support.docs.pages import blocks
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.raftcache(groups=2)]
 

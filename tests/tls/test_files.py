@@ -35,10 +35,20 @@ from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.watched import UnusableFileError, Watched, lines
 from raftcache.server.connection import ClientConnection
 from raftcache.server.front_ends import FrontEnds
-from tests.programs import program
-from tests.tls.conftest import GREETING, HELLO, PASSWORD, Secured, greeted, plainly, read, run
-from tests.tls.test_listeners import ask
-from tests.waiting import LIMIT_S
+from tests.support.processes.tls import (
+    GREETING,
+    HELLO,
+    PASSWORD,
+    Secured,
+    ask,
+    changed,
+    greeted,
+    plainly,
+    read,
+    run,
+)
+from tests.support.programs import program
+from tests.support.waiting import LIMIT_S
 
 # -- raftcache certs
 
@@ -197,26 +207,6 @@ async def test_a_file_that_is_missing_at_the_start_is_an_error(runtime: Any) -> 
 
 
 # -- at running nodes
-
-
-@contextlib.contextmanager
-def changed(secured: Secured, changes: dict[Path, bytes]) -> Any:
-    """Files have these contents for a while, and all nodes know."""
-    nodes = secured.other, secured.strict, secured.mixed
-
-    def write(contents: dict[Path, bytes]) -> None:
-        since = [len(node.logged()) for node in nodes]
-        for file, content in contents.items():
-            file.write_bytes(content)
-        for node, line in zip(nodes, since, strict=True):
-            node.logs("file reloaded", line)
-
-    before = {file: file.read_bytes() for file in changes}
-    write(changes)
-    try:
-        yield
-    finally:
-        write(before)
 
 
 def test_passwords_change_without_a_restart_two_at_a_time(secured: Secured) -> None:

@@ -17,18 +17,18 @@ import redis
 from raftcache.cli.ports import HOST
 from raftcache.config.settings import PROTOCOLS
 from raftcache.runtime.tls import why_failed
-from tests.tls.conftest import (
+from tests.support.processes.tls import (
     GREETING,
     HELLO,
     MOST_HANDSHAKES,
     PASSWORD,
-    TOKEN,
     Secured,
+    ask,
     greeted,
     plainly,
     read,
 )
-from tests.waiting import LIMIT_S, until
+from tests.support.waiting import LIMIT_S, until
 
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 EVERY_PORT = pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -335,13 +335,6 @@ def test_moved_names_a_port_of_the_clients_kind(secured: Secured) -> None:
     with_tls = {secured.other.ports["resp"], strict.ports["resp"]}
     until(lambda: moved_to(secured.connect(port)) == with_tls, "both others lead a group")
     until(lambda: moved_to(plainly(port)) == {strict.plain["resp"]}, "only one has a plain port")
-
-
-def ask(connection: socket.socket, path: str, *fields: str) -> bytes:
-    with connection:
-        head = "".join(f"{field}\r\n" for field in (f"GET {path} HTTP/1.0", *fields))
-        connection.sendall(b"%bAuthorization: Basic %b\r\n\r\n" % (head.encode(), TOKEN))
-        return read(connection)
 
 
 @pytest.mark.parametrize(

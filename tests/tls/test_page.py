@@ -10,11 +10,12 @@ import pytest
 
 from raftcache.cli.local_cluster import is_ready, serve_command
 from raftcache.cli.ports import HOST, free_ports
-from tests.docs.commands import quickly
-from tests.docs.pages import ROOT, blocks, check, expected_end, shell_lines, showing_status
-from tests.programs import program
-from tests.tls.conftest import run
-from tests.waiting import until
+from tests.support.docs.commands import quickly
+from tests.support.docs.pages import blocks, check, expected_end, shell_lines, showing_status
+from tests.support.paths import ROOT
+from tests.support.processes.tls import run
+from tests.support.programs import program
+from tests.support.waiting import until
 
 PAGE = "docs/tls.md"
 

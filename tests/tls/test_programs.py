@@ -18,12 +18,11 @@ from typer.testing import CliRunner
 
 from raftcache.cli import build, client
 from raftcache.cli.ports import HOST, free_ports
-from tests.cli.conftest import terminal
-from tests.programs import program
-from tests.tls.conftest import GREETING, PASSWORD, RAFTCACHE, Secured, run
-from tests.tls.test_files import changed
-from tests.waiting import until
-from tests.works_with import packages
+from tests.support.cli.runner import terminal
+from tests.support.clients import packages
+from tests.support.processes.tls import GREETING, PASSWORD, RAFTCACHE, Secured, changed, run
+from tests.support.programs import program
+from tests.support.waiting import until
 
 # -- of others
 

@@ -3,9 +3,7 @@
 Each file in ``python``, ``node``, ``debian`` and ``failover`` is one use of a library, as its own
 documentation shows it, on the ports of ``make demo``. The first line says what it is for the table.
 
-- ``uses``: finds these files, and runs one.
-- ``packages``: installs what they need.
-- ``errors``: what the server answered to a program that failed.
+- ``uses``: finds these files. ``tests.support.clients`` installs their dependencies and runs them.
 - ``page``: the table.
 
 ``python -m tests.works_with`` runs all of them; CONTRIBUTING.md says more.

@@ -8,8 +8,9 @@ import argparse
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, Plan
+from tests.support.clients.runner import run
 from tests.works_with import page
-from tests.works_with.uses import run, uses
+from tests.works_with.uses import uses
 
 
 def main() -> None:

@@ -6,8 +6,10 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from tests.docs.pages import ROOT, read
-from tests.works_with.uses import Result, Use, uses
+from tests.support.clients.runner import Result, Use
+from tests.support.docs.pages import read
+from tests.support.paths import ROOT
+from tests.works_with.uses import uses
 
 PAGE: Final = "docs/works-with.md"
 _HEADINGS: Final = {

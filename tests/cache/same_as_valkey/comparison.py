@@ -9,11 +9,20 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftcache.cache.ops import Set
-from tests.cache.declared import Server
-from tests.valkey import Reply, Valkey, Word
-
-from .families import FAMILIES
-from .family import KEYS, ODD_NUMBERS, OTHER_KEYS, Draw, Exchange, Family, Generator, Words, never
+from tests.cache.same_as_valkey.families import FAMILIES
+from tests.cache.same_as_valkey.family import (
+    KEYS,
+    ODD_NUMBERS,
+    OTHER_KEYS,
+    Draw,
+    Exchange,
+    Family,
+    Generator,
+    Words,
+    never,
+)
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply, Valkey, Word
 
 RUN_COMMANDS: Final = 100
 SPOILED: Final = 0.12

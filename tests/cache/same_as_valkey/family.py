@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from tests.valkey import Reply, Word
+from tests.support.valkey import Reply, Word
 
 Words = Sequence[Word]
 Ask = Callable[..., Reply]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from .family import Ask, Draw, Exchange, Same, Words, same_shape
+from tests.cache.same_as_valkey.family import Ask, Draw, Exchange, Same, Words, same_shape
 
 PATTERNS = ("*", "a*", "?", "m1*", "*[0-4]", "[^a]*", "", "\\a")
 

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.cache import COMMANDS
-from tests.valkey import Valkey, running
-
-from .comparison import GENERATORS, compare
-from .families import FAMILIES
+from tests.cache.same_as_valkey.comparison import GENERATORS, compare
+from tests.cache.same_as_valkey.families import FAMILIES
+from tests.support.valkey import Valkey, running
 
 RUNS = 16
 EXHAUSTIVE_RUNS = 1000

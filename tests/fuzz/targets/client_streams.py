@@ -4,9 +4,8 @@ way in C or not."""
 from __future__ import annotations
 
 from raftcache.native import core
-from tests.native import test_http_front as http
-from tests.native import test_memcached_front as memcached
-from tests.native import test_redis_front as redis
+from tests.support.native import http, memcached
+from tests.support.native import resp as redis
 
 MEMCACHED = (b"get", b"set", b"add", b"rep", b"cas", b"inc", b"tou", b"del")
 """The first bytes of a command."""

@@ -10,10 +10,10 @@ from typing import Any, cast
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.parser import split_inline
 from raftcache.server.resp.replies import ProtocolError
-from tests.cluster.conftest import Stage
-from tests.server.resp.staged import front_end
-from tests.server.resp.wire import command, end_of_reply
-from tests.server.transport import Transport
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import front_end
+from tests.support.resp.wire import command, end_of_reply
+from tests.support.server.transport import Transport
 
 SILENT = re.compile(rb"(?i)quit|shutdown|post|host:|reply|kill")
 """Commands that end the connection, or its replies."""

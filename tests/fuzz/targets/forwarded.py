@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftcache.native import core
-from tests.native.twin import in_python
+from tests.support.native.pure_python import in_python
 
 twin = in_python()
 

@@ -10,8 +10,7 @@ import msgspec
 
 from raftcache.raft import messages as wire
 from raftcache.raft.secure_stream import SecureStream
-
-from .peers import SECRET, dialed, node
+from tests.fuzz.targets.peers import SECRET, dialed, node
 
 
 def run(data: bytes) -> None:

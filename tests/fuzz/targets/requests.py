@@ -11,9 +11,9 @@ from typing import Any, cast
 from raftcache.cache import Machine
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import http_server
-from tests.server.transport import Transport
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import http_server
+from tests.support.server.transport import Transport
 
 LIMITS = Limits(max_key_bytes=30, max_value_bytes=100, max_batch_operations=5, max_batch_bytes=300)
 

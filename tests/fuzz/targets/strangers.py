@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import random
 
-from tests.server.guarded import PASSWORD, READ, TOKEN, VALUE, node
+from tests.support.server.node import PASSWORD, READ, TOKEN, VALUE, node
 
 
 def run(data: bytes) -> None:

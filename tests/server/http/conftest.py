@@ -8,8 +8,8 @@ import pytest
 import structlog
 
 from raftcache.server.http import HttpServer
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Observed, Running, http_server, listening
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Observed, Running, http_server, listening
 
 
 @pytest.fixture

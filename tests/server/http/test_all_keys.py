@@ -11,8 +11,8 @@ import pytest
 
 from raftcache.cache.ops import Clear, Result, Set, Status
 from raftcache.server.http import all_keys
-from tests.server.http.fake_service import topology
-from tests.server.http.front_end import Running
+from tests.support.http.fake_service import topology
+from tests.support.http.server import Running
 
 
 async def listed(http: Running, query: str = "") -> list[dict[str, Any]]:

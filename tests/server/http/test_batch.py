@@ -25,9 +25,9 @@ from raftcache.cache.ops import (
 )
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
 from raftcache.server.http.batch import PIECE_OPERATIONS
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Observed, Running, http_server, listening
-from tests.server.http.http_wire import Answer
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Observed, Running, http_server, listening
+from tests.support.http.wire import Answer
 
 
 async def batch(http: Running, body: Any, query: str = "", **headers: str) -> Answer:

@@ -12,8 +12,10 @@ import aiohttp
 import pytest
 
 from raftcache.server.http import HttpServer
-from tests.server.http.test_openapi import fuzz
-from tests.server.resp.conftest import Served, served  # noqa: F401 (a fixture)
+from tests.support.http.openapi import fuzz
+from tests.support.resp.server import Served, served
+
+__all__ = ["served"]
 
 
 class Http:
@@ -31,7 +33,7 @@ class Http:
 
 
 @pytest.fixture
-async def http(served: Served) -> AsyncIterator[Http]:  # noqa: F811
+async def http(served: Served) -> AsyncIterator[Http]:
     counters = served.node.metrics.front_end("http")
     server = HttpServer(served.server.context, counters, redis=served.server)
     port = await server.start("127.0.0.1", 0)

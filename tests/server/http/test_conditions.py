@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftcache.cache.ops import INT64_MAX
 from raftcache.server.http.conditions import ANY, TAGS_PATTERN, parse_tags
 from raftcache.server.http.problems import ProblemError
-from tests.server.http.front_end import Running
+from tests.support.http.server import Running
 
 
 async def stored(http: Running) -> str:

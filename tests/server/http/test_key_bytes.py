@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.server.http.front_end import Running
+from tests.support.http.server import Running
 
 KEYS = st.binary(min_size=1, max_size=1024)
 VALUES = st.binary(max_size=4096)

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.cache.ops import INT64_MAX, INT64_MIN, TOLD, Incr, Once, Set, Status
 from raftcache.cluster.service import Consistency
-from tests.server.http.front_end import Running
+from tests.support.http.server import Running
 
 
 async def test_a_value_put_is_read_back_with_its_version(http: Running) -> None:

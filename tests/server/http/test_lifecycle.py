@@ -9,9 +9,9 @@ import structlog
 
 from raftcache.cache.ops import Op, Result
 from raftcache.server.http import HttpServer
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Running, http_server
-from tests.server.http.http_wire import request
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Running, http_server
+from tests.support.http.wire import request
 
 
 async def test_start_returns_the_real_port() -> None:

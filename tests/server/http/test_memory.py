@@ -12,9 +12,9 @@ from raftcache.config.limits import Limits
 from raftcache.server.clients import Clients, Memory
 from raftcache.server.http.operations import parse
 from raftcache.server.http.problems import ProblemError
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import Running, http_server, listening
-from tests.server.http.http_wire import request
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import Running, http_server, listening
+from tests.support.http.wire import request
 
 VALUE = bytes(1_000_000)
 BUDGET = 8 * len(VALUE)

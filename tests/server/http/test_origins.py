@@ -9,8 +9,8 @@ import pytest
 from raftcache.cache.ops import Set
 from raftcache.server.http import Hosts
 from raftcache.server.http.endpoint import ENDPOINTS
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Running, http_server, listening
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Running, http_server, listening
 
 REQUESTS = [
     ("GET", "/v1/keys/a", None),

@@ -16,7 +16,7 @@ import pytest
 
 from raftcache.cache.ops import Status
 from raftcache.cluster.messages import Remove
-from tests.server.http.front_end import Running
+from tests.support.http.server import Running
 
 CHROMIUM = shutil.which("chromium")
 PAGES = [

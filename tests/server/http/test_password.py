@@ -11,10 +11,10 @@ import pytest
 
 from raftcache.server.auth import FREE_GUESSES
 from raftcache.server.users import Access
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Observed, Running, http_server, listening
-from tests.server.http.http_wire import request
-from tests.server.http.test_openapi import fuzz
+from tests.support.http.fake_service import FakeService
+from tests.support.http.openapi import fuzz
+from tests.support.http.server import SMALL, Observed, Running, http_server, listening
+from tests.support.http.wire import request
 
 
 def basic(credentials: str) -> str:

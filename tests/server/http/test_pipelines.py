@@ -17,8 +17,8 @@ from raftcache.cache import Machine
 from raftcache.cache.ops import Set
 from raftcache.server.http.parser import RequestParser
 from raftcache.server.http.problems import ProblemError
-from tests.server.http.front_end import Running
-from tests.server.http.http_wire import request
+from tests.support.http.server import Running
+from tests.support.http.wire import request
 
 BATCH = json.dumps([{"op": "get", "key": "a"}, {"op": "incr", "key": "n"}]).encode()
 JSON = {"Content-Type": "application/json"}

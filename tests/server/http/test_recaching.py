@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.server.http.front_end import Running
+from tests.support.http.server import Running
 
 
 async def told(http: Running, query: str = "?recache=10s", **headers: str) -> tuple[int, str]:

@@ -11,9 +11,9 @@ import pytest
 
 from raftcache.server.clients import Clients
 from raftcache.server.http import HttpServer
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Observed, Running, http_server, listening
-from tests.server.http.http_wire import request
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Observed, Running, http_server, listening
+from tests.support.http.wire import request
 
 BRIEF = 0.1
 LONG = 3600.0

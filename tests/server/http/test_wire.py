@@ -11,9 +11,9 @@ from raftcache.cache.ops import Set, Status
 from raftcache.config.limits import Limits
 from raftcache.runtime import turn
 from raftcache.server.http.parser import RequestParser
-from tests.server.http.fake_service import FakeService
-from tests.server.http.front_end import SMALL, Running, http_server, listening
-from tests.server.http.http_wire import request
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import SMALL, Running, http_server, listening
+from tests.support.http.wire import request
 
 LIMIT = SMALL.max_value_bytes
 CHUNKED = b"PUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -8,45 +8,29 @@ import struct
 import pytest
 
 from raftcache.server.memcached.parser import FRAME
-
-from .conftest import LIMITS, Served, Wire
-from .test_replies import memcached  # noqa: F401  # a fixture
-
-Said = tuple[int, bytes, bytes, bytes]
-"""Status, extras, key and value of a reply."""
-NOOP = 0x0A
-
-
-def request(
-    opcode: int, key: bytes = b"", extras: bytes = b"", value: bytes = b"", cas: int = 0
-) -> bytes:
-    size = len(extras) + len(key) + len(value)
-    head = FRAME.pack(0x80, opcode, len(key), len(extras), 0, 0, size, 7, cas)
-    return head + extras + key + value
-
-
-async def read(wire: Wire) -> tuple[int, Said, int]:
-    """The next reply: its opcode, what it says, and its cas."""
-    async with asyncio.timeout(60):
-        head = await wire.reader.readexactly(FRAME.size)
-        magic, opcode, name, extras, _, status, size, opaque, cas = FRAME.unpack(head)
-        body = await wire.reader.readexactly(size)
-    assert (magic, opaque) == (0x81, 7)
-    key, value = body[extras : extras + name], body[extras + name :]
-    return opcode, (status, body[:extras], key, value), cas
-
-
-async def ask(wire: Wire, *requests: bytes) -> list[Said]:
-    """All replies to these requests."""
-    wire.writer.write(b"".join(requests) + request(NOOP))
-    said = []
-    while (reply := await read(wire))[0] != NOOP:
-        said.append(reply[1])
-    return said
-
+from tests.support.memcached.binary import (
+    APPEND,
+    GETK,
+    GETKQ,
+    GETQ,
+    NOOP,
+    OK,
+    PREPEND,
+    STAT,
+    VERSION,
+    Said,
+    ask,
+    read,
+    request,
+)
+from tests.support.memcached.server import (
+    LIMITS,
+    Served,
+    Wire,
+    memcached,  # noqa: F401  # a fixture
+)
 
 GET, SET, ADD, REPLACE, DELETE, INCR, DECR, FLUSH = 0, 1, 2, 3, 4, 5, 6, 8
-GETQ, VERSION, GETK, GETKQ, APPEND, PREPEND, STAT = 9, 0x0B, 0x0C, 0x0D, 0x0E, 0x0F, 0x10
 SETQ, ADDQ, DELETEQ, INCRQ, TOUCH, GAT, GATQ, GATK = 0x11, 0x12, 0x14, 0x15, 0x1C, 0x1D, 0x1E, 0x23
 FLAGS = struct.pack("!II", 5, 60)
 MINUTE = struct.pack("!I", 60)
@@ -61,7 +45,6 @@ def answer(value: int) -> Said:
     return 0, b"", b"", struct.pack("!Q", value)
 
 
-OK: Said = 0, b"", b"", b""
 MISSING: Said = 1, b"", b"", b"Not found"
 EXISTS: Said = 2, b"", b"", b"Data exists for key."
 NOT_STORED: Said = 5, b"", b"", b"Not stored."

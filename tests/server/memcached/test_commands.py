@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Delete, Get, Result, Set, Status, TakeRefreshLease
-
-from .conftest import LIMITS, Served
+from tests.support.memcached.server import LIMITS, Served
 
 
 async def test_an_unmodified_client_works(served: Served) -> None:

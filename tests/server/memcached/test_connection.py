@@ -10,8 +10,7 @@ import pytest
 
 from raftcache.cache.ops import Clear, Result, Status
 from raftcache.server.memcached.parser import MAX_LINE_BYTES
-
-from .conftest import Served
+from tests.support.memcached.server import Served
 
 
 async def test_what_follows_a_quit_is_not_run(served: Served) -> None:

@@ -4,32 +4,17 @@ be installed, it is asked, too."""
 from __future__ import annotations
 
 import re
-import subprocess
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from raftcache.cli.ports import free_ports
-from tests.programs import program
+from tests.support.memcached.server import Served, Wire, memcached
+from tests.support.paths import ROOT
 
-from .conftest import Served, Wire, until_it_listens
+__all__ = ["memcached"]
 
-SCRIPT = Path(__file__).with_name("script.txt")
+SCRIPT = ROOT / "tests/server/memcached/script.txt"
 CAS = re.compile(r"(^VALUE \S+ \d+ \d+ | c)(\d+)", re.MULTILINE)
 TTL = re.compile(r" t(\d+)")
-
-
-@pytest.fixture(scope="module")
-def memcached() -> Iterator[int]:
-    """The port of a real server."""
-    (port,) = free_ports(1)
-    command = [program("memcached", "memcached"), "-l", "127.0.0.1", "-p", str(port), "-U", "0"]
-    process = subprocess.Popen([*command, "-u", "nobody"])
-    until_it_listens(port)
-    yield port
-    process.kill()
-    process.wait()
 
 
 def about(reply: str) -> str:

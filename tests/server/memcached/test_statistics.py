@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from .conftest import Served, Wire
-from .test_binary import OK, STAT, ask, request
-from .test_replies import memcached
+from tests.support.memcached.binary import OK, STAT, ask, request
+from tests.support.memcached.server import Served, Wire, memcached
 
 __all__ = ["memcached"]
 

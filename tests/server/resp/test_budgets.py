@@ -29,12 +29,11 @@ from raftcache.server.memcached.connection import COMMANDS
 from raftcache.server.memcached.parser import length_of_value
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.commands.command import MAX_OPTION_BYTES, TABLE, Command
-from tests.server.http.http_wire import request
-from tests.turns import Turns, quiet_ms
-
-from .conftest import Served
-from .test_expansion import bomb
-from .wire import command as encoded
+from tests.support.event_loop import Turns, quiet_ms
+from tests.support.http.wire import request
+from tests.support.resp.dumps import bomb
+from tests.support.resp.server import Served
+from tests.support.resp.wire import command as encoded
 
 AIM_MS: Final = 20.0
 GENEROUS: Final = 5.0

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import Client
-from .wire import Wire
+from tests.support.cluster.stage import Stage
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import Client
+from tests.support.resp.wire import Wire
 
 
 async def fields(wire: Wire, *args: str) -> list[dict[str, str]]:

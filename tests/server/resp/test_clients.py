@@ -14,7 +14,7 @@ import redis.asyncio
 from redis.cluster import RedisCluster
 
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
-from tests.programs import program
+from tests.support.programs import program
 
 
 @pytest.fixture(scope="module")

@@ -10,9 +10,8 @@ from raftcache.raft.member_list import Listed
 from raftcache.server.memcached.operations import Expiry, MemcachedError, found, read
 from raftcache.server.resp.commands.command import Session
 from raftcache.server.resp.commands.dispatch import plan
-from tests.cache.test_collections import ADD, each_type
-
-from .conftest import Served
+from tests.support.cache.data_types import ADD, each_type
+from tests.support.resp.server import Served
 
 WRONG = b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"
 

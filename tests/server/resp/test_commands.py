@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftcache.server.resp.commands.command import TABLE
-from tests.docs.pages import read
-from tests.docs.redis_commands import PAGE, written
-
-from .conftest import Served
+from tests.support.docs.command_table import PAGE, written
+from tests.support.docs.pages import read
+from tests.support.resp.server import Served
 
 
 def test_the_page_lists_every_command_and_no_other() -> None:

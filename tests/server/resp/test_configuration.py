@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .conftest import Served
+from tests.support.resp.server import Served
 
 
 async def value(served: Served, name: str) -> bytes:

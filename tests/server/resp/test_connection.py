@@ -11,9 +11,8 @@ from raftcache.server.context import ServerContext
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.parser import MAX_BATCH_COMMANDS, split_inline
 from raftcache.server.resp.replies import RedisError
-
-from .conftest import SMALL, Served
-from .wire import Wire, command
+from tests.support.resp.server import SMALL, Served
+from tests.support.resp.wire import Wire, command
 
 
 async def test_a_pipeline_over_many_groups_keeps_its_order(served: Served) -> None:

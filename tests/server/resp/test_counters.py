@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .conftest import Served
+from tests.support.resp.server import Served
 
 
 async def info(served: Served, section: str) -> dict[str, str]:

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import Stage
-
-from .staged import Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
 
 SELECT = ("SELECT", "1"), ("SELECT", "0")
 

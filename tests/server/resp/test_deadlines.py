@@ -12,9 +12,8 @@ from raftcache.config.limits import Limits
 from raftcache.server.resp.commands.command import Job
 from raftcache.server.resp.commands.dispatch import plan
 from raftcache.server.resp.scripting.optimistic import Jobs
-from tests.cluster.conftest import Stage
-
-from .staged import Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
 
 TIMEOUT_S = Limits().default_timeout_s
 REFUSED = b"-CLUSTERDOWN "

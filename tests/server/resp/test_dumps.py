@@ -10,7 +10,6 @@ import json
 import random
 import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -19,14 +18,14 @@ from raftcache.cache.errors import RedisError
 from raftcache.server.resp.rdb.packed import listpack
 from raftcache.server.resp.rdb.payload import Reader, footer, length, string
 from raftcache.server.resp.rdb.values import dump_of, read_collection
-from tests.cluster.conftest import Stage
-from tests.programs import program
-from tests.valkey import Reply, Valkey, Word, running
-
-from .staged import Client
+from tests.support.cluster.stage import Stage
+from tests.support.paths import ROOT
+from tests.support.programs import program
+from tests.support.resp.simulated_client import Client
+from tests.support.valkey import Reply, Valkey, Word, running
 
 Ask = Callable[..., Reply]
-RECORDED = Path(__file__).parent / "data" / "dumps.json"
+RECORDED = ROOT / "tests/server/resp/data/dumps.json"
 YEAR_2100_MS = 4_102_444_800_000
 ODD = ["", "a", "007", 0, 12, 13, 127, 128, -1, -4096, 4095, 4096, -40_000, 2**23, 2**31, -(2**63)]
 ODD += ["x" * 63, "y" * 64, b"\0\xff"]

@@ -14,9 +14,8 @@ from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.command import Session
 from raftcache.server.resp.commands.dispatch import plan
 from raftcache.server.resp.replies import UNAVAILABLE, error
-
-from .conftest import SMALL, Served
-from .wire import command
+from tests.support.resp.server import SMALL, Served
+from tests.support.resp.wire import command
 
 
 async def test_a_client_may_close_its_side_and_gets_every_answer(served: Served) -> None:

@@ -6,29 +6,13 @@ import tracemalloc
 
 import pytest
 
-from raftcache.server.resp.rdb import payload
-from tests.cluster.conftest import Stage
-
-from .staged import Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.dumps import bomb
+from tests.support.resp.simulated_client import Client
 
 SIZE = 8_000_000
 TOO_LARGE = b"-ERR a transaction has at most 33554432 bytes, which max_batch_bytes allows\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
-
-
-def bomb(size: int, longest: int = 264) -> bytes:
-    """A dump of so many equal bytes, about a ninetieth of their length; with ``longest`` 8 a
-    quarter."""
-    packed, left = bytearray(b"\0a"), size - 1
-    while left >= 9:
-        count = min(left, longest)
-        packed += bytes((0xE0, count - 9, 0) if count > 8 else (count - 2 << 5, 0))
-        left -= count
-    if left:
-        packed += bytes((left - 1, *b"a" * left))
-    lengths = payload.length(len(packed)) + payload.length(size)
-    data = b"\0\xc3" + lengths + packed + b"\x0a\0"
-    return data + payload.crc64(data).to_bytes(8, "little")
 
 
 @pytest.fixture(scope="module")

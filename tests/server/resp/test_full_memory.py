@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .conftest import Served
+from tests.support.resp.server import Served
 
 OOM = b"OOM command not allowed when used memory > 'maxmemory'."
 SMALL = {"groups": 1, "max_memory": 1024 * 1024}

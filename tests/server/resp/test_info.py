@@ -7,9 +7,8 @@ import pytest
 
 from raftcache.runtime.counters import Histogram
 from raftcache.server.resp.commands.server import human
-
-from .conftest import Served
-from .wire import Wire, command
+from tests.support.resp.server import Served
+from tests.support.resp.wire import Wire, command
 
 
 async def info(wire: Wire, section: str = "all") -> dict[str, str]:

@@ -10,9 +10,8 @@ import pytest
 from raftcache.server.resp.commands.command import TABLE
 from raftcache.server.resp.commands.rights import key_flags
 from raftcache.server.resp.commands.unsupported import WHY_NOT
-
-from .conftest import Served
-from .wire import Wire
+from tests.support.resp.server import Served
+from tests.support.resp.wire import Wire
 
 
 @pytest.fixture

@@ -19,9 +19,8 @@ from raftcache.config.limits import Limits
 from raftcache.server.resp.commands.command import InGroups
 from raftcache.server.resp.commands.scan import PLACE_BITS, _scan
 from raftcache.server.users.user import DEFAULT_USER
-
-from .conftest import Served
-from .wire import Wire, command, strings
+from tests.support.resp.server import Served
+from tests.support.resp.wire import Wire, command, strings
 
 
 async def scan(wire: Wire, *options: str | int) -> list[bytes]:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import Client
-from .test_pubsub import transcript
-from .wire import Wire, strings
+from tests.support.cluster.stage import Stage
+from tests.support.resp.comparison import transcript
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import Client
+from tests.support.resp.wire import Wire, strings
 
 CHANGES = """
 SET {t}a 1; SET {t}a 2 EX 100; SET {t}a 3 NX; SETEX {t}b 100 x; INCR {t}a; DECRBY {t}a 2

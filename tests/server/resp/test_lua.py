@@ -10,7 +10,7 @@ import tracemalloc
 
 import pytest
 
-from .conftest import Served
+from tests.support.resp.server import Served
 
 INCREMENT = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
 

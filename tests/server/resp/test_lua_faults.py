@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.config.limits import Limits
-from tests.cluster.conftest import Stage
-
-from .staged import GROUPS, Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import GROUPS, Client, front_end
 
 ADD = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return 1"
 EACH = 60

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import gc
 
-from .conftest import Served
+from tests.support.resp.server import Served
 
 TIMES = 10
 SCRIPTS = {

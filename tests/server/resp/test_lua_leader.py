@@ -10,9 +10,8 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cluster import messages
 from raftcache.server.resp.scripting.scripts import Scripts
-from tests.cluster.conftest import Stage
-
-from .staged import Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
 
 TAKE = """
 local id = redis.call('SPOP', KEYS[1])

@@ -9,9 +9,8 @@ import pytest
 from raftcache.server.clients import Memory
 from raftcache.server.connection import ClientConnection
 from raftcache.server.resp.commands.command import Session
-
-from .conftest import Served
-from .wire import command
+from tests.support.resp.server import Served
+from tests.support.resp.wire import command
 
 VALUE_BYTES = 1_000_000
 BUDGET = 12 * VALUE_BYTES

@@ -11,11 +11,10 @@ from typing import Any
 import pytest
 
 from raftcache.server.resp.commands.monitor import MOST_MONITORS
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import GROUPS, Client
-from .wire import Wire
+from tests.support.cluster.stage import Stage
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import GROUPS, Client
+from tests.support.resp.wire import Wire
 
 
 async def monitoring(served: Served) -> Wire:

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from raftcache.server.resp.parser import MAX_BATCH_ARGUMENTS, MAX_BATCH_COMMANDS, Parser
 from raftcache.server.resp.replies import ProtocolError, RedisError
-
-from .wire import command
+from tests.support.resp.wire import command
 
 MAX_BYTES = 100_000
 WORDS = st.lists(

@@ -11,10 +11,9 @@ from raftcache.server.auth import FREE_GUESSES, GUESS_S
 from raftcache.server.resp.commands.slowlog import SlowLog
 from raftcache.server.resp.parser import split_inline
 from raftcache.server.users import Access
-
-from .conftest import Served
-from .test_same_as_redis import same
-from .wire import Wire, command
+from tests.support.resp.comparison import same
+from tests.support.resp.server import Served
+from tests.support.resp.wire import Wire, command
 
 PASSWORD = "open sesame"
 CONVERSATION = """

@@ -18,8 +18,7 @@ from raftcache.server.resp.commands.command import (
     TABLE,
 )
 from raftcache.server.resp.replies import RedisError
-
-from .conftest import SMALL, Served
+from tests.support.resp.server import SMALL, Served
 
 MANY = 4 * PIECE_KEYS + 10
 

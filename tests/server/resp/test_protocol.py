@@ -7,9 +7,8 @@ import asyncio
 import pytest
 
 from raftcache.server.users import Access
-
-from .conftest import SMALL, Served
-from .wire import Wire, command
+from tests.support.resp.server import SMALL, Served
+from tests.support.resp.wire import Wire, command
 
 QUIT = command("QUIT")
 

@@ -7,11 +7,11 @@ import re
 import pytest
 
 from raftcache.cluster.channels import PATIENCE_S
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import Client, front_end
-from .wire import Wire, command, strings
+from tests.support.cluster.stage import Stage
+from tests.support.resp.comparison import transcript
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import Client, front_end
+from tests.support.resp.wire import Wire, strings
 
 
 def subscriber(stage: Stage, node: str, channel: str = "news") -> Client:
@@ -58,23 +58,6 @@ SUBSCRIBING = [
     "GET a",
 ]
 """Commands of a subscriber, and behind ``>`` those of another client."""
-
-
-async def transcript(first: Wire, other: Wire, protocol: int, lines: list[str]) -> list[bytes]:
-    """All that the two clients get, up to the reply to a ``PING`` behind each line of the first."""
-    await first.ask("HELLO", protocol)
-    got = []
-    for number, line in enumerate(lines):
-        if line.startswith(">"):
-            got.append(await other.ask(*line.split()[1:]))
-            continue
-        end = b"end%d" % number
-        first.writer.write(b"".join(command(*each.split()) for each in line.split(",")))
-        first.writer.write(command("PING", end))
-        while end not in (reply := await first.reply()):
-            assert reply
-            got.append(reply)
-    return got
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

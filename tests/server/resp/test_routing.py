@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from raftcache.cache.hash_slots import slot_of
 from raftcache.server.resp.replies import bulk
-from tests.cluster.conftest import Stage
-
-from .staged import GROUPS, Client
-from .wire import strings
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import GROUPS, Client
+from tests.support.resp.wire import strings
 
 
 def test_pipelines_of_a_client_that_knows_slots_are_moved_key_by_key() -> None:

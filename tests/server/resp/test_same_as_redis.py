@@ -14,19 +14,13 @@ import pytest
 
 from raftcache.server.resp.parser import split_inline
 from raftcache.server.resp.rdb.payload import dumped
+from tests.support.paths import ROOT
+from tests.support.resp.comparison import same
+from tests.support.resp.lua_programs import Programs
+from tests.support.resp.server import Served
+from tests.support.resp.wire import Wire
 
-from .conftest import Served
-from .lua_programs import Programs
-from .wire import Wire
-
-SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
-
-
-FOOTER = re.compile(rb"[\6\n]\0.{8}\r\n", re.DOTALL)
-"""Version and checksum of a dump."""
-TIMES = (b"TTL", b"EXPIRETIME")
-SLACK_S = 5
-"""The two are asked one after the other, and the machine may be busy."""
+SCRIPTS = sorted((ROOT / "tests/server/resp/scripts").glob("*.txt"))
 
 
 async def both(served: Served, port: int) -> tuple[Wire, Wire]:
@@ -46,17 +40,6 @@ async def test_a_script_gets_the_same_replies(
             expected, got = await theirs.ask(*words), await ours.ask(*words)
             assert same(words[0], got, expected), (number, line, got, expected)
     theirs.close()
-
-
-def same(name: bytes, got: bytes, expected: bytes) -> bool:
-    """Byte for byte, but for seconds that have passed between the two, for their names, and for the
-    version of a dump, with its checksum."""
-    if name == b"HELLO" and got[:1] == expected[:1] == b"%":
-        return True
-    if name in (b"DUMP", b"EXEC"):
-        got, expected = (FOOTER.sub(b"", each) for each in (got, expected))
-    timed = name.upper() in TIMES and got[:1] == expected[:1] == b":"
-    return got == expected or (timed and abs(int(got[1:]) - int(expected[1:])) <= SLACK_S)
 
 
 def test_the_oldest_version_that_knows_dumps_takes_them() -> None:

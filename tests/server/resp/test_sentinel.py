@@ -11,10 +11,9 @@ from redis.asyncio.sentinel import Sentinel
 
 from raftcache.cluster.messages import Ports
 from raftcache.cluster.service_names import MOST_NAMES
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import Client, front_end
 
 NAME = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "any"
 

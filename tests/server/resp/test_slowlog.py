@@ -6,9 +6,8 @@ import pytest
 
 from raftcache.server.resp.commands import slowlog
 from raftcache.server.resp.commands.slowlog import MAX_ENTRIES, SlowLog
-
-from .conftest import Served
-from .wire import command
+from tests.support.resp.server import Served
+from tests.support.resp.wire import command
 
 
 @pytest.fixture

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.sort import LOOKUP_ELEMENTS
-from tests.valkey import Reply
-
-from .conftest import Served
+from tests.support.resp.server import Served
+from tests.support.valkey import Reply
 
 
 async def test_patterns_name_keys_up_to_the_limit(served: Served) -> None:

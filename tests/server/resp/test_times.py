@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.conftest import Stage
-
-from .staged import GROUPS, Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import GROUPS, Client
 
 HOUR_S = 3600.0
 QUIET_S = 10

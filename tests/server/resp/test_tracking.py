@@ -5,12 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftcache.server.resp.commands import tracking
-from tests.cluster.conftest import Stage
-
-from .conftest import Served
-from .staged import Client
-from .test_pubsub import transcript
-from .wire import Wire
+from tests.support.cluster.stage import Stage
+from tests.support.resp.comparison import transcript
+from tests.support.resp.server import Served
+from tests.support.resp.simulated_client import Client
+from tests.support.resp.wire import Wire
 
 FORGET_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 LINES = """

@@ -7,10 +7,9 @@ import pytest
 from raftcache.cache.hash_slots import slot_of
 from raftcache.cluster.messages import Remove
 from raftcache.server.resp.replies import OK, bulk
-from tests.cluster.conftest import Stage
-
-from .staged import Client
-from .wire import strings
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+from tests.support.resp.wire import strings
 
 KEYS = [b"key-%d" % number for number in range(20)]
 

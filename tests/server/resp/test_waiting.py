@@ -11,9 +11,8 @@ from raftcache.cluster.messages import Remove
 from raftcache.cluster.wait_lines import GRACE_S
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.replies import array, bulk, integer
-from tests.cluster.conftest import Stage
-
-from .staged import Client, front_end
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
 
 NIL = b"*-1\r\n"
 WRONG_TYPE = b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.conftest import Stage
-
-from .staged import Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
 
 NIL = b"*-1\r\n"
 GROUPS = 2

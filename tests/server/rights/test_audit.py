@@ -13,11 +13,11 @@ from structlog.testing import capture_logs
 
 from raftcache.runtime.logs import BURST, LogFile
 from raftcache.server.http.endpoint import ENDPOINTS
-from tests.server.resp.wire import command
-from tests.server.rights.test_no_way import IN_C, ONLY_A
-from tests.server.rights.test_ports import ask, body, status
-from tests.server.rights.ways import AS_ADMIN, AS_USER, basic, request, text_login
-from tests.server.rights.world import ADMIN_PASSWORD, PASSWORD, Visitor, World
+from tests.support.acl.code_paths import AS_ADMIN, AS_USER, basic, request, text_login
+from tests.support.acl.http import ask, body, status
+from tests.support.acl.oracle import ONLY_A
+from tests.support.acl.world import ADMIN_PASSWORD, IN_C, PASSWORD, Visitor, World
+from tests.support.resp.wire import command
 
 
 class Audited(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
 from itertools import count, product
 from typing import Any, Final
 
@@ -26,21 +25,13 @@ from raftcache.server.resp.commands.command import TABLE
 from raftcache.server.resp.within import ClientWithin
 from raftcache.server.users import Need
 from raftcache.server.users.user import DEFAULT_USER, Selector
-from tests.server.rights import calls
-from tests.server.rights.oracle import MODES, Rights, violations
-from tests.server.rights.ways import CALLS, FIELDS, WAYS, Attempt, make
-from tests.server.rights.world import AREAS, DATABASES, NODES, World
+from tests.support.acl import calls
+from tests.support.acl.code_paths import CALLS, FIELDS, WAYS, Attempt, make
+from tests.support.acl.oracle import MODES, ONLY_A, Rights, violations
+from tests.support.acl.world import AREAS, DATABASES, IN_C, NODES, World, world
 
-IN_C: Final = (False, True) if core is not None else (False,)
 NEVER_DENIED: Final = {"", "auth", "hello", "quit", "reset"}
 """Commands that need no right, as in Redis."""
-ONLY_A: Final = Rights(("RW", ""), channels=("a",))
-
-
-@cache
-def world(native: bool) -> World:
-    """One for all tests of a process: each attempt puts it back as it was."""
-    return World(native)
 
 
 def found(there: World, rights: Rights, attempts: Iterable[Attempt]) -> Iterator[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from typing import Any
 
@@ -13,12 +12,8 @@ from raftcache.server.auth import FREE_GUESSES
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.openapi import document
 from raftcache.server.http.query import Query
-from tests.docs.pages import read
-from tests.server.resp.wire import command
-from tests.server.rights import calls
-from tests.server.rights.oracle import Rights
-from tests.server.rights.test_no_way import IN_C, ONLY_A, world
-from tests.server.rights.ways import (
+from tests.support.acl import calls
+from tests.support.acl.code_paths import (
     AS_ADMIN,
     AS_USER,
     Attempt,
@@ -29,7 +24,11 @@ from tests.server.rights.ways import (
     sasl,
     text_login,
 )
-from tests.server.rights.world import PASSWORD, Key, Visitor, World
+from tests.support.acl.http import ask, body, status
+from tests.support.acl.oracle import ONLY_A, Rights
+from tests.support.acl.world import IN_C, PASSWORD, Key, Visitor, World, world
+from tests.support.docs.pages import read
+from tests.support.resp.wire import command
 
 
 @pytest.fixture
@@ -37,20 +36,6 @@ def there() -> World:
     found = world(IN_C[-1])
     found.set_user("user", ONLY_A.rules)
     return found
-
-
-def status(reply: bytes) -> int:
-    return int(reply.split()[1])
-
-
-def body(reply: bytes) -> Any:
-    return json.loads(reply.partition(b"\r\n\r\n")[2])
-
-
-def ask(there: World, line: str, *fields: str, data: str = "", node: str = "n1") -> bytes:
-    """The reply to a request on a connection of its own."""
-    method, target = line.split()
-    return Visitor(there, "http", node).ask(request(method, target, data, *fields))
 
 
 # -- HTTP

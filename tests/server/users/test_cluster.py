@@ -11,10 +11,9 @@ from raftcache.cache import Machine
 from raftcache.cluster.messages import Remove
 from raftcache.cluster.users import MAX_BYTES
 from raftcache.server.resp.replies import UNAVAILABLE, error
-from tests.cluster.conftest import Stage
-from tests.server.resp.wire import strings
-
-from .staged import NO_KEY, OK, WRONGPASS, Client, set_user
+from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import strings
 
 NODES = ("n1", "n2", "n3")
 LEASE_S = 5.0

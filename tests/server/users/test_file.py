@@ -22,8 +22,8 @@ from raftcache.server.front_ends import FrontEnds
 from raftcache.server.users import Access
 from raftcache.server.users.file import watch_users
 from raftcache.server.users.rules import parse_file
-from tests.docs.pages import blocks
-from tests.server.resp.wire import Wire
+from tests.support.docs.pages import blocks
+from tests.support.resp.wire import Wire
 
 OK = b"+OK\r\n"
 ADMIN = "user admin on >a ~* &* +@all\n"

@@ -12,10 +12,9 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.auth import FREE_GUESSES, GUESS_S
 from raftcache.server.users import Access, passwords
 from raftcache.server.users.rules import parse_file
-from tests.cluster.conftest import Stage
-from tests.server.resp.wire import strings
-
-from .staged import OK, WRONGPASS, Client
+from tests.support.acl.simulated_client import OK, WRONGPASS, Client
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import strings
 
 
 @pytest.fixture

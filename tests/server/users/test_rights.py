@@ -12,10 +12,9 @@ from jepsen_like.simulation.cluster import RESP_PORT
 from raftcache.cache.glob import as_regex, matches
 from raftcache.native import core
 from raftcache.server.resp.commands.command import TABLE
-from tests.cluster.conftest import Stage
-from tests.server.resp.wire import strings
-
-from .staged import NO_KEY, OK, Client, set_user
+from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user
+from tests.support.cluster.stage import Stage
+from tests.support.resp.wire import strings
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,9 @@ import pytest
 from raftcache.server.resp.commands.command import TABLE
 from raftcache.server.users import ANY, READ, WRITE
 from raftcache.server.users.commands import CATEGORIES, CATEGORIES_OF
-from tests.cluster.conftest import Stage
-from tests.valkey import Reply, Valkey, running
-
-from .staged import OK, Client, set_user, words
+from tests.support.acl.simulated_client import OK, Client, set_user, words
+from tests.support.cluster.stage import Stage
+from tests.support.valkey import Reply, Valkey, running
 
 DIGEST = "148de9c5a7a44d19e56cd9ae1a554bf67847afb0c58f6e12fa29ac7ddfca9940"
 RULES = rf"""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from pkgutil import iter_modules
 
-from ..family import Family
+from tests.cache.same_as_valkey.family import Family
 
 FAMILIES: dict[str, Family] = {
     module.name: import_module(f"{__name__}.{module.name}").family

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ..family import Draw, Family, Words
-from .blocking import timeout
-from .sorted_sets import but_for_minus_zero
+from tests.cache.same_as_valkey.families.blocking import timeout
+from tests.cache.same_as_valkey.families.sorted_sets import but_for_minus_zero
+from tests.cache.same_as_valkey.family import Draw, Family, Words
 
 family = Family(example=["zadd", 1, "a"], state=[["zrange", 0, -1]], uses=["sorted_sets"])
 

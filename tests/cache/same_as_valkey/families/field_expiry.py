@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftcache.cache.integers import parse_integer
-from tests.valkey import Word
-
-from ..family import Draw, Family, Words, within
-from .hashes import pairs
+from tests.cache.same_as_valkey.families.hashes import pairs
+from tests.cache.same_as_valkey.family import Draw, Family, Words, within
+from tests.support.valkey import Word
 
 FIELDS = ["FIELDS", 4, "a", "b", "c", "d"]
 family = Family(example=["HSET", "a", 1], state=[["HGETALL"], ["HTTL", *FIELDS]], uses=["hashes"])

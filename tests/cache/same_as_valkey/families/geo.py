@@ -6,7 +6,7 @@ import re
 from functools import partial
 from math import isclose
 
-from ..family import Draw, Exchange, Family, Words, same_shape
+from tests.cache.same_as_valkey.family import Draw, Exchange, Family, Words, same_shape
 
 family = Family(["geoadd", 1, 2, "a"], [["zrange", 0, -1, "WITHSCORES"]])
 family.reworded = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..family import Draw, Family, Words
+from tests.cache.same_as_valkey.family import Draw, Family, Words
 
 family = Family(["pfadd", "a"], [["strlen"], ["getrange", 16, -1], ["pfcount"]])
 """All bytes are compared but those of the header, where only Valkey keeps the last count."""

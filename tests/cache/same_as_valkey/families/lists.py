@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from tests.valkey import Word
-
-from ..family import Draw, Family, Words
+from tests.cache.same_as_valkey.family import Draw, Family, Words
+from tests.support.valkey import Word
 
 family = Family(example=["rpush", "x"], state=[["lrange", 0, -1]])
 

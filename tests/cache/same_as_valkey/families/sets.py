@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-from tests.valkey import Word
-
-from ..family import Draw, Exchange, Family, Words, in_any_order, same_shape
-from ..picking import drawn_alike, endless, odd_cursor, random_count, same_iteration, scan
+from tests.cache.same_as_valkey.family import (
+    Draw,
+    Exchange,
+    Family,
+    Words,
+    in_any_order,
+    same_shape,
+)
+from tests.cache.same_as_valkey.picking import (
+    drawn_alike,
+    endless,
+    odd_cursor,
+    random_count,
+    same_iteration,
+    scan,
+)
+from tests.support.valkey import Word
 
 family = Family(example=["SADD", "a", "b"], state=[["SMEMBERS"]])
 family.avoids(endless)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..family import Draw, Exchange, Family, Words, same_shape
+from tests.cache.same_as_valkey.family import Draw, Exchange, Family, Words, same_shape
 
 family = Family(["rpush", 1], [["sort_ro", "ALPHA"], ["lrange", 0, -1]])
 

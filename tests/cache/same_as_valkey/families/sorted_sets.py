@@ -5,10 +5,9 @@ from __future__ import annotations
 from functools import partial
 from itertools import pairwise
 
-from tests.valkey import Word
-
-from .. import picking
-from ..family import Ask, Draw, Exchange, Family, Words, same_shape
+from tests.cache.same_as_valkey import picking
+from tests.cache.same_as_valkey.family import Ask, Draw, Exchange, Family, Words, same_shape
+from tests.support.valkey import Word
 
 family = Family(["zadd", 1, "a"], [["zrange", 0, -1, "WITHSCORES"], ["zcard"]], uses=["sets"])
 

@@ -7,9 +7,8 @@ from itertools import pairwise
 
 from raftcache.cache.errors import RedisError
 from raftcache.server.resp.commands.dispatch import TABLE
-from tests.valkey import Reply, Word
-
-from ..family import Draw, Exchange, Family, Words
+from tests.cache.same_as_valkey.family import Draw, Exchange, Family, Words
+from tests.support.valkey import Reply, Word
 
 family = Family(
     example=["xadd", "1-1", "field", "value"],

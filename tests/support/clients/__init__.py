@@ -1,0 +1,1 @@
+"""Helpers that install and run third-party client libraries."""

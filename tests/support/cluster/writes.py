@@ -1,0 +1,26 @@
+"""Generate and count writes in a simulated cluster."""
+
+from __future__ import annotations
+
+from raftcache.cache.ops import Status
+from tests.support.cluster.stage import Stage
+
+
+def entries(stage: Stage, group: int) -> int:
+    """Log entries of the group's writers so far."""
+    return sum(n.group_metrics[group].batch_operations.count for n in stage.cluster.nodes.values())
+
+
+def fill(stage: Stage, *names: str) -> dict[bytes, bytes]:
+    """Write until a group refuses; what was acknowledged."""
+    acknowledged: dict[bytes, bytes] = {}
+    for name in names:
+        stage.cluster.disks[name].free_bytes = 0
+    for i in range(3000):
+        key, value = stage.key_of(0, i % 20), b"%d" % i * 2000
+        result = stage.set(key, value)
+        if result.status is Status.STORAGE_FULL:
+            return acknowledged
+        assert result.status in (Status.OK, Status.CREATED)
+        acknowledged[key] = value
+    raise AssertionError("the disks do not get full")

@@ -1,0 +1,1 @@
+"""Helpers for tests with Docker, Kubernetes and systemd."""

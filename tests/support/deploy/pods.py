@@ -1,0 +1,139 @@
+"""The pods of a rendered chart as processes: with its names, ports, variables and files, as
+Kubernetes would give them, and the image's variables. Each has a network namespace and a root that
+cannot be written. Needs root."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.deploy.image import image_environment
+from tests.support.deploy.namespaces import Network, network
+from tests.support.paths import ROOT
+from tests.support.programs import program
+from tests.support.waiting import LIMIT_S
+
+Objects = dict[tuple[str, str], Any]
+"""Kubernetes' objects, by kind and name."""
+_MOST_PODS = 5
+
+
+def only(objects: Objects, kind: str) -> Any:
+    """The one object of a kind."""
+    (found,) = (each for key, each in objects.items() if key[0] == kind)
+    return found
+
+
+class Pods:
+    """Runs the pods of ``objects``, which may be replaced by those of an upgrade."""
+
+    def __init__(self, objects: Objects, directory: Path, machines: Network) -> None:
+        self.objects, self.directory, self._machines = objects, directory, machines
+        self.running: dict[int, subprocess.Popen[bytes]] = {}
+        nodes = only(objects, "StatefulSet")
+        self.name, namespace = nodes["metadata"]["name"], nodes["metadata"]["namespace"]
+        domain = f"{nodes['spec']['serviceName']}.{namespace}.svc.cluster.local"
+        hosts = [f"10.0.0.{x + 1} {self.name}-{x}.{domain}" for x in range(_MOST_PODS)]
+        hosts += [f"10.0.0.2 {self.name}.{namespace}.svc.cluster.local {self.name}.{namespace}"]
+        (directory / "hosts").write_text("\n".join(["127.0.0.1 localhost", *hosts, ""]))
+        (directory / "bin").mkdir()
+        command = directory / "bin" / "raftcache"
+        command.write_text(f'#!/bin/sh\nexec {sys.executable} -m raftcache "$@"\n')
+        command.chmod(0o755)
+
+    @property
+    def spec(self) -> Any:
+        return only(self.objects, "StatefulSet")["spec"]["template"]["spec"]
+
+    def start(self, *numbers: int) -> None:
+        for number in numbers:
+            command = self._command(self.spec, f"{self.name}-{number}", number + 1)
+            self.running[number] = subprocess.Popen([*command, "raftcache", "serve"])
+
+    def exec(self, number: int, *command: str) -> subprocess.CompletedProcess[str]:
+        """As ``kubectl exec``."""
+        return _run([*self._command(self.spec, f"{self.name}-{number}", number + 1), *command])
+
+    def job(self, spec: Any) -> subprocess.CompletedProcess[str]:
+        """Run the pod of a job to its end."""
+        return _run(
+            [*self._command(spec, "job", _MOST_PODS + 1), *spec["containers"][0]["command"]]
+        )
+
+    def kill(self, *numbers: int) -> None:
+        for number in numbers:
+            process = self.running.pop(number)
+            process.kill()
+            process.wait()
+
+    def _command(self, spec: Any, pod: str, machine: int) -> list[str]:
+        (container,) = spec["containers"]
+        command = [*self._machines.on(machine), program("bwrap", "bubblewrap"), "--die-with-parent"]
+        command += ["--unshare-uts", "--hostname", pod, "--dev", "/dev", "--cap-drop", "ALL"]
+        for path in Path("/").iterdir():
+            if path.name not in ("etc", "dev", "data", "backups") and path.is_dir():
+                command += ["--ro-bind", str(path), str(path)]
+        command += ["--ro-bind", str(self.directory / "hosts"), "/etc/hosts"]
+        for mount in container["volumeMounts"]:
+            how = "--ro-bind" if mount.get("readOnly") else "--bind"
+            command += [how, str(self._volume(spec, pod, mount["name"])), mount["mountPath"]]
+        command += ["--remount-ro", "/", "--chdir", "/", "--clearenv"]
+        for name, value in self._variables(container, pod).items():
+            command += ["--setenv", name, value]
+        return command
+
+    def _variables(self, container: Any, pod: str) -> dict[str, str]:
+        found = image_environment()
+        found |= {"PATH": f"{self.directory}/bin:{os.defpath}", "PYTHONPATH": str(ROOT)}
+        for each in container["env"]:
+            if "valueFrom" in each:
+                field = each["valueFrom"]["fieldRef"]["fieldPath"]
+                found[each["name"]] = pod if field == "metadata.name" else ""  # no labels
+            else:
+                found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda x: found[x[1]], each["value"])
+        return found
+
+    def _volume(self, spec: Any, pod: str, name: str) -> Path:
+        path = self.directory / pod / name
+        path.mkdir(parents=True, exist_ok=True)
+        volume = next((each for each in spec["volumes"] if each["name"] == name), {})
+        for source in volume.get("projected", {}).get("sources", ()):
+            if "configMap" in source:
+                data = self.objects["ConfigMap", source["configMap"]["name"]]["data"]
+                files = {key: text.encode() for key, text in data.items()}
+            else:
+                data = self.objects["Secret", source["secret"]["name"]]["data"]
+                items = source["secret"]["items"]
+                files = {x["path"]: base64.b64decode(data[x["key"]]) for x in items}
+            for file, content in files.items():
+                new = path / ".new"
+                new.write_bytes(content)
+                new.chmod(volume["projected"]["defaultMode"])
+                new.replace(path / file)
+        return path
+
+
+def _run(command: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=2 * LIMIT_S, check=False)
+
+
+@contextlib.contextmanager
+def pods_of(objects: Objects, directory: Path) -> Iterator[Pods]:
+    """None runs yet."""
+    with network(_MOST_PODS + 1) as machines:
+        if _run([program("bwrap", "bubblewrap"), "--ro-bind", "/", "/", "true"]).returncode:
+            pytest.skip("bwrap does not work here")
+        pods = Pods(objects, directory, machines)
+        try:
+            yield pods
+        finally:
+            pods.kill(*pods.running)

@@ -1,0 +1,1 @@
+"""Helpers that read documentation pages and run their examples."""

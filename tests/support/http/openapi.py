@@ -1,0 +1,38 @@
+"""Run Schemathesis against the OpenAPI document of a server."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+CONFIGURATION = """
+[checks]
+positive_data_acceptance.enabled = false
+negative_data_rejection.expected-statuses = [400, 401, 404, 405, 412, 413, 414, 415, 417, 422, 431]
+
+[[operations]]
+include-path-regex = "^/v1/keys/.key./(incr|expire)$"
+checks.unsupported_method.enabled = false
+checks.allow_header_conformance.enabled = false
+"""
+EXAMPLES = 40
+
+
+async def fuzz(port: int, directory: Path, *options: str) -> tuple[int, str]:
+    """Exit status and output of Schemathesis against the server at ``port``."""
+    configuration = directory / "schemathesis.toml"
+    configuration.write_text(CONFIGURATION)
+    process = await asyncio.create_subprocess_exec(
+        str(Path(sys.executable).with_name("schemathesis")),
+        *("--config-file", str(configuration), "run"),
+        f"http://127.0.0.1:{port}/openapi.json",
+        *("--phases", "examples,coverage,fuzzing", "--no-color"),
+        *("--seed", "1", "--max-examples", str(EXAMPLES), *options),
+        cwd=directory,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output, _ = await process.communicate()
+    assert process.returncode is not None
+    return process.returncode, output.decode(errors="replace")

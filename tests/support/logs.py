@@ -1,0 +1,38 @@
+"""Fixtures that discard or capture log events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import structlog
+
+
+def _drop(_logger: object, _method: str, _event: object) -> str:
+    raise structlog.DropEvent
+
+
+@pytest.fixture(autouse=True)
+def quiet() -> Iterator[None]:
+    before = structlog.get_config()
+    structlog.configure(processors=[_drop], cache_logger_on_first_use=False)
+    yield
+    structlog.configure(**before)
+
+
+@pytest.fixture
+def logs() -> list[dict[str, Any]]:
+    """What the nodes log, instead of the quiet of the other tests."""
+    captured: list[dict[str, Any]] = []
+
+    def keep(_logger: object, _method: str, event: Any) -> str:
+        captured.append(dict(event))
+        raise structlog.DropEvent
+
+    structlog.configure(processors=[keep], cache_logger_on_first_use=False)
+    return captured
+
+
+def reasons(logs: list[dict[str, Any]]) -> str:
+    return "\n".join(str(entry.get("reason", "")) for entry in logs)

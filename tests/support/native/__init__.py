@@ -1,0 +1,1 @@
+"""Helpers that compare the C extension with the pure-Python implementation."""

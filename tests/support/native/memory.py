@@ -1,0 +1,12 @@
+"""Memory accounting of the C extension."""
+
+from __future__ import annotations
+
+from raftcache.cache.elements import free_dropped
+from raftcache.native import core
+
+
+def blocks() -> int:
+    while free_dropped(1000):
+        pass
+    return int(core.count_blocks())

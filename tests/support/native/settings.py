@@ -1,0 +1,8 @@
+"""Hypothesis settings for the tests of the C extension."""
+
+from __future__ import annotations
+
+import os
+
+EXAMPLES = int(os.environ.get("RAFTCACHE_EXAMPLES", "200"))
+"""Of each property."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of Raft groups and peer connections."""
