@@ -9,10 +9,11 @@ import urllib.request
 from importlib import resources
 
 from raftcache.cli.local_cluster import Cluster, Plan
-from raftcache.native import core
+from raftcache.native import ENABLED
 
-if core is None:
-    sys.exit("the parts in C are missing")
+if not ENABLED:
+    sys.exit("expected the C extension, but raftcache runs in pure Python")
+assert resources.files("raftcache.native").joinpath("_core.pyi").is_file()
 assert resources.files("raftcache.cli").joinpath("raftcache.service").is_file()
 os.chdir(tempfile.gettempdir())  # or the nodes would be those of the checkout
 with Cluster(Plan(port=0, memory=True)) as cluster:

@@ -30,7 +30,7 @@ COPY README.md LICENSE setup.py ./
 COPY raftcache raftcache
 # Scripts need Lua 5.1 alone of those that lupa has. Some wheels are mostly symbols for debuggers.
 RUN LDFLAGS=-s /opt/raftcache/bin/pip install --no-deps . \
-    && /opt/raftcache/bin/python -Ic 'import raftcache.native._core' \
+    && /opt/raftcache/bin/python -Ic 'import raftcache.native' \
     && rm /opt/raftcache/lib/python3*/site-packages/lupa/lua5[2-9]*.so \
         /opt/raftcache/lib/python3*/site-packages/lupa/luajit*.so \
     && find /opt/raftcache/lib/python3*/site-packages/aiohttp \

@@ -90,7 +90,7 @@ from raftcache.cluster.transactions import Transactions, as_one, each_of
 from raftcache.cluster.users import Parts, UserStore
 from raftcache.cluster.waits import Waits
 from raftcache.config import Settings, split_address
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.credentials import NodeCredentials
 from raftcache.raft.log import Log
@@ -193,7 +193,7 @@ class Node:
     @property
     def native(self) -> bool:
         """Whether the busiest parts are in C."""
-        return core is not None
+        return ENABLED
 
     # -- parts
 

@@ -65,8 +65,8 @@ class RaftcachePython(Raftcache):
     """raftcache without its parts in C."""
 
     name = "raftcache-python"
-    about = "the same in plain Python, as where there is no C compiler"
-    environment: ClassVar[Mapping[str, str]] = {"RAFTCACHE_CORE": "python"}
+    about = "the same in pure Python (RAFTCACHE_PURE_PYTHON=1)"
+    environment: ClassVar[Mapping[str, str]] = {"RAFTCACHE_PURE_PYTHON": "1"}
 
 
 class RaftcacheHttp(Raftcache):

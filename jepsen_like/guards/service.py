@@ -10,7 +10,7 @@ from raftcache.cache import Machine
 from raftcache.cache.refresh_leases import RefreshLease, RefreshLeases
 from raftcache.cache.scan import KeyIndex
 from raftcache.cache.store import Cache
-from raftcache.cache.table import Entry, Table
+from raftcache.cache.table import AnyTable, Entry
 from raftcache.cache.transaction import Transaction
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.clock import ClusterClock
@@ -91,7 +91,7 @@ def _as_before(self: Transaction, watched: Sequence[tuple[bytes, int]]) -> bool:
 
 
 def _same_version(
-    self: RefreshLeases, lease: RefreshLease, table: Table, key: bytes, version: int
+    self: RefreshLeases, lease: RefreshLease, table: AnyTable, key: bytes, version: int
 ) -> bool:
     return lease.replaces == version
 

@@ -138,8 +138,7 @@ def small_knobs(seed: int, share: float) -> Iterator[None]:
             setattr(module, limit, value)
 
         def turn_native(limit: str, value: int) -> None:
-            if core is not None:
-                usual.callback(core.set_knob, limit, core.set_knob(limit, value))
+            usual.callback(core.set_knob, limit, core.set_knob(limit, value))
 
         for name, limits in KNOBS.items():
             for limit, small in limits.items():

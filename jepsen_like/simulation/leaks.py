@@ -341,4 +341,4 @@ class NativeMemory:
 def _blocks() -> int:
     while free_dropped(1000):
         pass
-    return 0 if core is None else int(core.count_blocks())
+    return core.count_blocks()

@@ -44,8 +44,7 @@ class Collection:
         cls.name, cls.number, cls.queue = name, number, queue
         if TYPES.setdefault(number, cls) is not cls:
             raise ValueError(f"{name} has the number of {TYPES[number].name}, {number}")
-        if core is not None:
-            core.declare_collection(cls, number, queue, [vars(cls)[each] for each in cls.__slots__])
+        core.declare_collection(cls, number, queue, [vars(cls)[each] for each in cls.__slots__])
 
     def __init__(self) -> None:
         for slot in self.__slots__:
@@ -115,7 +114,7 @@ class Collection:
     def move_to_python(self) -> None:
         """Replace parts that are in C by equal ones in Python. Its copies will have such, too."""
         for slot, part in zip(self.__slots__, self.parts, strict=True):
-            if type(part) is not PythonElements:
+            if not isinstance(part, PythonElements):
                 plain = PythonElements()
                 plain.extend(part.keys(), part.values())
                 setattr(self, slot, plain)

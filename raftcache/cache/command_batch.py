@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -32,7 +32,7 @@ from raftcache.cache.ops import (
     decode_command,
     encode_command,
 )
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 LIGHT: Final = frozenset((Get, Set, Delete, Incr, Expire))
 """Operations that change one short value at most. Others may make more work (``cache.work``)."""
@@ -41,22 +41,21 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_asked: Final = msgspec.msgpack.Decoder(list[Read | Write]).decode
 _decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode
 
-if core is not None:
-    core.set_operations(
-        _encode,
-        Get,
-        ReadUnchanged,
-        Query,
-        LIGHT,
-        msgspec.msgpack.Decoder(Op).decode,
-        msgspec.msgpack.Decoder(Read | Write).decode,
-        Result,
-        tuple(Status),
-        msgspec.msgpack.Decoder(Result).decode,
-    )
+core.set_operations(
+    _encode,
+    Get,
+    ReadUnchanged,
+    Query,
+    LIGHT,
+    msgspec.msgpack.Decoder(Op).decode,
+    msgspec.msgpack.Decoder(Read | Write).decode,
+    Result,
+    tuple(Status),
+    msgspec.msgpack.Decoder(Result).decode,
+)
 
 
-class CommandBatch(list[Any]):
+class PythonCommandBatch(list[Op]):
     """Operations, in order."""
 
     @property
@@ -86,7 +85,7 @@ class CommandBatch(list[Any]):
         return _encode(self)
 
 
-class Results(list[Result]):
+class PythonResults(list[Result]):
     """The result of each operation of a batch, in order."""
 
     @property
@@ -104,6 +103,14 @@ class Results(list[Result]):
         return _encode(self)
 
 
+if TYPE_CHECKING or ENABLED:  # check callers against the C classes, which have fewer methods
+    CommandBatch = core.CommandBatch
+    Results = core.Results
+else:
+    CommandBatch = PythonCommandBatch
+    Results = PythonResults
+
+
 def _size_of(results: Iterable[Result]) -> int:
     size = 0
     for result in results:
@@ -119,7 +126,7 @@ def weight_of(results: Iterable[Result]) -> int:
     return results.size if isinstance(results, Results) else _size_of(results)
 
 
-def decode_commands(data: bytes) -> CommandBatch:
+def decode_commands(data: bytes, /) -> CommandBatch:
     """Inverse of ``CommandBatch.encode``. ``ValueError``: the data are something else."""
     try:
         return CommandBatch(_decode_asked(data))
@@ -127,7 +134,7 @@ def decode_commands(data: bytes) -> CommandBatch:
         raise ValueError(str(error)) from None
 
 
-def decode_results(data: bytes) -> Results:
+def decode_results(data: bytes, /) -> Results:
     """Inverse of ``Results.encode``. ``ValueError``: the data are something else."""
     try:
         return Results(_decode_results(data))
@@ -140,7 +147,7 @@ EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int]
 
 
 def encode_entry(
-    now_ms: int, touched: tuple[bytes, ...], batches: list[CommandBatch], epoch_ms: int
+    now_ms: int, touched: tuple[bytes, ...], batches: list[CommandBatch], epoch_ms: int, /
 ) -> bytes:
     """The log entry (``LogCommand``) with all operations of these batches."""
     ops = tuple(chain.from_iterable(batches))
@@ -152,17 +159,16 @@ def decode_entry(
 ) -> EntryFields | None:
     """The fields of a log entry; ``None`` if the bytes are none. ``batches``: those that it was
     made of, where they are known."""
-    if core is not None:
-        entry: EntryFields | None = core.decode_entry(payload, batches)
-        if entry is not None:
-            return entry
+    entry = core.decode_entry(payload, batches)
+    if entry is not None:
+        return entry
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         command = decode_command(payload)
         return command.now_ms, command.touched, CommandBatch(command.operations()), command.epoch_ms
     return None
 
 
-if core is not None and not TYPE_CHECKING:
-    CommandBatch, Results = core.CommandBatch, core.Results
-    decode_commands, decode_results = core.decode_commands, core.decode_results
+if ENABLED:
+    decode_commands = core.decode_commands
+    decode_results = core.decode_results
     encode_entry = core.encode_entry

@@ -101,6 +101,8 @@ class Draft(Transaction):
     def __init__(self, source: Source, now_ms: int) -> None:
         cache = Cache(Table)
         cache.table.time_ms, cache.table.version = now_ms, _UNCOMMITTED
+        assert isinstance(cache.table, Table)
+        self._entries = cache.table.entries
         super().__init__(cache)
         self._source = source
         self.copied: dict[bytes, Copy] = {}
@@ -148,7 +150,7 @@ class Draft(Transaction):
             if copy.value is not None:
                 deadline = self.cache.time_ms + copy.ttl_ms if copy.ttl_ms >= 0 else 0
                 entry = Entry(copy.value, copy.version, deadline, copy.flags, copy.number)
-                self.cache.table.entries[key] = entry  # ``add`` would convert its elements
+                self._entries[key] = entry  # ``add`` would convert its elements
 
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
         self._use([key for key, _ in watched])
@@ -271,7 +273,7 @@ class Draft(Transaction):
         while len(self.copied) > to.copied:
             key, copy = self.copied.popitem()
             if copy.value is not None:
-                self.cache.table.entries.pop(key, None)
+                self._entries.pop(key, None)
 
     # -- for the log
 

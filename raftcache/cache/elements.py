@@ -18,7 +18,7 @@ from operator import attrgetter, itemgetter
 from sys import maxsize
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 Element = tuple[bytes, bytes]
 
@@ -81,7 +81,7 @@ def _collect(node: _Node, start: int, stop: int, into: list[Element]) -> None:
         start, stop = max(start - child.count, 0), stop - child.count
 
 
-class Elements:
+class PythonElements:
     """Pairs of bytes in an order. ``IndexError``: a rank is negative, or no element has it. Of a
     range of ranks, what is beyond the end is ignored."""
 
@@ -100,7 +100,7 @@ class Elements:
         """Bytes of all keys and values."""
         return self._root.size
 
-    def copy(self) -> Elements:
+    def copy(self) -> PythonElements:
         """The same elements; a change of either does not show in the other."""
         copy = type(self)()
         copy._root = self._root
@@ -207,15 +207,26 @@ class Elements:
         self._root, self.changed = root, True
 
 
+if TYPE_CHECKING or ENABLED:
+    Elements = core.Elements
+else:
+    Elements = PythonElements
+
+
 def walk(
-    elements: Elements, start: int = 0, stop: int | None = None, reverse: bool = False
+    elements: Elements | PythonElements,
+    start: int = 0,
+    stop: int | None = None,
+    reverse: bool = False,
 ) -> Iterator[Element]:
     """The elements of a range of ranks as they are now, taken in pieces when they are asked for."""
     stop = len(elements) if stop is None else min(stop, len(elements))
     return chain.from_iterable(_pieces(elements.copy(), start, stop, reverse))
 
 
-def _pieces(elements: Elements, start: int, stop: int, reverse: bool) -> Iterator[list[Element]]:
+def _pieces(
+    elements: Elements | PythonElements, start: int, stop: int, reverse: bool
+) -> Iterator[list[Element]]:
     length = 4  # most walks end early
     while start < stop:
         if reverse:
@@ -230,10 +241,4 @@ def _pieces(elements: Elements, start: int, stop: int, reverse: bool) -> Iterato
 def free_dropped(most: int) -> bool:
     """Free elements that nobody has any more, for as long as ``most`` entries of a table take.
     Returns whether some are left. Only C leaves any for later; its table does this in ``tidy``."""
-    return core is not None and bool(core.free_elements(most))
-
-
-PythonElements: Final = Elements
-"""The class above, also where ``Elements`` is the one in C."""
-if core is not None and not TYPE_CHECKING:
-    Elements = core.Elements
+    return core.free_elements(most)

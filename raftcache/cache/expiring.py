@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.cache.elements import Elements
-from raftcache.cache.table import Entry, Table
+from raftcache.cache.table import AnyTable, Entry
 
 _TIME_BYTES: Final = 8
 _CHECKED: Final = (0x9E3779B1, 0x85EBCA6B)
@@ -27,7 +27,7 @@ class Expiring:
         self.items = Elements()
         """Keys are a time, then the key of an entry."""
 
-    def add(self, table: Table, key: bytes, at_ms: int) -> None:
+    def add(self, table: AnyTable, key: bytes, at_ms: int) -> None:
         """Note that the entry of ``key`` has been stored, whose next member expires then."""
         items = self.items
         if items.put(at_ms.to_bytes(_TIME_BYTES) + key) is None:
@@ -40,7 +40,7 @@ class Expiring:
         """The earliest time; ``None``: there is no item."""
         return int.from_bytes(self.items.at(0)[0][:_TIME_BYTES]) if self.items else None
 
-    def take_due(self, table: Table, now_ms: int) -> Iterator[tuple[bytes, Entry | None]]:
+    def take_due(self, table: AnyTable, now_ms: int) -> Iterator[tuple[bytes, Entry | None]]:
         """Remove the items whose time has come, one at each step: its key, and the entry unless the
         item is outdated."""
         while (at_ms := self.next_ms()) is not None and at_ms <= now_ms:
@@ -49,7 +49,7 @@ class Expiring:
             yield item[_TIME_BYTES:], _entry_of(table, item)
 
 
-def _entry_of(table: Table, item: bytes) -> Entry | None:
+def _entry_of(table: AnyTable, item: bytes) -> Entry | None:
     entry = table.get(item[_TIME_BYTES:])
     if entry is None or type(entry.value) is bytes:
         return None

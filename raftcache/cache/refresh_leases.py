@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import mmh3
 
 from raftcache.cache.ops import MAX_TTL_MS, Result, Status, TakeRefreshLease
-from raftcache.cache.table import Table
+from raftcache.cache.table import AnyTable
 
 MAX_LEASES: Final = 16_384
 """Most leases at a time, of about 300 bytes each. The oldest one goes first."""
@@ -43,7 +43,7 @@ class RefreshLeases:
     def __init__(self) -> None:
         self.table: dict[bytes, RefreshLease] = {}
 
-    def take(self, table: Table, op: TakeRefreshLease) -> Result:
+    def take(self, table: AnyTable, op: TakeRefreshLease) -> Result:
         """``CREATED``: the client has the lease. ``PRECONDITION_FAILED``: another one has it, or
         the key has changed since the client has read it."""
         if not 0 < op.ttl_ms <= MAX_TTL_MS:
@@ -65,7 +65,7 @@ class RefreshLeases:
         self.table[name] = RefreshLease(now_ms + op.ttl_ms, version, table.version)
         return Result(Status.CREATED)
 
-    def is_for(self, lease: RefreshLease, table: Table, key: bytes, version: int) -> bool:
+    def is_for(self, lease: RefreshLease, table: AnyTable, key: bytes, version: int) -> bool:
         """Whether a lease is for the present version of a key, or for its present absence."""
         return lease.replaces == version and (version > 0 or table.removed(key) <= lease.since)
 

@@ -21,7 +21,7 @@ import mmh3
 from raftcache.cache import hash_slots
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.glob import glob
-from raftcache.cache.table import Table
+from raftcache.cache.table import AnyTable
 
 HASH_BITS: Final = 51
 _BUCKET_BITS: Final = 10
@@ -42,7 +42,7 @@ class KeyIndex:
     """All keys of ``table`` in the order of iteration. Exhaust ``steps`` before each ``page``.
     Removed keys stay in the index, and are left out of pages."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: AnyTable) -> None:
         self._table = table
         self._buckets: list[list[bytes]] = [[] for _ in range(1 << _BUCKET_BITS)]
         """Keys, each behind its place in ``_PLACE_BYTES``. Tuples would take three times as much

@@ -59,7 +59,7 @@ from raftcache.cache.participant import Participant, PreparedTransaction
 from raftcache.cache.refresh_leases import RefreshLease
 from raftcache.cache.sessions import Record, Sessions
 from raftcache.cache.store import Cache, Rule
-from raftcache.cache.table import BEST, OLDER, WAITING, Table, entries_in
+from raftcache.cache.table import BEST, OLDER, WAITING, AnyTable, entries_in
 from raftcache.runtime.checksums import crc32
 
 MAGIC: Final = b"raftcache\n"
@@ -262,7 +262,7 @@ class Reader:
     state machine accepts settings."""
 
     def __init__(
-        self, valid_settings: Callable[[Configure], bool], table_type: type[Table] = BEST
+        self, valid_settings: Callable[[Configure], bool], table_type: type[AnyTable] = BEST
     ) -> None:
         self._valid_settings = valid_settings
         self._begun = self._ended = False

@@ -51,7 +51,7 @@ from raftcache.cache.replies import LongReplies
 from raftcache.cache.sessions import Sessions, fingerprint
 from raftcache.cache.store import COUNTERS, Cache
 from raftcache.cache.strings import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
-from raftcache.cache.table import BEST, Entry, Table, size_of
+from raftcache.cache.table import BEST, AnyTable, Entry, Table, size_of
 from raftcache.cache.transaction import Transaction, run_atomic
 
 MAX_TIME_MS: Final = 2**62
@@ -90,7 +90,7 @@ class Uses(Protocol):
         """Number of keys that may be noted now."""
         ...
 
-    def note(self, table: Table, key: bytes) -> None:
+    def note(self, table: AnyTable, key: bytes) -> None:
         """``key`` was read."""
         ...
 
@@ -118,7 +118,9 @@ class Stats(NamedTuple):
 class Machine:
     """The state machine of one group. Not thread-safe."""
 
-    def __init__(self, state: snapshot.State | None = None, table_type: type[Table] = BEST) -> None:
+    def __init__(
+        self, state: snapshot.State | None = None, table_type: type[AnyTable] = BEST
+    ) -> None:
         """``state`` comes from a snapshot. Without it the cache is empty and has no limits."""
         if state is None:
             settings = Configure(
@@ -511,7 +513,7 @@ class Restoring:
     """Builds a machine from the pieces of a snapshot as they arrive. May be used in another thread.
     Both methods raise ``SnapshotError``, a ``ValueError``, when the data are invalid."""
 
-    def __init__(self, table_type: type[Table] = BEST) -> None:
+    def __init__(self, table_type: type[AnyTable] = BEST) -> None:
         self._reader = snapshot.Reader(valid_settings, table_type)
 
     def add(self, data: bytes) -> None:

@@ -26,7 +26,7 @@ from raftcache.cache.hashing import hash_of
 from raftcache.cache.ops import Configure, Result, Status
 from raftcache.cache.refresh_leases import RefreshLeases
 from raftcache.cache.scan import KeyIndex
-from raftcache.cache.table import BEST, MAX_KEY_BYTES, Edit, Entry, Table, rows, size_of
+from raftcache.cache.table import BEST, MAX_KEY_BYTES, AnyTable, Edit, Entry, rows, size_of
 from raftcache.runtime.levels import LEVEL
 
 Rule = tuple[str, tuple[bytes, ...]]
@@ -71,7 +71,7 @@ class Cache:
     """The entries of a group. The state machine sets ``epoch_ms``, and the table's ``time_ms`` and
     ``version``."""
 
-    def __init__(self, table_type: type[Table] = BEST) -> None:
+    def __init__(self, table_type: type[AnyTable] = BEST) -> None:
         self.table = table_type("lru", Ghosts())
         self.table.entry_bytes = ENTRY_BYTES
         self.rule: Rule = ("lru", ())
@@ -248,7 +248,7 @@ class Cache:
         self.expiring = Expiring()
         self.refresh_leases = RefreshLeases()
 
-    def _empty(self, policy: str) -> Table:
+    def _empty(self, policy: str) -> AnyTable:
         """A new table that goes on counting where the present one stands."""
         old, new = self.table, type(self.table)(policy, Ghosts())
         for name in CARRIED_OVER:

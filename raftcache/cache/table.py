@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
 from io import BytesIO
 from itertools import chain, islice, repeat
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcache.cache.collection import Value, length_of
 from raftcache.cache.databases import database_of
 from raftcache.cache.eviction import ORDERS, Ghosts, Queue
 from raftcache.cache.hashing import hash_of
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 MAX_KEY_BYTES: Final = 65_535
 REMOVAL_CELLS: Final = 4096
@@ -554,6 +554,14 @@ class Table:
             heappush(self._deadlines, (entry.deadline, key))
 
 
+if TYPE_CHECKING:
+    # Both implementations can be in use in one process, so callers are checked against both.
+    AnyTable = Table | core.Table
+    AnyFrozen = Frozen | core.Frozen
+else:
+    AnyTable, AnyFrozen = Table, Frozen
+
+
 def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
     """The keys, entries and marks in some columns. ``ValueError``: they differ in length."""
     keys, values, versions, deadlines, marks, *others = columns
@@ -563,12 +571,12 @@ def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
         yield key, Entry(value, version, deadline, flags.get(at, 0), dates.get(at, 0)), mark
 
 
-def rows(table: Table) -> Iterator[tuple[bytes, Entry]]:
+def rows(table: AnyTable) -> Iterator[tuple[bytes, Entry]]:
     """Entries that may be evicted, in the order of the policy, then the others."""
     return rows_in(table.freeze())
 
 
-def rows_in(frozen: Frozen) -> Iterator[tuple[bytes, Entry]]:
+def rows_in(frozen: AnyFrozen) -> Iterator[tuple[bytes, Entry]]:
     """``rows`` of a table as it was."""
     for kept in (False, True):
         while (columns := frozen.read(kept, 1024, 2**20))[0]:
@@ -576,5 +584,5 @@ def rows_in(frozen: Frozen) -> Iterator[tuple[bytes, Entry]]:
                 yield key, entry
 
 
-BEST: Final[type[Table]] = Table if core is None else core.Table
+BEST: Final[type[AnyTable]] = core.Table if ENABLED else Table
 """The table in C, if there is one."""

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 def _version(asked: bool) -> None:
     if asked:
         from raftcache import __version__
-        from raftcache.native import core
+        from raftcache.native import ENABLED
 
-        print(f"raftcache {__version__}{' (plain Python)' if core is None else ''}")
+        print(f"raftcache {__version__}{'' if ENABLED else ' (pure Python)'}")
         sys.exit()
 
 

@@ -17,7 +17,7 @@ import structlog
 from raftcache.cli.systemd import Notifier
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from raftcache.node import Node, OtherGroupsError
 from raftcache.runtime.addresses import why_not
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
@@ -26,8 +26,8 @@ from raftcache.server.front_ends import FrontEnds
 
 OWN_NAMES_S: Final = 60.0
 """Longest wait of a starting node for its own name to exist."""
-NO_COMPILER: Final = "install gcc and Python's headers (python3-dev), then raftcache again"
-"""Advice where the parts in C were not built."""
+ENABLE_EXTENSION: Final = "unset RAFTCACHE_PURE_PYTHON; reinstall if it was set during installation"
+"""The remedy that a node in pure Python logs."""
 
 _log = structlog.get_logger()
 
@@ -66,7 +66,7 @@ async def run(settings: Settings) -> None:
 
 
 async def _run(settings: Settings) -> None:
-    runtime = AsyncioRuntime(writer=None if core is None else core.BlockWriter())
+    runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
     node = Node(settings, runtime)
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     huge_pages = HugePages(runtime)
@@ -90,7 +90,7 @@ async def _run(settings: Settings) -> None:
         await front_ends.start()
         _log.info("serving", http=settings.binds("http")[0].address, groups=sorted(node.replicas))
         if not node.native:
-            _log.warning("in plain Python, several times slower", remedy=NO_COMPILER)
+            _log.warning("running in pure Python, several times slower", remedy=ENABLE_EXTENSION)
         gc.freeze()
         if settings.huge_pages:
             huge_pages.start()

@@ -22,7 +22,7 @@ from raftcache.cache.events import EVENTS_LEVEL
 from raftcache.cache.ops import Configure, Get, Result, Status
 from raftcache.cache.replies import with_replies
 from raftcache.cache.state_machine import EPOCH_SLACK_MS, reconfigured
-from raftcache.cache.table import BEST, Table
+from raftcache.cache.table import BEST, AnyTable
 from raftcache.cache.work import ENTRY_WORK, Work
 from raftcache.cluster.batches import LARGE_BYTES, Batch, part_of
 from raftcache.cluster.lock_table import LockTable
@@ -80,7 +80,7 @@ class ReplicaOptions(NamedTuple):
     """Most log entries that are proposed and not applied yet."""
     large_bytes: int = LARGE_BYTES
     """A batch with more bytes of keys and values counts as large."""
-    table_type: type[Table] = BEST
+    table_type: type[AnyTable] = BEST
     """The table of entries: that of ``native`` if it is there."""
     max_answer_bytes: int = 32 * 1024 * 1024
     """Longest reply to a read of a collection."""

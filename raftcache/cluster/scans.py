@@ -97,7 +97,9 @@ class Scans:
     ) -> None:
         """Compare keys while the turn of the event loop has time, and the rest in the next ones."""
         cache, turn = self._machine().cache, self._runtime.turn
-        kind = batch.ops[0].kind.decode("latin-1")
+        op = batch.ops[0]
+        assert isinstance(op, Scan)
+        kind = op.kind.decode("latin-1")
         for number, key in enumerate(found, 1):
             entry = cache.table.get(key) if matches(key) else None
             if entry is not None and (not kind or kind == getattr(entry.value, "name", "string")):

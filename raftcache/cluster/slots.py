@@ -29,7 +29,7 @@ class SlotMap:
         """The slot that has a key."""
         self.table = _slot_table(groups)
         """The group of each slot."""
-        in_c = core is not None and groups <= core.MOST_GROUPS
+        in_c = groups <= core.MOST_GROUPS
         self.native = _packed(self.table, kept.patterns) if in_c else None
         """All of this for ``native/slots.h``, if that can be used."""
 
@@ -39,8 +39,7 @@ class SlotMap:
             return 0
         if self.native is None:
             return self.table[self.slot_of(key)]
-        group: int = core.group_of(key, self.native)
-        return group
+        return core.group_of(key, self.native)
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
         """The group of each key."""
@@ -48,8 +47,7 @@ class SlotMap:
             return [0] * len(keys)
         if self.native is None:
             return [self.table[self.slot_of(key)] for key in keys]
-        groups: list[int] = core.groups_of(keys, self.native)
-        return groups
+        return core.groups_of(keys, self.native)
 
     def ranges(self) -> tuple[tuple[int, int, int], ...]:
         """(first slot, last slot, group) in slot order, neighbours merged, all slots covered."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from raftcache.cache.table import Table
+from raftcache.cache.table import AnyTable
 
 MAX_WAITING: Final = 4096
 """Most touches that a node notes in one touch interval, in all its groups together. Also the most
@@ -87,7 +87,7 @@ class Recency:
         """Number of keys that may be noted now."""
         return max(0, min(self._bucket.tokens, MAX_WAITING - len(self.waiting)))
 
-    def note(self, table: Table, key: bytes) -> None:
+    def note(self, table: AnyTable, key: bytes) -> None:
         """``key`` was read. The caller also has to call ``age`` now and then."""
         if self.room and table.note_use(key, self.generation):
             self.add((key,))
@@ -99,7 +99,7 @@ class Recency:
         self._bucket.tokens -= len(keys)
         self.waiting.update(dict.fromkeys(keys))
 
-    def age(self, table: Table) -> None:
+    def age(self, table: AnyTable) -> None:
         """Begin a new generation when it is time, so that keys noted long ago are noted again."""
         now = self._now()
         self._bucket.refill(now)

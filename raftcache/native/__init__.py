@@ -1,8 +1,13 @@
 """The busiest parts of a node in C: the extension ``_core``.
 
-Python defines what they do, and does it where the extension was not built, for want of a C
-compiler, or with ``RAFTCACHE_CORE=python``. ``core`` is the extension, or ``None``.
+Only this module chooses between C and Python. The extension is required unless
+``RAFTCACHE_PURE_PYTHON=1`` is set, or was set during installation. ``ENABLED`` reports the choice.
+``core`` is the extension, typed by ``_core.pyi``, or ``_disabled`` in pure Python.
 
+The Python implementations define the behavior. They live in higher layers, where each module binds
+its public name once, at import time, according to ``ENABLED``.
+
+- ``installation``: the pure-Python opt-in and the source checksum, shared with ``setup.py``.
 - ``module.c``: functions and types as Python sees them; ``table_type.h``: the table.
 - ``table.h``: the entries of a group, and the eviction policies (``cache.table``,
   ``cache.eviction``).
@@ -36,13 +41,42 @@ compiler, or with ``RAFTCACHE_CORE=python``. ``core`` is the extension, or ``Non
 
 from __future__ import annotations
 
-import os
-from contextlib import suppress
 from importlib import import_module
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
 
-core: Any = None
-"""The extension, or ``None``."""
-if os.environ.get("RAFTCACHE_CORE") != "python":
-    with suppress(ImportError):
-        core = import_module("raftcache.native._core")
+from raftcache.native import installation
+
+__all__ = ["ENABLED", "core"]
+
+ENABLED: Final = not (
+    installation.pure_python_requested() or (installation.DIRECTORY / installation.MARKER).exists()
+)
+"""Whether this process uses the C extension."""
+
+
+def _load_extension() -> ModuleType:
+    """Import the extension. Raises ``ImportError`` if it is missing, broken or out of date."""
+    remedy = (
+        "Reinstall raftcache (in a checkout: pip install --editable .), or set"
+        f" {installation.OPT_IN}=1 to run in pure Python, which is several times slower."
+    )
+    try:
+        extension = import_module("raftcache.native._core")
+    except ImportError as error:
+        raise ImportError(f"cannot load the C extension of raftcache: {error}. {remedy}") from error
+    in_checkout = (installation.DIRECTORY.parents[1] / "setup.py").exists()
+    if in_checkout and getattr(extension, "SOURCE_CHECKSUM", 0) != installation.source_checksum():
+        raise ImportError(
+            "cannot load the C extension of raftcache: the C sources have changed since"
+            f" {extension.__file__} was built. {remedy}"
+        )
+    return extension
+
+
+if TYPE_CHECKING:
+    from raftcache.native import _core as core  # noqa: TID251
+elif ENABLED:
+    core = _load_extension()
+else:
+    from raftcache.native import _disabled as core

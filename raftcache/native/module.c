@@ -6,6 +6,11 @@
 #include "values.h"
 #include "writer.h"
 
+/* Defined by ``setup.py``. ``raftcache.native`` uses it to detect a stale build. */
+#ifndef SOURCE_CHECKSUM
+#define SOURCE_CHECKSUM 0
+#endif
+
 static PySequenceMethods callers_as_sequence = {.sq_length = (lenfunc)callers_length};
 
 static PyMemberDef callers_members[] = {
@@ -248,7 +253,8 @@ PyMODINIT_FUNC PyInit__core(void)
         && PyModule_AddObjectRef(module, "MEMCACHED_COMMANDS", memcached) == 0
         && (EntryType.tp_name != NULL || PyStructSequence_InitType2(&EntryType, &entry_description) == 0)
         && PyModule_AddObjectRef(module, "Entry", (PyObject *)&EntryType) == 0
-        && PyModule_AddIntConstant(module, "MOST_GROUPS", MOST_GROUPS) == 0;
+        && PyModule_AddIntConstant(module, "MOST_GROUPS", MOST_GROUPS) == 0
+        && PyModule_AddIntConstant(module, "SOURCE_CHECKSUM", SOURCE_CHECKSUM) == 0;
     Py_XDECREF(redis);
     Py_XDECREF(memcached);
     if (!good)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 SECONDS: Final = [base * 10**power for power in range(-4, 1) for base in (1.0, 2.5, 5.0)]
 """Bounds of latency histograms: 100 us to 5 s."""
@@ -134,6 +134,13 @@ class FrontEnd:
             self.seconds.setdefault(operation, Histogram(SECONDS)).observe(seconds, count)
 
 
+class ByteCounts(Protocol):
+    """Bytes received from and sent to clients."""
+
+    received_bytes: int
+    sent_bytes: int
+
+
 class Traffic:
     """The connections of one port, and what came and went on them."""
 
@@ -148,7 +155,7 @@ class Traffic:
         """Connections. They are rejected when ``max_clients`` are connected."""
         self.received_bytes = self.sent_bytes = 0
         """Bytes from and to clients."""
-        self.front: Any = None
+        self.front: ByteCounts | None = None
         """The port's ``native.Front``, which counts bytes, too; ``None`` if it has none."""
 
     def add_bytes(self) -> None:

@@ -70,7 +70,7 @@ class ClientConnection(Client):
 
     def __init__(self, server: Server[Any]) -> None:
         self.server = server
-        self.front = server.traffic.front
+        self.front = server.front
         context = server.context
         self.now, self._turn = context.service.now, context.service.turn
         self._memory = context.clients.memory

@@ -33,4 +33,4 @@ class ServerContext:
     def __post_init__(self) -> None:
         self.audit = Audit(self.service)
         groups = self.service.topology.groups
-        self.native = self.native and core is not None and groups <= core.MOST_GROUPS
+        self.native = self.native and groups <= core.MOST_GROUPS

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import SAME_DEADLINE_S
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from raftcache.runtime.turn import GATHER
 from raftcache.server.context import ServerContext
 
@@ -26,10 +26,10 @@ RETRY_WITHIN_S: Final = 0.05
 (``native/one_moment.h``)."""
 
 
-class Client:
-    """Has all commands go the way of Python. ``native.Client`` stands in for it."""
+class PythonClient:
+    """``Client`` in pure Python: passes all input to ``receive``."""
 
-    front: Any = None
+    front: core.Front | None = None
     protocol = REDIS
     heard = False
     """Commands were taken since this was last cleared."""
@@ -89,8 +89,10 @@ class Client:
         raise NotImplementedError
 
 
-if core is not None and not TYPE_CHECKING:
+if TYPE_CHECKING or ENABLED:
     Client = core.Client
+else:
+    Client = PythonClient
 
 
 class Front:
@@ -124,14 +126,14 @@ class Front:
         topology = self._service.topology
         self.native.led[group] = topology.leaders[group] == topology.node
 
-    def _submit(self, group: int, ops: CommandBatch, callers: Any) -> None:
+    def _submit(self, group: int, ops: CommandBatch, callers: core.Callers) -> None:
         """Have the operations of one turn done."""
         service = self._service
         now = service.now()
         finish = partial(self._finish, callers, now)
         service.submit_batch(group, ops, callers.hung_up, now + self._timeout_s, finish)
 
-    def _finish(self, callers: Any, started: float, results: Sequence[Result]) -> None:
+    def _finish(self, callers: core.Callers, started: float, results: Sequence[Result]) -> None:
         self.seconds = seconds = self._service.now() - started
         self.before_replies(callers)
         late = seconds > self._timeout_s - SAME_DEADLINE_S
@@ -139,7 +141,7 @@ class Front:
         for kind, count in self.native.finish(callers, results, may_retry, late):
             self.count(kind, count, seconds)
 
-    def before_replies(self, callers: Any) -> None:
+    def before_replies(self, callers: core.Callers) -> None:
         """Called before replies to ``callers`` are written."""
 
     def count(self, kind: int, count: int, seconds: float) -> None:

@@ -11,6 +11,7 @@ import socket
 import stat
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from raftcache.native import core
 from raftcache.runtime.counters import Traffic
 from raftcache.server.connection import ClientConnection
 from raftcache.server.context import ServerContext
@@ -32,12 +33,18 @@ class Server(Generic[C]):
         self.context, self.traffic = context, traffic
         self.connections: dict[C, None] = traffic.connections
         """Open connections, oldest first."""
+        self.front: core.Front | None = None
+        """The C fast path of this port, if it has one."""
         context.access.listeners.append(self._users_changed)
         self._empty = asyncio.Event()
         self._listeners: list[asyncio.Server] = []
         self._paths: list[str] = []
         """Those of Unix sockets."""
         self._sweeper: asyncio.TimerHandle | None = None
+
+    def use_front(self, front: core.Front) -> None:
+        """Send common commands through ``front``, and include its bytes in ``traffic``."""
+        self.front = self.traffic.front = front
 
     def connection(self) -> C:
         """The protocol object for a client that is about to connect."""

@@ -74,7 +74,7 @@ def test_the_image_adds_little_to_its_base(cluster: Cluster) -> None:
 
 
 def test_the_image_has_the_parts_in_c(cluster: Cluster) -> None:
-    assert "plain Python" not in cluster.exec("n1", "raftcache", "--version")
+    assert "pure Python" not in cluster.exec("n1", "raftcache", "--version")
 
 
 def test_exhaustive_a_node_is_healthy_when_clients_need_certificates(

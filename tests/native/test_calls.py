@@ -21,8 +21,6 @@ from raftcache.cache.table import Table
 from raftcache.native import core
 from tests.support.native.memory import blocks
 
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
-
 EPOCH_MS = 1_800_000_000_000
 USUAL = {
     "hset": "f v",

@@ -28,8 +28,6 @@ from tests.support.cache.strategies import keys, operations
 from tests.support.native.pure_python import in_python
 from tests.support.native.settings import EXAMPLES
 
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
-
 twin = in_python()
 unchanged = st.builds(
     ReadUnchanged, st.lists(keys, min_size=1, max_size=2).map(tuple), st.integers(0, 2**63 - 1)

@@ -16,8 +16,6 @@ from raftcache.cache.store import Cache
 from raftcache.native import core
 from tests.support.native.memory import blocks
 
-pytestmark = pytest.mark.skipif(core is None, reason="the parts in C were not built")
-
 SMALL = {"leaf_bytes": 48, "fanout": 4, "dropped_at_once": 0}
 
 

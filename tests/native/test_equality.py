@@ -32,8 +32,6 @@ from tests.support.cache.strategies import (
 from tests.support.native.log_entries import assert_applied_identically
 from tests.support.native.settings import EXAMPLES
 
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
-
 only_sets = logs(st.builds(Set, keys, values, ttls), max_ops=30)
 
 

@@ -5,11 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cluster import forwarder
-from raftcache.native import core
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
-
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 
 @pytest.mark.parametrize("native", [True, False])

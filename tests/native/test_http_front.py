@@ -12,13 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache.ops import Set
-from raftcache.native import core
 from raftcache.server.recaching import PLACEHOLDER, STALE
 from tests.support.native.http import answers, served, served_client
 from tests.support.native.settings import EXAMPLES
 from tests.support.server.transport import SlowReader, Transport
-
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 targets = st.sampled_from(
     [

@@ -11,12 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache.ops import Set
-from raftcache.native import core
 from raftcache.server.recaching import PLACEHOLDER, STALE
 from tests.support.native.memcached import CAS, Client, replies
 from tests.support.native.settings import EXAMPLES
-
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 STRANGE = ["k" * 251, "\0db1:a", "", "HTTP/1.1"]
 """Keys that are none, or may be something else."""

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.native import core
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
-
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 A, B, OTHER = "{b}a", "{a}b", "{b}other"
 """Keys of the groups 0, 1 and 0."""

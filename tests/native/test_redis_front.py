@@ -27,8 +27,6 @@ from tests.support.resp.simulated_client import front_end
 from tests.support.resp.wire import command
 from tests.support.server.transport import SlowReader, Transport
 
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
-
 names = st.sampled_from(["a", "b", "c", "{a}d", "", "k" * 30, "long" * 300])
 values = st.sampled_from(["", "1", "v" * 20, "\r\n$1\r\n", "x" * 9000, "x" * 70_000])
 numbers = st.sampled_from(["0", "1", "7", "100", "-3", "+1", "07", "x", "", str(2**63 - 1)])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -10,8 +9,6 @@ from raftcache.native import core
 from raftcache.server.resp.commands import bitop
 from raftcache.server.resp.rdb import payload
 from tests.support.native.settings import EXAMPLES
-
-pytestmark = pytest.mark.skipif(core is None, reason="there was no C compiler")
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

@@ -12,8 +12,6 @@ import pytest
 from raftcache.native import core
 from raftcache.runtime.effects import AsyncioRuntime
 
-pytestmark = pytest.mark.skipif(core is None, reason="the parts in C were not built")
-
 
 async def test_blocks_are_in_their_places_also_when_several_files_are_written(
     tmp_path: Path,

@@ -14,7 +14,7 @@ from jepsen_like.simulation.run import run
 from jepsen_like.simulation.setting_faults import AGREED, FIXED, VARIED
 from raftcache.cluster import transactions
 from raftcache.config import Settings
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 USUAL_LIFETIME_MS = transactions.LIFETIME_MS
 
@@ -57,7 +57,7 @@ def test_sessions_and_votes_grow_old_within_seconds() -> None:
     assert transactions.LIFETIME_MS == USUAL_LIFETIME_MS
 
 
-@pytest.mark.skipif(core is None, reason="the parts in C were not built")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_a_knob_in_c_cannot_be_turned_beyond_the_room_that_there_is() -> None:
     for name, value in (("chunk_slots", 501), ("least_slots", 5), ("most_operations", 0), ("x", 1)):
         with pytest.raises(ValueError, match="no knob"):

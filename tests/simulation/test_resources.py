@@ -20,7 +20,7 @@ from raftcache.cache.ops import Clear, Get, LogCommand, Set
 from raftcache.cache.work import ENTRY_WORK, Work
 from raftcache.cluster import replica
 from raftcache.cluster.router import Router
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from raftcache.node import Node
 from raftcache.server.clients import Clients
 
@@ -88,7 +88,7 @@ def test_a_file_that_stays_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "open left-N has" in leaks
 
 
-@pytest.mark.skipif(core is None, reason="the extension in C was not built")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_memory_that_c_does_not_free_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def lose(_: Node) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(CommandBatch([Get(b"key")])))
@@ -112,7 +112,7 @@ def test_an_index_that_is_built_at_once_is_found(monkeypatch: pytest.MonkeyPatch
     assert "keys put into the index" in found("too much work at once")
 
 
-@pytest.mark.skipif(core is None, reason="there was no C compiler")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_a_snapshot_that_could_not_be_stored_keeps_nothing_until_a_collection() -> None:
     cluster = Cluster(scheduler := Scheduler(1), 1, 1, durable_mode=True)
     cluster.in_python.clear()
@@ -132,7 +132,7 @@ def test_a_snapshot_that_could_not_be_stored_keeps_nothing_until_a_collection() 
         gc.enable()
 
 
-@pytest.mark.skipif(core is None, reason="there was no C compiler")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_a_table_that_is_freed_in_pieces_gives_back_its_deadlines() -> None:
     gc.collect()
     before, usual = core.count_blocks(), core.set_knob("returned_at_once", 1024)

@@ -28,7 +28,7 @@ from raftcache.cli.ca import Directory
 from raftcache.cli.ports import HOST, free_ports
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.node import Node
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
@@ -278,7 +278,7 @@ def test_a_revoked_client_is_disconnected_and_cannot_resume(secured: Secured) ->
 # -- a node in this process
 
 
-@pytest.mark.skipif(core is None, reason="the parts in C are not built")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 async def test_usual_requests_take_the_way_in_c_over_tls_and_unix_sockets(
     made: Directory, runtime: Any, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: Any
 ) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftcache.cache.ops import Result
+from raftcache.native import core
 from raftcache.runtime.counters import FrontEnd
 from raftcache.server.context import ServerContext
 from raftcache.server.front import Front
@@ -29,7 +30,7 @@ class HttpFront(Front):
         self.native.hosts = hosts.known
         self.native.traces = context.traces is not None
 
-    def before_replies(self, callers: Any) -> None:
+    def before_replies(self, callers: core.Callers) -> None:
         self.native.date = date_of(int(self._service.wall())).encode()
 
     def count(self, kind: int, count: int, seconds: float) -> None:

@@ -52,7 +52,7 @@ class HttpServer(Server[Connection]):
         self._hosts = hosts or Hosts()
         context.clients.make_room = self._shed
         if context.native:
-            self.traffic.front = HttpFront(context, self._hosts, counters).native
+            self.use_front(HttpFront(context, self._hosts, counters).native)
 
     @property
     def redis(self) -> RespServer:

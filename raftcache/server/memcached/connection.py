@@ -180,7 +180,7 @@ class Connection(ClientConnection):
     """One client."""
 
     front_commands = tuple(
-        "".join(counts_as([name.encode()])) for name, _ in (core.MEMCACHED_COMMANDS if core else ())
+        "".join(counts_as([name.encode()])) for name, _ in core.MEMCACHED_COMMANDS
     )
 
     def __init__(self, server: Server[Connection], backend: Backend) -> None:

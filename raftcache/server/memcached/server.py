@@ -17,7 +17,7 @@ class MemcachedServer(Server[Connection]):
         self.backend = Backend(context, metrics)
         super().__init__(context, self.backend.counters)
         if context.native:
-            self.traffic.front = MemcachedFront(context, self.backend).native
+            self.use_front(MemcachedFront(context, self.backend).native)
 
     def connection(self) -> Connection:
         return Connection(self, self.backend)

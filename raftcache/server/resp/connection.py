@@ -97,7 +97,7 @@ def _as_bytes(ask: Ask) -> Steps:
 @lru_cache(maxsize=256)
 def _denied_in_front(rules: tuple[str, ...]) -> int:
     """``Client.denied`` for these ``Selector.commands``."""
-    names, allows = () if core is None else core.REDIS_COMMANDS, Selector(rules).allows
+    names, allows = core.REDIS_COMMANDS, Selector(rules).allows
     return sum(1 << place for place, name in enumerate(names) if not allows(name))
 
 
@@ -285,6 +285,7 @@ class Connection(ClientConnection):
         command, session = TABLE.get(args[0].upper()), self.session
         if command is None or self._turn.over:
             return None
+        assert self.front is not None
         self.front.level = level = self._backend.level  # it may know the command from now on
         if command.level > level:
             return None

@@ -27,7 +27,7 @@ class RedisFront(Front):
         self.native.known_versions = self._service.known_versions
         self.native.leave_to_python = self._leave_to_python
 
-    def before_replies(self, callers: Any) -> None:
+    def before_replies(self, callers: core.Callers) -> None:
         self._backend.counters.routed += callers.routed
         log, seconds = self._backend.shared(SlowLog), self.seconds
         if seconds >= log.slower_than_s:

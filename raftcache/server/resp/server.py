@@ -29,7 +29,7 @@ class RespServer(Server[Connection]):
         self.backend.describe = describe
         context.service.local.on_run = self.backend.shared(Jobs).shipping.take
         if context.native:
-            self.counters.front = RedisFront(self.backend).native
+            self.use_front(RedisFront(self.backend).native)
 
     def connection(self) -> Connection:
         return Connection(self, self.backend)

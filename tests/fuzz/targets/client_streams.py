@@ -3,7 +3,7 @@ way in C or not."""
 
 from __future__ import annotations
 
-from raftcache.native import core
+from raftcache.native import ENABLED
 from tests.support.native import http, memcached
 from tests.support.native import resp as redis
 
@@ -13,7 +13,7 @@ MEMCACHED = (b"get", b"set", b"add", b"rep", b"cas", b"inc", b"tou", b"del")
 
 def run(data: bytes) -> None:
     """The first byte says where the rest is cut in two."""
-    if core is None or not data:
+    if not ENABLED or not data:
         return
     pieces = [(data[1:], data[0], True)]
     if data[1:4] in MEMCACHED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from tests.support.native.pure_python import in_python
 
 twin = in_python()
@@ -13,7 +13,7 @@ twin = in_python()
 
 def run(data: bytes) -> None:
     """See above."""
-    if core is None:
+    if not ENABLED:
         return
     for name in "decode_commands", "decode_results":
         given = decoded(core, name, data)

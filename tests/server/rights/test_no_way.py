@@ -11,7 +11,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.server.connection import ClientConnection
 from raftcache.server.http import batch
 from raftcache.server.http.connection import Connection as HttpConnection
@@ -263,7 +263,7 @@ _SUSPECTS: Final = ("get", "set", "copy", "sort", "publish", "psubscribe")
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_found(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if mistake.startswith("C: ") and core is None:
+    if mistake.startswith("C: ") and not ENABLED:
         pytest.skip("the parts in C were not built")
     plant, rights, port, way = MISTAKES[mistake]
     attempts = [Attempt(port, call, way, areas) for call in CALLS[port] for areas in ("ab", "ba")]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from jepsen_like.simulation.cluster import RESP_PORT
 from raftcache.cache.glob import as_regex, matches
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.server.resp.commands.command import TABLE
 from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -47,7 +47,7 @@ def test_a_user_without_rights_may_call_nothing(stage: Stage) -> None:
                 assert b"no permissions to run the '%b'" % name.replace(" ", "|").encode() in reply
 
 
-@pytest.mark.skipif(core is None, reason="the parts in C were not built")
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_restricted_users_stay_on_the_way_in_c(stage: Stage) -> None:
     app = user(stage, "~app:* %R~shared:* +@all -@dangerous -incr")
     usual = ("SET app:1 x", "GET app:1", "MGET app:1 shared:1", "MULTI", "DEL app:1", "EXEC")

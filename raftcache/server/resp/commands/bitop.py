@@ -11,7 +11,7 @@ from typing import Final
 from raftcache.cache.arguments import SYNTAX
 from raftcache.cache.draft import Draft
 from raftcache.cache.ops import Delete, Get, Set, Simple
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from raftcache.server.resp.commands.command import (
     MAX_NAMES,
     WRITE,
@@ -80,7 +80,7 @@ def combine_in_python(name: bytes, values: list[bytes]) -> bytes:
     return whole.to_bytes(size, "little")
 
 
-combine = combine_in_python if core is None else core.combine
+combine = core.combine if ENABLED else combine_in_python
 
 
 @_command("bitop", -4, WRITE, (2, -1, 1), most=MAX_NAMES, key_flags="OW update, RO access")

@@ -5,7 +5,7 @@ Bit 0 is the highest one of the first byte.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -13,7 +13,7 @@ from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.bits import read_integer
 from raftcache.cache.integers import parse_integer
 from raftcache.cache.ops import BitField, Bits, Change, Excess, Get, Result, Status
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 from raftcache.server.resp.commands.command import (
     ONE_KEY,
     READ,
@@ -171,7 +171,7 @@ def count_in_python(value: bytes, begin: int, end: int) -> int:
     return sum(int.from_bytes(piece).bit_count() for piece in pieces)
 
 
-_count: Callable[[bytes, int, int], int] = count_in_python if core is None else core.count_bits
+_count = core.count_bits if ENABLED else count_in_python
 
 
 def count_bits(value: bytes, first: int, after: int) -> int:

@@ -14,7 +14,7 @@ from raftcache import __version__
 from raftcache.cache.eviction import name_for_redis
 from raftcache.cluster.messages import Topic
 from raftcache.cluster.service import GroupStatus
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.runtime.counters import Histogram
 from raftcache.runtime.process import resident_bytes, system_bytes
 from raftcache.server.resp.backend import Backend
@@ -70,7 +70,7 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
         "Server": {
             "redis_version": REDIS_VERSION,
             "raftcache_version": __version__,
-            "raftcache_native": int(core is not None),
+            "raftcache_native": int(ENABLED),
             "redis_mode": "standalone",
             "os": f"{platform.system()} {platform.release()} {platform.machine()}",
             "arch_bits": 64 if sys.maxsize > 2**32 else 32,

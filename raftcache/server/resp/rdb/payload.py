@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftcache.cache.calls import MAX_COMMAND_ELEMENTS, too_many_elements
 from raftcache.cache.errors import RedisError
 from raftcache.cache.integers import parse_integer
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 FOOTER_BYTES: Final = 10
 STRING: Final = 0
@@ -64,8 +64,8 @@ def expand_in_python(data: bytes, size: int) -> bytes | None:
     return bytes(made) if len(made) == size else None
 
 
-crc64 = crc64_in_python if core is None else core.crc64
-expand = expand_in_python if core is None else core.expand
+crc64 = core.crc64 if ENABLED else crc64_in_python
+expand = core.expand if ENABLED else expand_in_python
 
 
 # -- writing

@@ -86,7 +86,9 @@ class Shipping:
 
     def take(self, batch: Batch) -> None:
         """Run the job of a ``Run``."""
-        backend, shipment = self._backend, _decode(batch.ops[0].value)
+        op = batch.ops[0]
+        assert isinstance(op, Run)
+        backend, shipment = self._backend, _decode(op.value)
         scripts = backend.shared(Scripts)
         if backend.level < 3:  # the sender has heard of the level, and this node will soon
             batch.end_attempt(Outcome.NOT_APPLIED)

@@ -1,0 +1,26 @@
+"""Facts about the installation that both ``setup.py`` and ``raftcache.native`` need.
+
+``setup.py`` runs this file before the package is importable, so it uses only the standard library.
+"""
+
+import os
+import zlib
+from pathlib import Path
+from typing import Final
+
+DIRECTORY: Final = Path(__file__).absolute().parent
+OPT_IN: Final = "RAFTCACHE_PURE_PYTHON"
+"""The environment variable that selects pure Python, at build time and at run time."""
+MARKER: Final = "PURE_PYTHON"
+"""The file that a pure-Python installation has in place of the extension."""
+
+
+def pure_python_requested() -> bool:
+    """Return whether the environment selects pure Python."""
+    return os.environ.get(OPT_IN) == "1"
+
+
+def source_checksum() -> int:
+    """Return a checksum of the C sources. It has 31 bits, to fit a C ``long`` everywhere."""
+    sources = sorted(DIRECTORY.rglob("*.[ch]"))
+    return zlib.crc32(b"".join(path.read_bytes() for path in sources)) >> 1
