@@ -1,10 +1,11 @@
-# Needs python3 (3.11 or later) and make; everything else goes into .venv.
+# Needs python3 (3.11 or later), make and a C compiler; everything else goes into .venv.
 
 VENV := .venv
 BIN := $(VENV)/bin
 PYTHON ?= python3
 LOG := $(VENV)/install.log
-NATIVE := $(wildcard raftcache/native/*.[ch])
+NATIVE := $(shell find raftcache/native -name '*.[ch]')
+PURE_MARKER := raftcache/native/PURE_PYTHON
 RELEASE := $(VENV)/release
 TRIED := $(VENV)/tried
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' raftcache/__init__.py)
@@ -49,6 +50,9 @@ lint: $(VENV)/installed-dev ## Check style and types
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
+ifneq ($(RAFTCACHE_PURE_PYTHON),1)
+	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
+endif
 	@$(BIN)/lint-imports --no-logo
 
 format: $(VENV)/installed-dev ## Put the code into its format
@@ -84,7 +88,7 @@ docs: $(VENV)/installed ## Write the tables of settings and of Redis's commands 
 	@$(BIN)/python -m tests.docs.redis_commands
 
 clean: ## Remove what make and the tools made
-	@rm -rf $(VENV) build dist *.egg-info raftcache/native/*.so .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	@rm -rf $(VENV) build dist *.egg-info raftcache/native/*.so $(PURE_MARKER) .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Debian keeps venv in a package of its own, without which `python3 -m venv` fails halfway.
@@ -103,27 +107,36 @@ $(VENV)/bin/python:
 	        echo '    sudo apt-get install python3-venv'; exit 1; \
 	    fi; }
 
-# The busiest parts of a node are in C. Without a compiler raftcache runs all the same, but slower.
+# The C extension needs a compiler and Python.h. RAFTCACHE_PURE_PYTHON=1 installs without it.
 $(VENV)/compiler: | $(VENV)/bin/python
-	@if command -v cc >/dev/null && $(BIN)/python -c 'import os, sys, sysconfig; \
+	@if command -v $(firstword $(CC)) >/dev/null && $(BIN)/python -c 'import os, sys, sysconfig; \
 	    sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'; then :; \
-	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	    echo 'Installing gcc and python3-dev ...'; \
-	    apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
-	        apt-get -qq -y install gcc libc6-dev python3-dev >/dev/null \
-	        || echo 'That failed: raftcache will run in plain Python, several times slower.'; \
+	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null \
+	    && echo 'Installing gcc and python3-dev ...' \
+	    && apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
+	        apt-get -qq -y install gcc libc6-dev python3-dev >/dev/null; then :; \
 	else \
-	    echo 'There is no C compiler, or no Python.h: raftcache will run in plain Python, several times'; \
-	    echo 'slower. To change that: sudo apt-get install gcc python3-dev && make clean'; \
+	    echo 'Cannot build the C extension: a C compiler or Python.h is missing. Install them:'; \
+	    echo '    sudo apt-get install gcc libc6-dev python3-dev'; \
+	    echo 'Or use pure Python, which is several times slower:'; \
+	    echo '    make $(MAKECMDGOALS) RAFTCACHE_PURE_PYTHON=1'; exit 1; \
 	fi
 	@touch $@
 
-$(VENV)/installed: pyproject.toml setup.py $(NATIVE) | $(VENV)/compiler
+ifneq ($(RAFTCACHE_PURE_PYTHON),1)
+$(VENV)/installed $(VENV)/installed-dev: | $(VENV)/compiler
+# Without the opt-in, replace a pure-Python installation: its tests would skip the extension.
+ifneq ($(wildcard $(PURE_MARKER)),)
+.PHONY: $(VENV)/installed $(VENV)/installed-dev
+endif
+endif
+
+$(VENV)/installed: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
 	@echo 'Installing raftcache into $(VENV) ...'
 	@$(call install,.)
 	@touch $@
 
-$(VENV)/installed-dev: pyproject.toml setup.py $(NATIVE) | $(VENV)/compiler
+$(VENV)/installed-dev: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
 	@echo 'Installing raftcache and what its tests need into $(VENV) ...'
 	@$(call install,'.[dev]')
 	@touch $(VENV)/installed $@
