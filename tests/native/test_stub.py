@@ -1,0 +1,19 @@
+"""Checks the part of ``_core.pyi`` that ``mypy.stubtest`` skips: instance attributes."""
+
+import ast
+
+from raftcache.native import core
+from raftcache.native.installation import DIRECTORY
+
+
+def test_stub_attributes_exist_in_the_extension() -> None:
+    stub = ast.parse((DIRECTORY / "_core.pyi").read_text())
+    declared = [
+        (kind.name, ast.unparse(member.target))
+        for kind in stub.body
+        if isinstance(kind, ast.ClassDef)
+        for member in kind.body
+        if isinstance(member, ast.AnnAssign)
+    ]
+    assert declared
+    assert not [(kind, name) for kind, name in declared if not hasattr(getattr(core, kind), name)]
