@@ -5,6 +5,7 @@ BIN := $(VENV)/bin
 PYTHON ?= python3
 LOG := $(VENV)/install.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
+C_FILES := $(shell find raftcache jepsen_like -name '*.[ch]')
 PURE_MARKER := raftcache/native/PURE_PYTHON
 RELEASE := $(VENV)/release
 TRIED := $(VENV)/tried
@@ -49,6 +50,7 @@ mutants: $(VENV)/installed ## Plant mistakes, and see whether the simulator conv
 lint: $(VENV)/installed-dev ## Check style and types
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
+	@$(BIN)/clang-format --dry-run --Werror $(C_FILES)
 	@$(BIN)/mypy
 ifneq ($(RAFTCACHE_PURE_PYTHON),1)
 	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
@@ -58,6 +60,7 @@ endif
 format: $(VENV)/installed-dev ## Put the code into its format
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
+	@$(BIN)/clang-format -i $(C_FILES)
 
 bench: $(VENV)/installed-dev ## Measure speed and memory, and compare with what else is installed
 	@set -e; for name in compare everyday memory cluster_memory failover growth hit_ratio; do \

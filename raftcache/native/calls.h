@@ -491,6 +491,7 @@ typedef struct {
 } KnownCall;
 
 static const KnownCall CALLS[] = {
+    // clang-format off
     {"hset", 100, HASH_TYPE, ADDS, some_pairs, call_hset},
     {"hdel", 103, HASH_TYPE, REMOVES, some_words, call_hdel},
     {"hget", 106, HASH_TYPE, READS, one_word, call_hget},
@@ -503,6 +504,7 @@ static const KnownCall CALLS[] = {
     {"zadd", 250, ZSET_TYPE, ADDS, scored_members, call_zadd},
     {"zrem", 252, ZSET_TYPE, REMOVES, some_words, call_zrem},
     {"xadd", 330, STREAM_TYPE, ADDS, new_entry, call_xadd},
+    // clang-format on
 };
 #define KNOWN_CALLS (sizeof CALLS / sizeof *CALLS)
 

@@ -63,9 +63,10 @@ static int lengthen(Table *table, Entry *entry, size_t size)
 /* The object's bytes are about to change. */
 static inline void forget_hash(PyObject *object)
 {
+    PyBytesObject *bytes = (PyBytesObject *)object;
     _Py_COMP_DIAG_PUSH
     _Py_COMP_DIAG_IGNORE_DEPR_DECLS
-    ((PyBytesObject *)object)->ob_shash = -1;
+    bytes->ob_shash = -1;
     _Py_COMP_DIAG_POP
 }
 

@@ -15,6 +15,7 @@ static const struct {
     const char *name;
     uint8_t code, condition;
 } VERBS[] = {
+    // clang-format off
     {"get", GET, ALWAYS},
     {"gets", GET, ALWAYS},
     {"set", SET, ALWAYS},
@@ -24,6 +25,7 @@ static const struct {
     {"incr", INCR, IF_EXISTS},
     {"touch", EXPIRE, ALWAYS},
     {"delete", DELETE, ALWAYS},
+    // clang-format on
 };
 enum { WITH_VERSIONS = 1, MEMCACHED_COMMANDS = sizeof VERBS / sizeof *VERBS };
 /* ``WITH_VERSIONS``: the place of ``gets``. */

@@ -18,6 +18,7 @@ static const struct {
     int8_t number;
     /* What ``INCR`` and ``DECR`` add. */
 } KNOWN[] = {
+    // clang-format off
     {"get", GET, VALUE, NOTHING, 0},
     {"set", SET, DONE, TO_SET, 0},
     {"incr", INCR, NUMBER, NOTHING, 1},
@@ -52,6 +53,7 @@ static const struct {
     {"zadd", EXECUTE, CALLED, WORDS, 0},
     {"zrem", EXECUTE, CALLED, WORDS, 0},
     {"xadd", EXECUTE, CALLED, WORDS, 0},
+    // clang-format on
 };
 #define KNOWN_COMMANDS (sizeof KNOWN / sizeof *KNOWN)
 _Static_assert(KNOWN_COMMANDS <= 64, "each has a bit in Client.denied");
