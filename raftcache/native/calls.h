@@ -49,7 +49,8 @@ static Span key_behind(Call *call, const void *head, size_t length, Span member)
 {
     call->scratch.used = 0;
     return put_bytes(&call->scratch, head, length) && put_bytes(&call->scratch, member.data, member.length)
-        ? span_of(&call->scratch) : (Span){NULL, 0};
+        ? span_of(&call->scratch)
+        : (Span){NULL, 0};
 }
 
 /* ``members.placed``, as ``key_behind``. */

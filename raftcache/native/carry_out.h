@@ -82,8 +82,7 @@ static int has_room(Table *table, const Run *run, Span key, int64_t cost)
 
 /* Store an entry, and give the result. ``old``: whether there is one; ``UNKNOWN``: nobody has looked;
    ``growing``: it may need more memory than the old one, so there has to be room; ``number``: for the result. */
-static int store_entry(Table *table, const Run *run, Span key, Content *content, int old, int growing,
-                     int64_t number)
+static int store_entry(Table *table, const Run *run, Span key, Content *content, int old, int growing, int64_t number)
 {
     if (!fits(table, key, content->value.length))
         return add_status(run, TOO_LARGE);
@@ -94,8 +93,7 @@ static int store_entry(Table *table, const Run *run, Span key, Content *content,
     int created = store(table, key, content, stays(table, run, key, content->deadline), 0);
     if (old != UNKNOWN)
         created = created < 0 ? created : !old;
-    return created >= 0
-        && add_result(run, created ? CREATED : OK, content->version, ttl_ms, number);
+    return created >= 0 && add_result(run, created ? CREATED : OK, content->version, ttl_ms, number);
 }
 
 static void note_change(const Table *table, const Run *run, Span key)
@@ -441,8 +439,8 @@ static PyObject *table_read(Table *table, PyObject *args)
         Entry *entry = find(table, key);
         if (record->code == QUERY) {
             Call call;
-            if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms)
-                || has_copied_much(results) || !begin_call(&call, batch, record, entry))
+            if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms) || has_copied_much(results)
+                || !begin_call(&call, batch, record, entry))
                 break;
             table->hits += entry != NULL, table->misses += entry == NULL;
             good = end_call(&call, CALLS[record->call].carry_out(&call), results, entry == NULL ? 0 : entry->version)

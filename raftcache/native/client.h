@@ -186,7 +186,7 @@ static PyObject *text_of(const Client *client, uint32_t number)
         command--; /* the ``MULTI`` */
     }
     Py_ssize_t end = number + 1u < client->command_count ? client->commands[number + 1].at
-                                                        : PyBytes_GET_SIZE(client->sent);
+                                                         : PyBytes_GET_SIZE(client->sent);
     return PyBytes_FromStringAndSize(PyBytes_AS_STRING(client->sent) + command->at, end - command->at);
 }
 

@@ -13,8 +13,19 @@
 #include "calls.h"
 #include "results.h"
 
-enum { GET, SET, DELETE, INCR, EXPIRE, ATOMIC = 6, SET_MANY = 14, READ_UNCHANGED = 22, EXECUTE = 32, QUERY = 34,
-       OTHER = 255 };
+enum {
+    GET,
+    SET,
+    DELETE,
+    INCR,
+    EXPIRE,
+    ATOMIC = 6,
+    SET_MANY = 14,
+    READ_UNCHANGED = 22,
+    EXECUTE = 32,
+    QUERY = 34,
+    OTHER = 255
+};
 /* The numbers of the operations. */
 #define MOST_PARTS 1024
 /* Most parts (operations or pairs) of one operation that C carries out. */
@@ -164,8 +175,7 @@ static int put_single(Buffer *to, const Operation *op, Record *record)
     if (!put_binary(to, op->value))
         return 0;
     if (record != NULL)
-        record->value_at = (uint32_t)(to->used - op->value.length),
-        record->value_bytes = (uint32_t)op->value.length;
+        record->value_at = (uint32_t)(to->used - op->value.length), record->value_bytes = (uint32_t)op->value.length;
     return (fields < 4 || put_integer(to, (uint64_t)op->number)) && (fields < 5 || put_integer(to, op->flags))
         && (fields < 6 || put_condition(to, op));
 }
@@ -188,8 +198,12 @@ static int put_operation(CommandBatch *batch, const Operation *op)
     Record *record = add_record(batch);
     if (record == NULL)
         return 0;
-    *record = (Record){.code = op->code, .condition = op->condition, .flags = op->flags, .number = op->number,
-                       .version = op->version, .at = (uint32_t)to->used};
+    *record = (Record){.code = op->code,
+                       .condition = op->condition,
+                       .flags = op->flags,
+                       .number = op->number,
+                       .version = op->version,
+                       .at = (uint32_t)to->used};
     int good;
     if (op->code <= EXPIRE)
         good = put_single(to, op, record);
@@ -273,8 +287,7 @@ static int put_records(Buffer *to, const CommandBatch *batch)
     int good = 1;
     for (uint32_t at = 0; good && at < batch->count; at++) {
         const Record *record = &batch->records[at];
-        good = record->bytes ? put_bytes(to, begin_of(batch) + record->at, record->bytes)
-                             : put_whole(to, record->op);
+        good = record->bytes ? put_bytes(to, begin_of(batch) + record->at, record->bytes) : put_whole(to, record->op);
     }
     return good;
 }
@@ -376,8 +389,8 @@ static int take_arguments(Input *input, Record *record, uint64_t left, const uin
                 return 0;
             record->flags = (uint32_t)flags;
         }
-        return NEXT(take_condition(input, record)) && NEXT(take_byte(input, FALSE_))
-            && NEXT(take_byte(input, FALSE_)) && NEXT(take_byte(input, 0)) && left == 0;
+        return NEXT(take_condition(input, record)) && NEXT(take_byte(input, FALSE_)) && NEXT(take_byte(input, FALSE_))
+            && NEXT(take_byte(input, 0)) && left == 0;
     case DELETE:
         return NEXT(take_byte(input, NIL)) && NEXT(take_byte(input, FALSE_)) && left == 0;
     case INCR:
@@ -585,9 +598,9 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     Input input = {begin, begin + batch->source.len};
     uint64_t fields, now_ms, touches, records, epoch_ms = 0;
     Span key;
-    if (batch->source.len > UINT32_MAX || !take_array(&input, &fields) || fields != 6
-        || !take_integer(&input, &now_ms) || now_ms > INT64_MAX || !take_array(&input, &touches)
-        || touches > (uint64_t)batch->source.len || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
+    if (batch->source.len > UINT32_MAX || !take_array(&input, &fields) || fields != 6 || !take_integer(&input, &now_ms)
+        || now_ms > INT64_MAX || !take_array(&input, &touches) || touches > (uint64_t)batch->source.len
+        || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
         goto end;
     for (uint64_t at = 0; at < touches; at++) {
         PyObject *name = take_binary(&input, &key) ? as_bytes(key) : NULL;
@@ -612,8 +625,8 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
             goto end;
     }
     /* Entries of earlier releases have ``pairs`` and ``ttls``. */
-    if (take_byte(&input, 0x90) && take_byte(&input, 0x90) && take_integer(&input, &epoch_ms)
-        && epoch_ms <= INT64_MAX && input.at == input.end)
+    if (take_byte(&input, 0x90) && take_byte(&input, 0x90) && take_integer(&input, &epoch_ms) && epoch_ms <= INT64_MAX
+        && input.at == input.end)
         result = Py_BuildValue("KOOK", (unsigned long long)now_ms, touched, batch, (unsigned long long)epoch_ms);
 end:
     Py_XDECREF(touched);
@@ -637,8 +650,7 @@ static PyObject *batch_item(CommandBatch *batch, Py_ssize_t at)
     return Py_XNewRef(op_of(batch, &batch->records[at], decode_op));
 }
 
-static PySequenceMethods batch_as_sequence = {
-    .sq_length = (lenfunc)batch_length, .sq_item = (ssizeargfunc)batch_item};
+static PySequenceMethods batch_as_sequence = {.sq_length = (lenfunc)batch_length, .sq_item = (ssizeargfunc)batch_item};
 
 static PyObject *batch_size(CommandBatch *batch, void *unused)
 {

@@ -17,8 +17,7 @@ typedef struct {
 
 static inline int due_before(Due one, Due other)
 {
-    return one.deadline != other.deadline ? one.deadline < other.deadline
-                                          : expires_before(one.entry, other.entry);
+    return one.deadline != other.deadline ? one.deadline < other.deadline : expires_before(one.entry, other.entry);
 }
 
 static inline void due_at(Deadlines *deadlines, uint32_t place, Due due)

@@ -41,8 +41,7 @@ static PyObject *edited_copy(Entry *entry, PyObject *pieces, size_t size)
 /* Whether nobody else has the value: no reply, no snapshot. */
 static inline int owns_value(const Table *table, Entry *entry)
 {
-    return entry->is_object && Py_REFCNT(object_of(entry)) == 1
-        && reader_of(table->readings, entry) == NULL;
+    return entry->is_object && Py_REFCNT(object_of(entry)) == 1 && reader_of(table->readings, entry) == NULL;
 }
 
 /* Make a value that the table owns longer. False: no memory, and the entry is gone. */
@@ -91,7 +90,11 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
         if (made == NULL)
             return NULL;
         Content content = {
-            {(const uint8_t *)PyBytes_AS_STRING(made), size}, made, version, entry->deadline, date_of(entry),
+            {(const uint8_t *)PyBytes_AS_STRING(made), size},
+            made,
+            version,
+            entry->deadline,
+            date_of(entry),
             entry->flags,
         };
         int stored = store(table, key, &content, entry->kept, room_made);
@@ -99,8 +102,7 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
         return stored < 0 ? NULL : Py_NewRef(Py_None);
     }
     int64_t delta = (int64_t)size - entry->value_bytes;
-    if ((!room_made && !make_room_for(table, entry, delta))
-        || (delta != 0 && !lengthen(table, entry, size)))
+    if ((!room_made && !make_room_for(table, entry, delta)) || (delta != 0 && !lengthen(table, entry, size)))
         return NULL;
     note_changed(table, key);
     forget_hash(object_of(entry));

@@ -96,7 +96,8 @@ static PyObject *spliced(Elements *self, size_t start, size_t stop, const Elemen
 static PyObject *elements_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
     return takes(0, PyTuple_GET_SIZE(args) + (keywords == NULL ? 0 : PyDict_GET_SIZE(keywords)))
-        ? type->tp_alloc(type, 0) : NULL;
+        ? type->tp_alloc(type, 0)
+        : NULL;
 }
 
 static void elements_dealloc(Elements *self)

@@ -73,7 +73,7 @@ typedef struct {
     uint64_t received_bytes, sent_bytes;
 } Front;
 
-#define FRONT_OBJECTS (int)(sizeof ((Front *)NULL)->objects / sizeof(PyObject *))
+#define FRONT_OBJECTS (int)(sizeof((Front *)NULL)->objects / sizeof(PyObject *))
 
 static int callers_traverse(Callers *callers, visitproc visit, void *arg)
 {

@@ -36,8 +36,10 @@ static inline void sip_round(uint64_t v[4])
 static uint64_t sip_hash(const Seed *seed, const uint8_t *data, size_t length)
 {
     uint64_t v[4] = {
-        seed->k0 ^ 0x736f6d6570736575, seed->k1 ^ 0x646f72616e646f6d,
-        seed->k0 ^ 0x6c7967656e657261, seed->k1 ^ 0x7465646279746573,
+        seed->k0 ^ 0x736f6d6570736575,
+        seed->k1 ^ 0x646f72616e646f6d,
+        seed->k0 ^ 0x6c7967656e657261,
+        seed->k1 ^ 0x7465646279746573,
     };
     uint64_t last = (uint64_t)length << 56;
     for (; length >= 8; data += 8, length -= 8) {

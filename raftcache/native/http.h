@@ -14,8 +14,9 @@ static const char PREFIX[] = " /v1/keys/", VERSION[] = " HTTP/1.1\r\n";
 
 /* Fields that decide about the meaning of a request. All others are ignored, whatever their order. */
 static const char *const MEANINGFUL[] = {
-    "transfer-encoding", "expect", "if-match", "if-none-match", "idempotency-key", "content-encoding",
-    "content-range", "origin", "sec-fetch-site", "upgrade", "content-location", "etag", "max-forwards", "server",
+    "transfer-encoding", "expect",        "if-match",     "if-none-match",  "idempotency-key",
+    "content-encoding",  "content-range", "origin",       "sec-fetch-site", "upgrade",
+    "content-location",  "etag",          "max-forwards", "server",
 };
 
 /* Fields that are often sent, and may stand in a request once (RFC 9110, section 5.3). */
@@ -203,7 +204,8 @@ static int take_http(const Front *front, Input *input, Pipeline *pipeline)
     if ((!read && !take_text(input, "PUT", 3)) || !take_text(input, PREFIX, sizeof PREFIX - 1)
         || !take_key(input, &pipeline->keys, &op.key) || op.key.length == 0 || op.key.length > front->longest_key
         || !take_query(input, &op) || !take_text(input, VERSION, sizeof VERSION - 1)
-        || !take_fields(front, pipeline->client, input, &length) || pipeline->client->denied >> (read ? HTTP_GET : HTTP_PUT) & 1)
+        || !take_fields(front, pipeline->client, input, &length)
+        || pipeline->client->denied >> (read ? HTTP_GET : HTTP_PUT) & 1)
         return DECLINED;
     if (read ? length > 0 : length < 0 || (size_t)length > front->longest_value)
         return DECLINED;
@@ -239,8 +241,9 @@ static int put_http_reply(const Front *front, Command *command, const ResultAt *
         command->kind = created ? HTTP_CREATED : HTTP_PUT;
         return put_field(text, "\r\nETag: \"", answer->version, "\"\r\nContent-Length: 0\r\n\r\n") ? 1 : -1;
     }
-    int good = put_text(text, "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff"
-                              "\r\nCache-Control: no-cache")
+    int good = put_text(text,
+                        "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff"
+                        "\r\nCache-Control: no-cache")
         && put_field(text, "\r\nETag: \"", answer->version, "\"")
         && (answer->ttl_ms < 0 || put_field(text, "\r\nRaftcache-TTL-Ms: ", (uint64_t)answer->ttl_ms, ""))
         && (flags == 0 || put_field(text, "\r\nRaftcache-Flags: ", flags, ""))

@@ -56,7 +56,9 @@
 
 #define FIELD(name, usual, least, power) size_t name;
 #define USUAL(name, usual, least, power) usual,
-static struct { KNOBS(FIELD) } knobs = {KNOBS(USUAL)};
+static struct {
+    KNOBS(FIELD)
+} knobs = {KNOBS(USUAL)};
 #undef FIELD
 #undef USUAL
 

@@ -79,16 +79,15 @@ static PyTypeObject ClientType = {
 
 static PyObject *front_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"submit", "reply_of", "at_end_of_turn", "now", "group_of_slot", "groups", "longest_key",
-                            "longest_value", "longest_answer", NULL};
+    static char *names[] = {"submit",      "reply_of",      "at_end_of_turn", "now", "group_of_slot", "groups",
+                            "longest_key", "longest_value", "longest_answer", NULL};
     PyObject *submit, *reply_of, *at_end_of_turn, *now, *group_of_slot;
     unsigned int groups;
     Py_ssize_t longest_key, longest_value, longest_answer;
     if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOInnn", names, &submit, &reply_of, &at_end_of_turn, &now,
                                      &group_of_slot, &groups, &longest_key, &longest_value, &longest_answer))
         return NULL;
-    if (groups < 1 || groups > MOST_GROUPS
-        || (groups > 1 && !is_slot_map(group_of_slot))) {
+    if (groups < 1 || groups > MOST_GROUPS || (groups > 1 && !is_slot_map(group_of_slot))) {
         PyErr_SetString(PyExc_ValueError, "no table of slots");
         return NULL;
     }
@@ -190,8 +189,8 @@ static PyTypeObject FrontType = {
 
 static PyObject *set_operations(PyObject *module, PyObject *args)
 {
-    PyObject **places[] = {&encode, &get_type, &read_unchanged_type, &query_type, &light_types, &decode_op,
-                           &decode_asked, &result_type, &statuses, &decode_result};
+    PyObject **places[] = {&encode,    &get_type,     &read_unchanged_type, &query_type, &light_types,
+                           &decode_op, &decode_asked, &result_type,         &statuses,   &decode_result};
     enum { COUNT = sizeof places / sizeof *places };
     if (PyTuple_GET_SIZE(args) != COUNT || !PyFrozenSet_Check(PyTuple_GET_ITEM(args, 4))
         || !PyTuple_Check(PyTuple_GET_ITEM(args, 8)))
@@ -221,8 +220,7 @@ static PyMethodDef functions[] = {
 };
 
 static struct PyModuleDef definition = {
-    PyModuleDef_HEAD_INIT, "_core", "The busiest parts of a node in C.", -1, functions,
-    NULL, NULL, NULL, NULL,
+    PyModuleDef_HEAD_INIT, "_core", "The busiest parts of a node in C.", -1, functions, NULL, NULL, NULL, NULL,
 };
 
 PyMODINIT_FUNC PyInit__core(void)
@@ -235,8 +233,9 @@ PyMODINIT_FUNC PyInit__core(void)
         const char *name;
         PyTypeObject *type;
     } types[] = {
-        {"Table", &TableType}, {"CommandBatch", &CommandBatchType}, {"Results", &ResultsType},
-        {"Client", &ClientType}, {"Front", &FrontType}, {"BlockWriter", &BlockWriterType},
+        {"Table", &TableType},       {"CommandBatch", &CommandBatchType},
+        {"Results", &ResultsType},   {"Client", &ClientType},
+        {"Front", &FrontType},       {"BlockWriter", &BlockWriterType},
         {"Elements", &ElementsType},
     };
     PyObject *module = PyModule_Create(&definition), *redis = PyList_New(0), *memcached = PyList_New(0);

@@ -5,7 +5,7 @@
 #include "table.h"
 #include <structmember.h>
 
-#define FAST(function) (PyCFunction)(void (*)(void))function, METH_FASTCALL
+#define FAST(function) (PyCFunction)(void (*)(void)) function, METH_FASTCALL
 
 static PyTypeObject EntryType;
 
@@ -13,7 +13,10 @@ static PyStructSequence_Field entry_fields[] = {
     {"value", NULL}, {"version", NULL}, {"deadline", NULL}, {"flags", NULL}, {"date", NULL}, {NULL, NULL},
 };
 static PyStructSequence_Desc entry_description = {
-    "raftcache.native._core.Entry", "One entry, as ``cache.table.Entry``.", entry_fields, 5,
+    "raftcache.native._core.Entry",
+    "One entry, as ``cache.table.Entry``.",
+    entry_fields,
+    5,
 };
 
 static const char *const policies[] = {"lru", "lfu", "s3fifo", "random", "ttl"};
@@ -68,8 +71,7 @@ static int as_content(PyObject *object, Content *content)
     long long deadline, date;
     unsigned long long version;
     if (!PyTuple_Check(object)
-        || !PyArg_ParseTuple(object, "OKLIL", &content->object, &version, &deadline, &content->flags,
-                             &date)) {
+        || !PyArg_ParseTuple(object, "OKLIL", &content->object, &version, &deadline, &content->flags, &date)) {
         if (!PyErr_Occurred())
             PyErr_SetString(PyExc_TypeError, "an entry is a tuple");
         return 0;

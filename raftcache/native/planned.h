@@ -75,8 +75,8 @@ static int take_planned(const Front *front, Input *input, Pipeline *pipeline)
 static int put_planned_reply(const Front *front, const Client *client, const Command *command, Output *to)
 {
     PyObject *results = results_of(client, command);
-    PyObject *reply = results == NULL
-        ? NULL : PyObject_CallFunctionObjArgs(front->render, command->plan, results, NULL);
+    PyObject *reply = results == NULL ? NULL
+                                      : PyObject_CallFunctionObjArgs(front->render, command->plan, results, NULL);
     int good = reply != NULL;
     if (good && PyBytes_Check(reply))
         good = put_bytes(&to->text, PyBytes_AS_STRING(reply), (size_t)PyBytes_GET_SIZE(reply));

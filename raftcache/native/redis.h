@@ -9,8 +9,20 @@
 enum { VALUE, VALUES, LENGTH, DONE, NUMBER, COUNTED, MADE, SECONDS, MILLISECONDS, BEGUN, EXECUTED, CALLED };
 
 /* Kinds of arguments behind the key; ``NO_KEY``: there is none. */
-enum { NOTHING, NO_KEY, MORE_KEYS, PAIRS, TO_SET, TO_ADD, TO_SUBTRACT, EXPIRES_S, EXPIRES_MS, VALUE_AFTER_S,
-       VALUE_AFTER_MS, WORDS };
+enum {
+    NOTHING,
+    NO_KEY,
+    MORE_KEYS,
+    PAIRS,
+    TO_SET,
+    TO_ADD,
+    TO_SUBTRACT,
+    EXPIRES_S,
+    EXPIRES_MS,
+    VALUE_AFTER_S,
+    VALUE_AFTER_MS,
+    WORDS
+};
 
 static const struct {
     const char *name;

@@ -90,8 +90,7 @@ static Answer *add_to(Answers *answers, int status)
 static inline Span value_in(const Results *results, const Answer *answer)
 {
     if (answer->object != NULL)
-        return (Span){(const uint8_t *)PyBytes_AS_STRING(answer->object),
-                      (size_t)PyBytes_GET_SIZE(answer->object)};
+        return (Span){(const uint8_t *)PyBytes_AS_STRING(answer->object), (size_t)PyBytes_GET_SIZE(answer->object)};
     return (Span){(const uint8_t *)results->values.bytes + answer->value_at, answer->value_bytes};
 }
 
@@ -311,8 +310,12 @@ static int put_parts(Buffer *to, const Results *results, const Answer *answer)
 /* A result as MessagePack: its fields in their order, without defaults at the end. */
 static int put_answer(Buffer *to, const Results *results, const Answer *answer)
 {
-    uint64_t fields = answer->has_parts ? 7 : answer->number ? 6 : answer->flags ? 5
-        : answer->ttl_ms != -1 ? 4 : answer->has_value ? 3 : 2;
+    uint64_t fields = answer->has_parts ? 7
+        : answer->number                ? 6
+        : answer->flags                 ? 5
+        : answer->ttl_ms != -1          ? 4
+        : answer->has_value             ? 3
+                                        : 2;
     return put_array(to, fields) && put_integer(to, answer->status) && put_integer(to, answer->version)
         && (fields < 3 || (answer->has_value ? put_binary(to, value_in(results, answer)) : put_bytes(to, "\xc0", 1)))
         && (fields < 4 || put_signed(to, answer->ttl_ms)) && (fields < 5 || put_integer(to, answer->flags))
@@ -375,7 +378,8 @@ static PyObject *decode_results(PyObject *module, PyObject *source)
         results->size = size;
         input.at = start;
         PyObject *bytes = !PyErr_Occurred() && skip_value(&input, 0)
-            ? as_bytes((Span){start, (size_t)(input.at - start)}) : NULL;
+            ? as_bytes((Span){start, (size_t)(input.at - start)})
+            : NULL;
         PyObject *result = bytes == NULL ? NULL : PyObject_CallOneArg(decode_result, bytes);
         good = result != NULL && add_whole(results, result);
         Py_XDECREF(bytes);
@@ -389,10 +393,10 @@ static PyObject *decode_results(PyObject *module, PyObject *source)
     return NULL;
 }
 
-static PySequenceMethods results_as_sequence = {
-    .sq_length = (lenfunc)results_length, .sq_item = (ssizeargfunc)results_item};
-static PyMappingMethods results_as_mapping = {
-    .mp_length = (lenfunc)results_length, .mp_subscript = (binaryfunc)results_subscript};
+static PySequenceMethods results_as_sequence = {.sq_length = (lenfunc)results_length,
+                                                .sq_item = (ssizeargfunc)results_item};
+static PyMappingMethods results_as_mapping = {.mp_length = (lenfunc)results_length,
+                                              .mp_subscript = (binaryfunc)results_subscript};
 
 static PyMethodDef results_methods[] = {
     {"append", (PyCFunction)results_append, METH_O, NULL},

@@ -28,8 +28,8 @@ static int parse(const Front *front, PyObject *data, Pipeline *pipeline)
     while (input.at < input.end) {
         const uint8_t *begin = input.at;
         int taken = client->protocol == HTTP ? take_http(front, &input, pipeline)
-            : client->protocol == MEMCACHED ? take_memcached(front, &input, pipeline)
-                                            : take_redis(front, &input, pipeline);
+            : client->protocol == MEMCACHED  ? take_memcached(front, &input, pipeline)
+                                             : take_redis(front, &input, pipeline);
         if (taken == DECLINED && pipeline->one_moment)
             taken = CUT;
         if (taken == DECLINED && front->plan != Py_None && !pipeline->transaction) {
@@ -167,7 +167,9 @@ static int take_sent(Client *client, PyObject *data)
         } else
             PyErr_NoMemory();
         good = made && client->sent != NULL && (rest == 0 || note_kept(client)) && schedule(front)
-            && (!pipeline.one_moment || ask_unchanged(front, &pipeline)) && gather(front, client, &pipeline) ? 1 : -1;
+                && (!pipeline.one_moment || ask_unchanged(front, &pipeline)) && gather(front, client, &pipeline)
+            ? 1
+            : -1;
     }
     free_buffer(&pipeline.keys);
     Py_XDECREF(pipeline.plans);
@@ -280,7 +282,8 @@ static int put_unusual_reply(const Front *front, Client *client, uint32_t number
     const Command *command = &client->commands[number];
     PyObject *text = text_of(client, number), *results = results_of(client, command);
     PyObject *reply = text == NULL || results == NULL
-        ? NULL : PyObject_CallFunctionObjArgs(front->reply_of, client, text, results, NULL);
+        ? NULL
+        : PyObject_CallFunctionObjArgs(front->reply_of, client, text, results, NULL);
     int good = reply != NULL && PyBytes_Check(reply)
         && put_bytes(&to->text, PyBytes_AS_STRING(reply), (size_t)PyBytes_GET_SIZE(reply));
     Py_XDECREF(text);
@@ -338,7 +341,8 @@ static int put_error(const Front *front, const Command *command, const ResultAt 
 {
     const Answer *first = answer_at(places);
     PyObject *text = PyTuple_Check(front->errors) && first->status < PyTuple_GET_SIZE(front->errors)
-        ? PyTuple_GET_ITEM(front->errors, first->status) : Py_None;
+        ? PyTuple_GET_ITEM(front->errors, first->status)
+        : Py_None;
     if (!PyBytes_Check(text) || KNOWN[command->kind].reply == EXECUTED)
         return 0;
     for (uint16_t at = 1; at < command->count; at++)
@@ -362,8 +366,8 @@ static int reply(Front *front, Client *client, int may_retry, int late, uint32_t
             continue;
         }
         int ordinary = client->protocol == HTTP ? put_http_reply(front, command, places, &output)
-            : client->protocol == MEMCACHED ? put_memcached_reply(front, client, command, places, &output, counted)
-                                            : put_redis_reply(front, client, command, &output);
+            : client->protocol == MEMCACHED     ? put_memcached_reply(front, client, command, places, &output, counted)
+                                                : put_redis_reply(front, client, command, &output);
         int status = ordinary || client->protocol != REDIS ? 0 : put_error(front, command, places, &output);
         if (status > 0)
             counted[KNOWN_COMMANDS + status]++;

@@ -36,9 +36,8 @@ static uint16_t crc16(const uint8_t *data, Py_ssize_t length)
 {
     uint16_t crc = 0;
     for (; length >= STEP; data += STEP, length -= STEP)
-        crc = after[7][data[0] ^ crc >> 8] ^ after[6][data[1] ^ (crc & 255)] ^ after[5][data[2]]
-            ^ after[4][data[3]] ^ after[3][data[4]] ^ after[2][data[5]] ^ after[1][data[6]]
-            ^ after[0][data[7]];
+        crc = after[7][data[0] ^ crc >> 8] ^ after[6][data[1] ^ (crc & 255)] ^ after[5][data[2]] ^ after[4][data[3]]
+            ^ after[3][data[4]] ^ after[2][data[5]] ^ after[1][data[6]] ^ after[0][data[7]];
     for (; length > 0; data++, length--)
         crc = (uint16_t)(crc << 8 ^ after[0][crc >> 8 ^ *data]);
     return crc;

@@ -149,8 +149,7 @@ static PyObject *frozen_keys(Frozen *frozen, PyObject *argument)
     Entry *entry;
     int64_t mark;
     for (int kept = 0; kept < 2; kept++)
-        while (!PyErr_Occurred() && PyList_GET_SIZE(keys) < most
-               && (entry = frozen_next(frozen, kept, &mark)) != NULL)
+        while (!PyErr_Occurred() && PyList_GET_SIZE(keys) < most && (entry = frozen_next(frozen, kept, &mark)) != NULL)
             append(keys, key_as_bytes(entry));
     if (PyErr_Occurred())
         Py_CLEAR(keys);

@@ -102,8 +102,7 @@ static inline int64_t cost_of_queue(const Table *table, int number)
 /* ``Cache.fits`` */
 static inline int fits(const Table *table, Span key, size_t value_bytes)
 {
-    return key.length <= UINT16_MAX
-        && (table->budget == 0 || cost_for(table, key, value_bytes) <= table->budget);
+    return key.length <= UINT16_MAX && (table->budget == 0 || cost_for(table, key, value_bytes) <= table->budget);
 }
 
 static inline int has_expired(const Table *table, const Entry *entry)
@@ -214,8 +213,8 @@ static Entry *entry_number(Table *table, size_t place)
     while (table->chunk_count <= place / slots) {
         if (!HAS_ROOM(table->chunks, table->chunk_count, table->chunk_room))
             return NULL;
-        table->chunks[table->chunk_count] =
-            table->chunk_count ? table->chunks[table->chunk_count - 1]->next : table->queues[0].first;
+        table->chunks[table->chunk_count] = table->chunk_count ? table->chunks[table->chunk_count - 1]->next
+                                                               : table->queues[0].first;
         table->chunk_count++;
     }
     return entry_at(table->chunks[place / slots]->slots[place % slots]);
@@ -228,8 +227,8 @@ static Queue *queue_for_new(Table *table, Span key)
     case LFU:
         return lfu_queue(table, table->age + 1);
     case S3FIFO: {
-        PyObject *known = PyObject_CallMethod(
-            table->ghosts, "remove", "K", (unsigned long long)murmur_hash(key.data, key.length));
+        PyObject *known = PyObject_CallMethod(table->ghosts, "remove", "K",
+                                              (unsigned long long)murmur_hash(key.data, key.length));
         if (known == NULL)
             return NULL;
         int again = known == Py_True;
@@ -307,10 +306,9 @@ static Entry *victim_of_small(Table *table)
     while (small->live > 0) {
         Entry *entry = oldest(small);
         if (!entry->spared && mark_at(*slot_of(order, entry)) <= 1) {
-            PyObject *noted = PyObject_CallMethod(
-                table->ghosts, "add", "Kn",
-                (unsigned long long)murmur_hash(key_of(entry), entry->key_bytes),
-                (Py_ssize_t)evictable(table));
+            PyObject *noted = PyObject_CallMethod(table->ghosts, "add", "Kn",
+                                                  (unsigned long long)murmur_hash(key_of(entry), entry->key_bytes),
+                                                  (Py_ssize_t)evictable(table));
             Py_XDECREF(noted);
             return noted == NULL ? NULL : entry;
         }
@@ -461,7 +459,8 @@ static void note_event(Table *table, const char *name, Span key)
 {
     if (table->events == NULL || table->events == Py_None)
         return;
-    PyObject *event = Py_BuildValue("sN", name, PyBytes_FromStringAndSize((const char *)key.data, (Py_ssize_t)key.length));
+    PyObject *event = Py_BuildValue("sN", name,
+                                    PyBytes_FromStringAndSize((const char *)key.data, (Py_ssize_t)key.length));
     if (event == NULL || PyList_Append(table->events, event) < 0)
         PyErr_WriteUnraisable(NULL);
     Py_XDECREF(event);
@@ -578,8 +577,9 @@ static Entry *block_for(Table *table, Span key, const Content *content)
 static int join(Table *table, Entry *entry, int kept, int used)
 {
     Span key = key_in(entry);
-    Queue *queue = kept ? &table->queues[KEPT]
-        : used || table->policy >= RANDOM ? queue_for_new(table, key) : &table->queues[OLDER];
+    Queue *queue = kept                   ? &table->queues[KEPT]
+        : used || table->policy >= RANDOM ? queue_for_new(table, key)
+                                          : &table->queues[OLDER];
     if (queue == NULL)
         return 0;
     if (!reserve_due(&table->deadlines[table->turn][kept]) || !reserve_push(&table->order, queue))
@@ -629,8 +629,8 @@ static int make_room_sparing(Table *table, int64_t needed, const Span *keys, siz
 /* Whether the new content can be written over the old one. */
 static inline int same_shape(const Table *table, const Entry *entry, const Content *content)
 {
-    return entry->value_bytes == content->value.length && !entry->is_object && !entry->dated
-        && content->date == 0 && !content->is_collection && reader_of(table->readings, entry) == NULL;
+    return entry->value_bytes == content->value.length && !entry->is_object && !entry->dated && content->date == 0
+        && !content->is_collection && reader_of(table->readings, entry) == NULL;
 }
 
 static void expires_at(Table *table, Entry *entry, int64_t deadline)

@@ -22,8 +22,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     static char *names[] = {"policy", "ghosts", NULL};
     PyObject *name, *ghosts;
     int policy;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "UO", names, &name, &ghosts)
-        || (policy = as_policy(name)) < 0)
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "UO", names, &name, &ghosts) || (policy = as_policy(name)) < 0)
         return NULL;
     Table *table = (Table *)type->tp_alloc(type, 0);
     if (table == NULL)
@@ -34,8 +33,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->created = Py_NewRef(Py_None), table->evicted = Py_NewRef(Py_None);
     table->changed = Py_NewRef(Py_None), table->events = Py_NewRef(Py_None);
     Seed seed = {0, 0};
-    if ((knobs.secret_hashes && _PyOS_URandomNonblock(&seed, sizeof seed) < 0)
-        || !index_init(&table->index, seed)) {
+    if ((knobs.secret_hashes && _PyOS_URandomNonblock(&seed, sizeof seed) < 0) || !index_init(&table->index, seed)) {
         if (!PyErr_Occurred())
             PyErr_NoMemory();
         Py_DECREF(table);
@@ -509,7 +507,10 @@ static PyMemberDef table_members[] = {
 };
 
 #define COUNT(name, number) \
-    static PyObject *table_##name(Table *table, void *unused) { return PyLong_FromLongLong((long long)(number)); }
+    static PyObject *table_##name(Table *table, void *unused) \
+    { \
+        return PyLong_FromLongLong((long long)(number)); \
+    }
 
 COUNT(evictable, evictable(table))
 COUNT(kept, table->index.count - evictable(table))
@@ -580,8 +581,8 @@ static PyGetSetDef table_properties[] = {
     {NULL, NULL, NULL, NULL, NULL},
 };
 
-static PySequenceMethods table_as_sequence = {
-    .sq_length = (lenfunc)table_length, .sq_contains = (objobjproc)table_contains};
+static PySequenceMethods table_as_sequence = {.sq_length = (lenfunc)table_length,
+                                              .sq_contains = (objobjproc)table_contains};
 
 static PyTypeObject TableType = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Table",

@@ -67,14 +67,16 @@ static Found find_in(Transaction *transaction, Span key)
     if (entry->is_collection) /* it is only replaced or removed (``meets_collection``) */
         return (Found){1, {.version = entry->version}};
     PyObject *object = entry->is_object ? object_of(entry) : NULL;
-    return (Found){1, {
-        .value = {object != NULL ? (const uint8_t *)PyBytes_AS_STRING(object) : place_of_value(entry), entry->value_bytes},
-        .object = object,
-        .version = entry->version,
-        .deadline = entry->deadline,
-        .date = date_of(entry),
-        .flags = entry->flags,
-    }};
+    return (Found){1,
+                   {
+                       .value = {object != NULL ? (const uint8_t *)PyBytes_AS_STRING(object) : place_of_value(entry),
+                                 entry->value_bytes},
+                       .object = object,
+                       .version = entry->version,
+                       .deadline = entry->deadline,
+                       .date = date_of(entry),
+                       .flags = entry->flags,
+                   }};
 }
 
 /* Keep what an operation writes, or removes, under a new version. Returns the change, or ``NULL`` if all new
@@ -132,8 +134,8 @@ static Answer *read_in(Transaction *transaction, Results *results, Span key, con
         answer->number = content->date ? content->date : content->deadline + transaction->run->epoch_ms;
     }
     /* Nobody reads the answers of a follower. */
-    return transaction->run->results == NULL || give_value(results, answer, content->value, content->object)
-        ? answer : NULL;
+    return transaction->run->results == NULL || give_value(results, answer, content->value, content->object) ? answer
+                                                                                                             : NULL;
 }
 
 /* Evaluate one operation, and add its result to the parts. ``NULL``: no memory. */
@@ -155,8 +157,8 @@ static Answer *evaluate(Transaction *transaction, Results *results, const Comman
     case GET:
         return read_in(transaction, results, key, &found);
     case SET:
-        content = (Content){.value = span_in(batch, op->value_at, op->value_bytes), .deadline = deadline,
-                            .flags = op->flags};
+        content = (Content){
+            .value = span_in(batch, op->value_at, op->value_bytes), .deadline = deadline, .flags = op->flags};
         return put(transaction, answers, key, &content, found.exists, 0);
     case EXPIRE: {
         if (!found.exists)
@@ -183,7 +185,8 @@ static Answer *evaluate(Transaction *transaction, Results *results, const Comman
             return add_to(answers, OVERFLOWS);
         if (!found.exists)
             content = (Content){0};
-        content.value = (Span){(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)}, content.object = NULL;
+        content.value = (Span){(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)},
+        content.object = NULL;
         uint32_t before = transaction->changed.count;
         Answer *answer = put(transaction, answers, key, &content, found.exists, number);
         if (transaction->changed.count > before) {
@@ -421,8 +424,9 @@ static int run_several(Table *table, const CommandBatch *batch, const Record *op
     Results unread = {0}, *results = run->results != NULL ? run->results : &unread;
     uint32_t first = results->parts.count;
     uint64_t version = 0;
-    int good = 1, status = op->code == SET_MANY ? evaluate_set_many(&transaction, batch, op, &version)
-                                                : evaluate_atomic(&transaction, results, batch, op, &version);
+    int good = 1,
+        status = op->code == SET_MANY ? evaluate_set_many(&transaction, batch, op, &version)
+                                      : evaluate_atomic(&transaction, results, batch, op, &version);
     if (status == OK && !has_room_for_all(&transaction)) {
         status = OUT_OF_MEMORY, version = 0;
         drop_parts(results, first);
@@ -437,8 +441,8 @@ static int run_several(Table *table, const CommandBatch *batch, const Record *op
         Answer *answer = add_answer(results, status);
         good = answer != NULL;
         if (good)
-            answer->version = version, answer->has_parts = results->parts.count > first,
-            answer->parts_at = first, answer->part_count = results->parts.count - first;
+            answer->version = version, answer->has_parts = results->parts.count > first, answer->parts_at = first,
+            answer->part_count = results->parts.count - first;
     }
     for (uint32_t at = 0; at < transaction.changed.count; at++)
         Py_XDECREF(transaction.changes[at].held);

@@ -20,7 +20,8 @@
 
 static const volatile int64_t *offset_ns;
 
-__attribute__((constructor)) static void map_offset(void) {
+__attribute__((constructor)) static void map_offset(void)
+{
     const char *path = getenv("WALL_CLOCK_FILE");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file < 0)
@@ -31,7 +32,8 @@ __attribute__((constructor)) static void map_offset(void) {
         offset_ns = mapped;
 }
 
-int clock_gettime(clockid_t id, struct timespec *reading) {
+int clock_gettime(clockid_t id, struct timespec *reading)
+{
     static int (*real)(clockid_t, struct timespec *);
     if (!real)
         real = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
@@ -44,7 +46,8 @@ int clock_gettime(clockid_t id, struct timespec *reading) {
     return failed;
 }
 
-int gettimeofday(struct timeval *restrict reading, void *restrict zone) {
+int gettimeofday(struct timeval *restrict reading, void *restrict zone)
+{
     (void)zone;
     struct timespec now;
     int failed = clock_gettime(CLOCK_REALTIME, &now);
@@ -55,7 +58,8 @@ int gettimeofday(struct timeval *restrict reading, void *restrict zone) {
     return failed;
 }
 
-time_t time(time_t *reading) {
+time_t time(time_t *reading)
+{
     struct timespec now;
     if (clock_gettime(CLOCK_REALTIME, &now))
         return (time_t)-1;
