@@ -1,4 +1,4 @@
-# A workflow for GitHub Actions, which runs it from .github/workflows/. For a tag such as v0.2.0 it
+# A workflow for GitHub Actions, which runs it from .github/workflows/. For a tag such as v0.1.0 it
 # builds wheels for Linux on x86-64 and ARM64, and drafts a release with them.
 name: release
 

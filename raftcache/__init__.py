@@ -19,4 +19,4 @@ Imports point down this list (``make lint`` refuses others):
 - ``runtime``: time, randomness, network and disk; the simulator replaces it.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.1.0"

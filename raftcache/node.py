@@ -72,7 +72,6 @@ from raftcache.cluster.messages import (
     Woken,
     decode_payload,
     payload,
-    tell_all,
 )
 from raftcache.cluster.overview import Overviews
 from raftcache.cluster.removals import Removals, unknown
@@ -104,13 +103,11 @@ from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.levels import ReleaseError
 from raftcache.runtime.mutual_tls import Tls
 from raftcache.server.metrics import Metrics
-from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
+from raftcache.storage.data_directory import DataDirectory, Identity
 
 RECENT_LOG_BYTES: Final = 1024 * 1024
 """Bytes of log that all groups of a node together keep in memory although every replica has it.
 This much fits into a processor's cache."""
-PORTS_LEVEL: Final = 3
-"""The level from which on nodes tell each other where they speak TLS."""
 
 _READ_KINDS: Final = {
     Consistency.LINEARIZABLE: Kind.READ,
@@ -212,7 +209,7 @@ class Node:
         settings = self.settings
         copies = min(settings.replication, len(settings.members))
         founding = Founding(settings.member_ids, settings.groups, copies, settings.together)
-        return Identity(DATA_FORMAT, settings.cluster, self.name, founding)
+        return Identity(settings.cluster, self.name, founding)
 
     def _profile(self) -> Profile:
         settings = self.settings
@@ -469,10 +466,7 @@ class Node:
         member_list, before = self.peers.membership.member_list, [*self.topology.listed]
         if not member_list.revision:
             return
-        level = self.topology.member_list.level
         self.topology.set_member_list(member_list)
-        if level < PORTS_LEVEL <= member_list.level:
-            tell_all(self.peers, self._ports)
         if before != [*self.topology.listed]:
             _log.info("other members", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:
@@ -493,8 +487,7 @@ class Node:
         _log.info("peer connected", peer=node)
         self.peers.send(node, payload(self.scripts.everything()))
         self.peers.send(node, payload(self.names.everything()))
-        if self.topology.member_list.level >= PORTS_LEVEL:
-            self.peers.send(node, payload(self._ports))
+        self.peers.send(node, payload(self._ports))
         self.reports.on_up(node)
         self.clock.on_up(node)
         self.channels.on_up(node)

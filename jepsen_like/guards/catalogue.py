@@ -106,6 +106,13 @@ CONSTRUCTIONS: Final = (
         " whatever it contains",
     ),
     Construction(
+        "tls-records",
+        ("replayed-frames",),
+        (11,),
+        "PySyncObj's transport is not used; frames travel over TLS, which rejects a replayed"
+        " record",
+    ),
+    Construction(
         "orders-now-or-never",
         ("stuck-transfer",),
         (7,),

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from jepsen_like.guards.catalogue import Guard
 from raftcache.raft.configuration import Configuration
+from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
+from raftcache.raft.options import RaftOptions
 from raftcache.storage import format as disk_format
 from raftcache.storage import group_log, replay, segments
-from raftcache.storage.data_directory import DataDirectory, Identity
+from raftcache.storage.data_directory import (
+    DATA_FORMAT,
+    MAGIC,
+    DataDirectory,
+    Identity,
+    IdentityFile,
+)
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.segments import Segment
+from raftcache.storage.state_file import State
 
 _compact = GroupLog.compact
+_init_group = RaftGroup.__init__
 
 
 def _old_first(self: GroupLog, snapshot_index: int) -> None:
@@ -30,9 +40,19 @@ def _covered_for_one(segment: Segment, snapshots: Mapping[int, int]) -> bool:
     return any(last <= snapshots.get(group, 0) for group, last in segment.last_index.items())
 
 
-def _claim_unseen(self: DataDirectory, identity: Identity) -> Identity:
+def _claim_unseen(self: DataDirectory, identity: Identity) -> IdentityFile:
     """Ask nobody whose directory it is. Every log has the same seed."""
-    return identity
+    cluster, node, layout = identity.cluster, identity.node, identity.layout
+    return IdentityFile(cluster, node, layout, MAGIC, DATA_FORMAT, layout.digest, (0, 0))
+
+
+def _assume_voters(
+    self: RaftGroup, group: int, expected: Configuration, options: RaftOptions, log: Log, *rest: Any
+) -> None:
+    """Use the expected voters in place of those that the ignored state file records."""
+    if not log.may_have_lost_state:
+        log.configurations.on_committed(Configuration(1, expected.voters))
+    _init_group(self, group, expected, options, log, *rest)
 
 
 GUARDS: Final = (
@@ -76,13 +96,19 @@ GUARDS: Final = (
         ("amnesia",),
         (5, 6),
         "a node that crashed during its recovery takes an incomplete log for a complete one",
-        ((group_log, "read_state", lambda disk, directory: (None, Configuration())),),
+        (
+            (group_log, "read_state", lambda disk, directory: (State.WHOLE, Configuration())),
+            (RaftGroup, "__init__", _assume_voters),
+        ),
     ),
     Guard(
         "data-directory",
         ("no-checksums",),
         (5,),
         "a node starts with the log of another one, and lacks writes that it had acknowledged",
-        ((DataDirectory, "_claim", _claim_unseen),),
+        (
+            (DataDirectory, "_claim", _claim_unseen),
+            (DataDirectory, "_read_identity", lambda self: None),
+        ),
     ),
 )

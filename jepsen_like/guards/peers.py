@@ -7,17 +7,12 @@ from typing import Any, Final
 from jepsen_like.guards.catalogue import Guard
 from raftcache.raft import secure_stream
 from raftcache.raft.membership import Membership
-from raftcache.raft.old_way import NONCE_BYTES, Seal
 from raftcache.raft.peers import Link, Peers
 from raftcache.storage.member_file import MemberFile
 
 
 def _nothing(*_arguments: Any, **_more: Any) -> None:
     pass
-
-
-def _always_the_same(_seal: Seal) -> bytes:
-    return bytes(NONCE_BYTES)
 
 
 GUARDS: Final = (
@@ -27,20 +22,6 @@ GUARDS: Final = (
         (11,),
         "anybody with a certificate who claims to be a member is treated as one",
         ((secure_stream, "check_certificate", _nothing),),
-    ),
-    Guard(
-        "no-downgrade",
-        (),
-        (11,),
-        "the way of release 0.1 stays open beside TLS",
-        ((Peers, "_check_way", _nothing),),
-    ),
-    Guard(
-        "frame-seal",
-        ("replayed-frames",),
-        (11,),
-        "a recorded frame of release 0.1 is accepted again",
-        ((Seal, "_nonce", _always_the_same),),
     ),
     Guard(
         "frame-limit",

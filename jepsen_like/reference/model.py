@@ -235,7 +235,7 @@ class Model:
         for key in command.touched:
             self._use(key)
         results = []
-        for op, its in zip(command.operations(), chain(told, repeat(None)), strict=False):
+        for op, its in zip(command.ops, chain(told, repeat(None)), strict=False):
             version = self.version
             results.append(self._run(op, its))
             self.changes.append(self._change(op, version))

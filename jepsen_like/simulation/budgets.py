@@ -74,7 +74,7 @@ class Budgets:
         there, whatever the leader has estimated. One operation alone may take any work."""
         made = sum(size for size in model.grown if size > NUMBER_BYTES)
         work, most = ENTRY_WORK * len(model.stored) + made, replica.MAX_ENTRY_WORK
-        if work > most and (count := len([*command.operations()])) > 1:
+        if work > most and (count := len(command.ops)) > 1:
             self._report("work", f"a log entry of {count} operations makes {work} work of {most}")
 
     def _take_time(self, what: str, whose: Hashable, most: int) -> None:

@@ -17,7 +17,7 @@ import msgspec
 from jepsen_like.simulation.disk import SimDisk
 from jepsen_like.simulation.fault_context import POLL_S, Action, FaultContext
 from raftcache.raft.peers import NOTING_S
-from raftcache.storage.data_directory import Identity
+from raftcache.storage.data_directory import IdentityFile
 from raftcache.storage.format import read_blocks
 
 FAILING: Final = (
@@ -211,7 +211,7 @@ def flip_bit(disk: SimDisk, draw: random.Random) -> str | None:
 def _seed(identity: bytes) -> int:
     """The seed of the log's checksums. If the identity is damaged already, nobody reads the log."""
     try:
-        return msgspec.json.decode(identity, type=Identity).seeds[0]
+        return msgspec.json.decode(identity, type=IdentityFile).seeds[0]
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return 0
 

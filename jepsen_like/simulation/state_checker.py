@@ -434,7 +434,7 @@ class _Group:
         for key, entry in self._model.shrunk + self._model.stored:
             self._stored[entry.version, key] = entry
         changes = self._model.changes
-        for op, result, change in zip(command.operations(), results, changes, strict=True):
+        for op, result, change in zip(command.ops, results, changes, strict=True):
             self._commits.on_operation(self._group, op, change)
             self._outcomes.applied(op, result)
             for part, its in parts(op, result):

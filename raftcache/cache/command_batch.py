@@ -164,7 +164,7 @@ def decode_entry(
         return entry
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         command = decode_command(payload)
-        return command.now_ms, command.touched, CommandBatch(command.operations()), command.epoch_ms
+        return command.now_ms, command.touched, CommandBatch(command.ops), command.epoch_ms
     return None
 
 

@@ -22,10 +22,6 @@ from raftcache.cache.ops import (
     SetRange,
 )
 
-EVENTS_LEVEL: Final = 3
-"""The level (``runtime.levels``) from which keys have events, and nodes tell each other of
-changes."""
-
 Event = tuple[str, bytes]
 """The name of an event, and its key."""
 

@@ -352,12 +352,9 @@ POLICIES: Final[dict[str, type[Lru]]] = {
 }
 ORDERS: Final[dict[str, type[Lru]]] = {**POLICIES, "ttl": SoonestToExpire}
 """Orders that a table can have."""
-FORMER: Final = ("fifo", "sieve")
-"""Policies of earlier releases. ``s3fifo`` has a better hit ratio, and is what they mean now."""
-_NAMES: Final = {**{name: name for name in POLICIES}, **dict.fromkeys(FORMER, "s3fifo")}
 RULES: Final[dict[str, tuple[str, Scope]]] = {
-    **{name: (order, Scope.ALL) for name, order in _NAMES.items()},
-    **{f"volatile-{name}": (order, Scope.VOLATILE) for name, order in _NAMES.items()},
+    **{name: (name, Scope.ALL) for name in POLICIES},
+    **{f"volatile-{name}": (name, Scope.VOLATILE) for name in POLICIES},
     "volatile-ttl": ("ttl", Scope.VOLATILE),
     "noeviction": ("random", Scope.NOTHING),
 }

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from itertools import chain, repeat
 from typing import Final
 
 import msgspec
@@ -187,16 +186,14 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """The leader's settings when ``Adjust`` replaced them, in the state machine only; 0 and
     empty where it has not."""
     level: int = 0
-    """The state machine does as at this level (``runtime.levels``), so that old logs lead
-    to the same state on every replica. In 0 another policy gave all entries their places at once,
-    longer names were never refused, and each edit in a transaction counted the whole value. Until 1
-    there were other policies (``eviction.FORMER``)."""
+    """The level (``runtime.levels``) of the following log entries. A release that changes the
+    effect of an operation checks it, so that all replicas switch at the same entry."""
     revision: int = 0
     """Of the list of members from which the budget follows."""
     members: bytes = b""
     """That list (``raft.member_list``), in group 0. The state machine only keeps it."""
     events: str = ""
-    """The setting ``notify_keyspace_events``, from level 3 on."""
+    """The setting ``notify_keyspace_events``."""
     given_events: str | None = None
     """As ``given_policy``; ``None`` where ``Adjust`` has not replaced it."""
 
@@ -208,7 +205,7 @@ class Adjust(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
     budget_bytes: int = 0
     policy: str = ""
     events: str | None = None
-    """The same for ``Configure.events``, from level 3 on; ``None``: they stay."""
+    """The same for ``Configure.events``; ``None``: they stay."""
 
 
 class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
@@ -377,7 +374,7 @@ class Import(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=36):
 
 
 class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
-    """Store a page of records (``cache.records``), all or none; from level 3 on. They are of one
+    """Store a page of records (``cache.records``), all or none. They are of one
     group, that of ``key``. ``OUT_OF_MEMORY``: others would have to be evicted, and it may not
     ``evict``. The result's ``number`` counts the records that were left out, since their key is not
     what earlier ones had made of it."""
@@ -630,19 +627,8 @@ class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     touched: tuple[bytes, ...]
     """Keys that were read since the last log entry, for recency."""
     ops: tuple[Op, ...]
-    pairs: tuple[bytes, ...] = ()
-    """Keys, each before its value, which stand for a ``Set`` in entries of earlier releases."""
-    ttls: tuple[int, ...] = ()
-    """The time to live of each pair; empty when none has one."""
     epoch_ms: int = 0
     """The Unix time at which the group's clock read 0, by the leader's wall clock."""
-
-    def operations(self) -> Sequence[Op]:
-        """All operations of the entry, in order."""
-        if not self.pairs:
-            return self.ops
-        pairs = zip(self.pairs[::2], self.pairs[1::2], chain(self.ttls, repeat(0)), strict=False)
-        return [*self.ops, *(Set(*pair) for pair in pairs)]
 
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -44,9 +44,6 @@ MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
 MAX_AHEAD_MS: Final = 60_000
 """A transaction may begin at most so long before the time after which it is void."""
 
-_SESSION: Final = b"session\0"
-"""Prefix of the name of a locked session in older snapshots."""
-
 Lockable = bytes | str
 """A key, or the name of a session (``session_lock``)."""
 
@@ -235,9 +232,6 @@ class Participant:
 
     def restore(self, txn: bytes, transaction: PreparedTransaction) -> None:
         """Add a prepared transaction from a snapshot."""
-        locked, session = transaction.locked, transaction.session
-        if session is not None and locked[-1:] == (_SESSION + session[0],):
-            transaction = replace(transaction, locked=locked[:-1])
         self.prepared[txn] = transaction
         self.locks.update(dict.fromkeys(transaction.locks, txn))
         self.bytes += 0 if transaction.committed else transaction.cost

@@ -1,10 +1,10 @@
 """Snapshots: the state of a machine as bytes, and back.
 
-Equal states give equal bytes, so replicas can be compared by their snapshots. Format, version 5
+Equal states give equal bytes, so replicas can be compared by their snapshots. Format, version 1
 (integers big-endian):
 
-    magic       10 bytes  "raftcache\\n"
-    version      2 bytes  5; 4 below level 3
+    magic       19 bytes  "raftcache-snapshot\\n"
+    version      2 bytes  1
     frames, each
       kind       1 byte
       length     4 bytes  of the payload
@@ -62,13 +62,8 @@ from raftcache.cache.store import Cache, Rule
 from raftcache.cache.table import BEST, OLDER, WAITING, AnyTable, entries_in
 from raftcache.runtime.checksums import crc32
 
-MAGIC: Final = b"raftcache\n"
-VERSION: Final = 5
-"""Version 1 had neither dates nor an epoch, nor entries that may not be evicted; 2 had no
-transactions over several groups; 3 knew nothing of missing keys, nor of entries from before a
-change of the policy. Whoever reads that does not know of earlier removals. Nobody asks: what
-clients have watched is forgotten when all nodes stop, as they did for a new release then. 4 had no
-collections."""
+MAGIC: Final = b"raftcache-snapshot\n"
+VERSION: Final = 1
 HEAD, ENTRIES, GHOSTS, SESSIONS, END, KEPT, TRANSACTIONS, PAST, ELEMENTS, QUEUES = range(1, 11)
 EXPIRING: Final = 11
 LIBRARIES: Final = 12
@@ -116,7 +111,7 @@ class _Columns(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     deadlines: list[int]
     marks: list[int]
     flags: list[tuple[int, int]]
-    dates: list[tuple[int, int]] = []
+    dates: list[tuple[int, int]]
 
 
 class _Head(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -129,10 +124,10 @@ class _Head(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     split: int
     ghosts: int
     sessions: int
-    epoch_ms: int = 0
-    kept: int = 0
-    before: tuple[int, int, int] = (0, 0, 0)
-    rule: Rule | None = None
+    epoch_ms: int
+    kept: int
+    before: tuple[int, int, int]
+    rule: Rule | None
 
 
 def write(state: State) -> Iterator[bytes]:
@@ -142,7 +137,7 @@ def write(state: State) -> Iterator[bytes]:
     ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
     sessions = Copied(state.sessions.table)
     head = _Head(
-        _as_written(state.settings),
+        state.settings,
         cache.time_ms,
         table.version,
         frozen.entries,
@@ -187,13 +182,7 @@ def write(state: State) -> Iterator[bytes]:
         if users:
             yield USERS, users
 
-    return _encoded(frames(), VERSION if state.settings.level >= 3 else 4)
-
-
-def _as_written(settings: Configure) -> Any:
-    """The settings; below level 3 without the fields that came with it."""
-    fields = msgspec.to_builtins(settings, builtin_types=(bytes,))
-    return fields[:-2] if settings.level < 3 and [*fields[-2:]] == ["", None] else settings
+    return _encoded(frames())
 
 
 def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[bytes]]:
@@ -242,9 +231,9 @@ class Copied(Generic[Row]):
             yield list(zip(self.keys[start:end], self.rows[start:end], strict=True))
 
 
-def _encoded(frames: Iterator[tuple[int, Any]], version: int = VERSION) -> Iterator[bytes]:
+def _encoded(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
     """A snapshot with these frames, each a kind and its content, in pieces."""
-    yield MAGIC + _version.pack(version)
+    yield MAGIC + _version.pack(VERSION)
     count = checksums = 0
     for kind, content in chain(frames, [(END, None)]):
         payload = _encoder.encode((count, checksums) if kind == END else content)
@@ -335,9 +324,9 @@ class Reader:
                 raise SnapshotError("this is no raftcache snapshot")
             if len(data) >= _START_BYTES:
                 (version,) = _version.unpack_from(data, len(MAGIC))
-                if not 1 <= version <= VERSION:
+                if version != VERSION:
                     raise SnapshotError(
-                        f"snapshot has format {version}; this release reads formats 1 to {VERSION}"
+                        f"snapshot has format {version}; this release reads format {VERSION}"
                     )
             return _START_BYTES
         if len(data) < _FRAME_HEAD_BYTES:

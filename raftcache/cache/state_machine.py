@@ -202,7 +202,7 @@ class Machine:
         """Apply one log entry: for tests; nodes apply bytes (``apply_payload``). Returns one result
         per operation, in order. A command without operations only advances the time."""
         self._begin(command.now_ms, command.epoch_ms, command.touched)
-        return [self._execute_and_evict(op) for op in command.operations()]
+        return [self._execute_and_evict(op) for op in command.ops]
 
     def _carry_out(
         self, commands: CommandBatch, at: int, stop: int, results: Results | None

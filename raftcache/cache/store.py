@@ -20,14 +20,13 @@ from raftcache.cache.collection import length_of
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.databases import name_of
 from raftcache.cache.events import Event, is_on
-from raftcache.cache.eviction import FORMER, ORDERS, RULES, Ghosts, Scope
+from raftcache.cache.eviction import ORDERS, RULES, Ghosts, Scope
 from raftcache.cache.expiring import Expiring
 from raftcache.cache.hashing import hash_of
 from raftcache.cache.ops import Configure, Result, Status
 from raftcache.cache.refresh_leases import RefreshLeases
 from raftcache.cache.scan import KeyIndex
-from raftcache.cache.table import BEST, MAX_KEY_BYTES, AnyTable, Edit, Entry, rows, size_of
-from raftcache.runtime.levels import LEVEL
+from raftcache.cache.table import BEST, MAX_KEY_BYTES, AnyTable, Edit, Entry, size_of
 
 Rule = tuple[str, tuple[bytes, ...]]
 """The name of a policy (``eviction.RULES``), and prefixes of keys that are never evicted."""
@@ -90,8 +89,6 @@ class Cache:
         """Those of Lua functions, in group 0. The state machine only keeps them."""
         self.users = b""
         """The same for users (``cluster.users``)."""
-        self.level = LEVEL
-        """``Configure.level``."""
         self.notifies = False
         """Keys have events (``Configure.events``)."""
         self.said: Sequence[Event] = ()
@@ -171,8 +168,6 @@ class Cache:
                 before += cost
                 if self.stays(key, old) or table.waits(key):
                     staying -= cost
-        if renames and not self.level:
-            return True
         most = table.budget + (table.budget // RENAMES_SHARE if renames else 0)
         return after <= before or staying + after <= most
 
@@ -351,15 +346,11 @@ class Cache:
         """Set the budget and which entries are evicted. Another rule holds for new entries at once;
         ``sort`` then goes through the others, which keep their order. If it still does so for the
         rule before, the new one waits."""
-        rule, before = (settings.policy, settings.keep), self.level
-        self.level, self.notifies = settings.level, is_on(settings.events)
-        if before < 2 <= self.level and self.rule[0].removeprefix("volatile-") in FORMER:
-            self._begin_anew()
+        rule = settings.policy, settings.keep
+        self.notifies = is_on(settings.events)
         self.next_rule = None
         if rule != self.rule:
-            if not self.level:
-                self._follow_at_once(rule)
-            elif self.table.waiting:
+            if self.table.waiting:
                 self.next_rule = rule
             else:
                 self.follow(rule)
@@ -379,23 +370,3 @@ class Cache:
         if self.next_rule is not None and not self.table.waiting:
             rule, self.next_rule = self.next_rule, None
             self.follow(rule)
-
-    def _begin_anew(self) -> None:
-        """Remove all that may be evicted. An earlier release did that by a policy that is gone.
-        Replicas that have replayed different parts of its log may have evicted different entries,
-        and have different versions: none has reached this one, a thousand for each millisecond."""
-        kept = [(key, entry) for key, entry in rows(self.table) if self.stays(key, entry)]
-        self.table.version = max(self.table.version, min(1000 * self.time_ms, 2**62))
-        self.clear()
-        for key, entry in kept:
-            self.table.store(key, entry, True, True)
-
-    def _follow_at_once(self, rule: Rule) -> None:
-        """``follow``, as at level 0, whose logs have to lead to the same state."""
-        old, self.rule = self.table, rule
-        self.drop_index()
-        self.table = self._empty(RULES[rule[0]][0])
-        self.table.keeps = self.keeps
-        for key, entry in rows(old):
-            self.table.store(key, entry, self.stays(key, entry), True)
-        self.discarded += old, old.ghosts

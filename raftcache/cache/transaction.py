@@ -300,19 +300,17 @@ def evaluate(transaction: Transaction, op: Atomic) -> Result:
     if not transaction.validate(op.watched):
         return Result(Status.PRECONDITION_FAILED)
     parts: list[Result] = []
-    work, edited = Work(transaction.length), 0
+    work = Work(transaction.length)
     most_spent = transaction.cache.spent + MAX_ELEMENTS
     for part in op.ops:
         known = declared(part)
-        copied = work.copied if transaction.cache.level else edited
-        if copied > MAX_EDITED_BYTES and (known.edits or copies(part)):
+        if work.copied > MAX_EDITED_BYTES and (known.edits or copies(part)):
             result = Result(Status.TOO_LARGE)
         elif transaction.cache.spent > most_spent and isinstance(part, Call):
             result = _SPENT
         else:
             work.of(part)
             result = transaction.evaluate(part)
-            edited += result.number if known.edits else 0
         missed = known.may_miss and (
             result.status is Status.NOT_FOUND
             or (known.reads and result.status is Status.WRONG_TYPE)

@@ -186,7 +186,6 @@ class Cluster:
         write_private(self.shared_config, settings_toml(password | self._settings, self._members))
         for name, _, *addresses in self._members:
             # These nodes are all that there is, so no running cluster will call them.
-            # No flag, which an earlier version in a benchmark would refuse.
             self._start_node(name, addresses, {}, RAFTCACHE_FOUNDING_DELAY="0")
         for name in _with_data(self.directory) if earlier else ():
             if name not in self.names:
@@ -349,8 +348,7 @@ class Cluster:
             self._check(deadline)
         while True:
             status = cluster_status(self.urls[0], self.context)
-            # Benchmarks also run earlier versions, which tell only of a node's own groups.
-            if status and all(x["leader"] for x in status.get("placement", status["groups"])):
+            if status and all(x["leader"] for x in status["placement"]):
                 self.keep = False
                 return status
             self._check(deadline)

@@ -152,7 +152,7 @@ def show(asked: Status, nodes: Mapping[str, Status | None], silent: Mapping[str,
             reason = escape("; ".join(missing))
             console.print(f"[yellow]{name} does not reach[/yellow] {reason}\n")
     for name, view in nodes.items():
-        ahead_s = view.get("clock_error_s", 0.0) if view is not None else 0.0
+        ahead_s = view["clock_error_s"] if view is not None else 0.0
         if abs(ahead_s) > WRONG_CLOCK_S:
             direction = "ahead of" if ahead_s > 0 else "behind"
             console.print(
@@ -243,7 +243,7 @@ def members_table(asked: Status, nodes: Mapping[str, Status | None]) -> Table:
 def _state(view: Status | None) -> str:
     if view is None:
         return "[red]no answer[/red]"
-    if not all(group.get("has_room", True) for group in view["groups"]):
+    if not all(group["has_room"] for group in view["groups"]):
         return "[red]disk full[/red]"
     return "[green]ready[/green]" if view["ready"] else "[yellow]not ready[/yellow]"
 
@@ -277,7 +277,7 @@ def groups_table(asked: Status, nodes: Mapping[str, Status | None], *, wide: boo
 
 
 def _evicted(group: Status) -> str:
-    early = group.get("evictions_early", 0)
+    early = group["evictions_early"]
     return f"{group['evictions']:,}" + (f" ({early:,} before their time)" if early else "")
 
 

@@ -30,8 +30,6 @@ from raftcache.config.limits import Limits
 from raftcache.raft.peers import Peers
 from raftcache.runtime.effects import Cancellable, Runtime
 
-LEVEL: Final = 3
-"""Backups and restores came with this level."""
 PAUSES_MS: Final = (100, 200, 400, 800)
 """Longest time for which writes wait in the first attempts; the last one is for all further."""
 STEP_S: Final = 2.0
@@ -81,14 +79,8 @@ class Backups:
         self._questions: dict[int, _Question] = {}
         """Those without an answer, by the ``id`` of their ``AskBackup``."""
 
-    def require_level(self) -> None:
-        """``NotNowError`` unless all nodes know backups."""
-        if self._topology.member_list.level < LEVEL:
-            raise NotNowError("this needs release 0.2 or later on all members, and all of them up")
-
     async def begin(self, deadline: float) -> Moment:
         """Freeze all groups at one moment. Raises ``NotNowError``."""
-        self.require_level()
         runtime, pauses_ms = self._runtime, [*PAUSES_MS]
         while True:
             backup, apart_s = runtime.random.randbytes(16).hex(), APART_S
@@ -121,7 +113,6 @@ class Backups:
         """A page (``cache.records``) of a group, from the ``node`` that has it; ``None`` behind the
         last one. Pages are asked for in their order, each as often as need be. Raises
         ``NotNowError``, and ``RefusedError`` if the backup cannot go on."""
-        self.require_level()
         if node not in self._topology.members and not self._peers.connected(node):
             raise RefusedError(f"{node[:80]!r} is no member")
         asked = AskBackup(self._draw(), backup, BackupStep.PAGE, group, page=number)
@@ -129,10 +120,9 @@ class Backups:
 
     def tell(self, backup: str, step: BackupStep) -> None:
         """Have all nodes ``RENEW`` or ``DROP`` what they have of a backup."""
-        if self._topology.member_list.level >= LEVEL:
-            asked = AskBackup(0, backup, step)
-            tell_all(self._peers, asked)
-            self.frozen.on_asked(asked, lambda reply: None)
+        asked = AskBackup(0, backup, step)
+        tell_all(self._peers, asked)
+        self.frozen.on_asked(asked, lambda reply: None)
 
     # -- questions and answers
 

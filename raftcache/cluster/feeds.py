@@ -17,7 +17,7 @@ from functools import cache, partial
 from typing import Final, Protocol
 
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.events import EVENTS_LEVEL, Event, is_on, is_wanted
+from raftcache.cache.events import Event, is_on, is_wanted
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.hosting import Home
@@ -120,8 +120,6 @@ class Feeds:
     def _update(self) -> None:
         """Give each group a source while clients listen, and ask these again when that is due."""
         interest, now = self._interest, self._now()
-        if self._topology.member_list.level < EVENTS_LEVEL:
-            interest = _NOTHING
         due = interest != self._asked or now - self._asked_at >= min(ASK_S, self._staleness_s / 4)
         if Interest.KEYS in interest & ~self._asked:
             self._forget_keys()

@@ -387,7 +387,7 @@ class BackupStep(enum.IntEnum):
 
 
 class AskBackup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
-    """The receiver is to take a ``step`` of a backup; from level 3 on. ``pause_ms`` concerns
+    """The receiver is to take a ``step`` of a backup. ``pause_ms`` concerns
     ``FREEZE``; ``committed``, the votes whose transactions are in the backup, ``CONFIRM``."""
 
     id: int
@@ -422,7 +422,7 @@ class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81
 
 class Ports(msgspec.Struct, array_like=True, gc=False, tag=95):
     """Where clients reach the sender without and with TLS, by protocol; empty: at its member's
-    address. From level 3 on."""
+    address."""
 
     plain: dict[str, str]
     tls: dict[str, str]

@@ -18,7 +18,6 @@ from raftcache import __version__
 from raftcache.cache import Machine, Restoring
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.draft import Copy
-from raftcache.cache.events import EVENTS_LEVEL
 from raftcache.cache.ops import Configure, Get, Result, Status
 from raftcache.cache.replies import with_replies
 from raftcache.cache.state_machine import EPOCH_SLACK_MS, reconfigured
@@ -650,12 +649,10 @@ class Replica:
         else:
             budget_bytes = self._topology.budget_bytes((*self.raft.voters, *(self.aim or ())))
         cluster_id, listed = self._host.cluster(settings) if self.id == 0 else ("", b"")
-        level = max(settings.level, members.level)
         return replace(
             self._options.configure,
             budget_bytes=budget_bytes,
-            level=level,
-            events=self._options.configure.events if level >= EVENTS_LEVEL else "",
+            level=max(settings.level, members.level),
             revision=max(settings.revision, members.revision),
             cluster_id=cluster_id,
             members=listed,

@@ -11,6 +11,8 @@ import structlog
 
 from raftcache.runtime.effects import Runtime
 
+MAGIC: Final = b"\xc5RH1"
+"""The first bytes of the file; the last one is the format version."""
 _PAUSE_S: Final = 0.5
 """Least time between two writes of the file: some clients send a new script with every request."""
 
@@ -29,7 +31,10 @@ class SideFile:
     def read(self) -> list[bytes]:
         """The content of the file."""
         try:
-            return msgspec.msgpack.decode(self._runtime.disk.read(self._path), type=list[bytes])
+            data = self._runtime.disk.read(self._path)
+            if not data.startswith(MAGIC):
+                raise msgspec.DecodeError("unsupported file format")
+            return msgspec.msgpack.decode(data[len(MAGIC) :], type=list[bytes])
         except FileNotFoundError:
             return []
         except (OSError, msgspec.MsgspecError) as error:
@@ -45,7 +50,7 @@ class SideFile:
     def _write(self) -> None:
         self._busy = self._wanted is not None
         if self._wanted is not None:
-            data, self._wanted = msgspec.msgpack.encode(self._wanted), None
+            data, self._wanted = MAGIC + msgspec.msgpack.encode(self._wanted), None
             disk, path = self._runtime.disk, self._path
             writing = self._runtime.in_thread(lambda: disk.replace(path, data))
             writing.add_done_callback(self._written)

@@ -33,7 +33,6 @@ from raftcache.runtime.callbacks import for_each, set_result_if_pending
 from raftcache.runtime.effects import Runtime
 
 GROUP: Final = 0
-USERS_LEVEL: Final = 3
 MAX_BYTES: Final = 512 * 1024
 """All users together: about 2,000."""
 UNKNOWN: Final = -1
@@ -174,7 +173,7 @@ class UserStore:
     # -- reading and changing
 
     async def read(self, deadline: float) -> Result:
-        """The present ``value``, unless the result is an error. Only at ``USERS_LEVEL``."""
+        """The present ``value``, unless the result is an error."""
         future: asyncio.Future[Result] = self._runtime.future()
         self._read(partial(set_result_if_pending, future))
         try:
@@ -184,7 +183,7 @@ class UserStore:
 
     async def change(self, new: Callable[[bytes], Awaitable[bytes]], deadline: float) -> Result:
         """Replace the value by what ``new`` makes of it, which is called again when another node
-        was quicker. Returns when all connected nodes go by it. Only at ``USERS_LEVEL``."""
+        was quicker. Returns when all connected nodes go by it."""
         async with self._changing:
             result = Result(Status.PRECONDITION_FAILED)
             while result.status is Status.PRECONDITION_FAILED:

@@ -287,7 +287,6 @@ class Callers:
 
 @final
 class Front:
-    level: int
     traces: bool
     hosts: set[bytes]
     date: bytes

@@ -331,7 +331,7 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
         size += batch_bytes(batch);
     }
     Buffer entry = {0};
-    int good = grown(&entry, size) != NULL && put_array(&entry, 6) && put_integer(&entry, now_ms)
+    int good = grown(&entry, size) != NULL && put_array(&entry, 4) && put_integer(&entry, now_ms)
         && put_array(&entry, (uint64_t)PyTuple_GET_SIZE(touched));
     for (Py_ssize_t at = 0; good && at < PyTuple_GET_SIZE(touched); at++) {
         Span key;
@@ -340,8 +340,7 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
     good = good && put_array(&entry, commands);
     for (Py_ssize_t at = 0; good && at < PyList_GET_SIZE(batches); at++)
         good = put_records(&entry, batch_at(batches, at));
-    /* Entries of earlier releases have ``pairs`` and ``ttls``. */
-    return in_bytes(&entry, good && put_array(&entry, 0) && put_array(&entry, 0) && put_integer(&entry, epoch_ms));
+    return in_bytes(&entry, good && put_integer(&entry, epoch_ms));
 }
 
 /* -- reading records */
@@ -598,7 +597,7 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     Input input = {begin, begin + batch->source.len};
     uint64_t fields, now_ms, touches, records, epoch_ms = 0;
     Span key;
-    if (batch->source.len > UINT32_MAX || !take_array(&input, &fields) || fields != 6 || !take_integer(&input, &now_ms)
+    if (batch->source.len > UINT32_MAX || !take_array(&input, &fields) || fields != 4 || !take_integer(&input, &now_ms)
         || now_ms > INT64_MAX || !take_array(&input, &touches) || touches > (uint64_t)batch->source.len
         || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
         goto end;
@@ -624,9 +623,7 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
         if (!take_record(batch, &input, op, decode_op))
             goto end;
     }
-    /* Entries of earlier releases have ``pairs`` and ``ttls``. */
-    if (take_byte(&input, 0x90) && take_byte(&input, 0x90) && take_integer(&input, &epoch_ms) && epoch_ms <= INT64_MAX
-        && input.at == input.end)
+    if (take_integer(&input, &epoch_ms) && epoch_ms <= INT64_MAX && input.at == input.end)
         result = Py_BuildValue("KOOK", (unsigned long long)now_ms, touched, batch, (unsigned long long)epoch_ms);
 end:
     Py_XDECREF(touched);

@@ -59,8 +59,6 @@ typedef struct {
     uint32_t taken;
     /* Operations in this turn. */
     uint32_t groups;
-    uint32_t level;
-    /* Of the cluster (``runtime.levels``), when Python last planned a command. */
     char traces;
     /* Of HTTP: requests whose caller samples them are left to Python, which makes their spans. */
     size_t longest_key, longest_value, longest_answer;

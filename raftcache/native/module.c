@@ -160,7 +160,6 @@ static PyMethodDef front_methods[] = {
 
 static PyMemberDef front_members[] = {
     {"led", T_OBJECT, offsetof(Front, led), READONLY, NULL},
-    {"level", T_UINT, offsetof(Front, level), 0, NULL},
     {"traces", T_BOOL, offsetof(Front, traces), 0, NULL},
     {"hosts", T_OBJECT, offsetof(Front, hosts), 0, NULL},
     {"date", T_OBJECT, offsetof(Front, date), 0, NULL},

@@ -73,8 +73,6 @@ _Static_assert(KNOWN_COMMANDS <= 64, "each has a bit in Client.denied");
 static uint64_t known_names[KNOWN_COMMANDS];
 static uint8_t known_calls[KNOWN_COMMANDS];
 /* Of those that take ``WORDS``: their places in ``CALLS``. */
-#define CALLS_LEVEL 3
-/* ``DeclaredCommand.level``. */
 
 /* A name of at most 7 letters as a number, whatever its case. It begins with a 1, so that names of
    different lengths differ even if they begin with zero bytes. */
@@ -214,7 +212,7 @@ static int take_call_words(const Front *front, Input *input, Pipeline *pipeline,
     Buffer *to = &pipeline->keys;
     Call call;
     int taken;
-    if (front->level < CALLS_LEVEL || pipeline->transaction || count > MOST_WORDS)
+    if (pipeline->transaction || count > MOST_WORDS)
         return DECLINED;
     for (call.count = 0; call.count < count; call.count++)
         if ((taken = take_bulk(input, front->longest_value, &call.words[call.count])) != TAKEN)

@@ -42,7 +42,6 @@ Shared by all groups of a node:
 - ``addresses``: which nodes these are, and where.
 - ``secure_stream``: mutual TLS on a connection, and who is at its other end.
 - ``credentials``: the secrets and certificates of this node, from its settings and files.
-- ``old_way``: what release 0.1 has in place of TLS.
 - ``messages``: the messages between nodes and their encoding.
 - ``membership``: which cluster a node belongs to, and the latest start of every node.
 - ``member_list``: the nodes of the cluster.

@@ -48,7 +48,7 @@ _RECOVERY: Final = (wire.RecoveryRequest, wire.RecoveryReply)
 
 class RaftGroup:
     """One Raft group on one node. ``group``: its number; ``expected``: its configuration, as far as
-    this node knows; it counts if ``log`` has none."""
+    this node knows; it counts if ``log`` may have lost state."""
 
     def __init__(
         self,
@@ -115,8 +115,6 @@ class RaftGroup:
         log.on_durable = self.on_durable
         if log.may_have_lost_state:
             log.configurations.on_committed(expected)
-        elif not log.configurations.committed.version:  # from before groups could change
-            log.configurations.on_committed(Configuration(1, expected.voters))
         log.configurations.on_change = self.on_configuration
         self.on_configuration()
         if log.may_have_lost_state:

@@ -125,8 +125,7 @@ class Log:
         self._note_configuration(header)
 
     def _note_configuration(self, header: SnapshotHeader) -> None:
-        if header.configuration:
-            self.configurations.on_committed(decode_configuration(header.configuration))
+        self.configurations.on_committed(decode_configuration(header.configuration))
 
     @property
     def snapshot_due(self) -> bool:

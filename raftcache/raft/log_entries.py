@@ -19,14 +19,13 @@ Entry = tuple[bytes, int, int]
 
 class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True):
     """The last log entry that a snapshot covers (``index``, ``term``, ``command``), and the term of
-    the entry before. ``configuration``: the command of the last one that it covers; empty in
-    snapshots from before groups could change."""
+    the entry before. ``configuration``: the command of the last one that it covers."""
 
     index: int
     term: int
     previous_term: int
     command: bytes
-    configuration: bytes = b""
+    configuration: bytes
 
     @property
     def last(self) -> Entry:

@@ -21,7 +21,7 @@ FOR_GOOD: Final = 2**63
 """Above all incarnations."""
 
 
-class Founding(msgspec.Struct, frozen=True, omit_defaults=True):
+class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings with which a cluster begins. All of its first ``members`` have to agree on
     them, since the first replicas of each group follow from them."""
 
@@ -29,13 +29,11 @@ class Founding(msgspec.Struct, frozen=True, omit_defaults=True):
     groups: int
     replication: int
     together: tuple[str, ...] = ()
-    """Empty in clusters that have begun at level 2."""
 
     @property
     def digest(self) -> str:
         """A hash of all of it."""
-        agreed = msgspec.json.encode([self.members, self.groups, self.replication, *self.together])
-        return hashlib.blake2b(agreed, digest_size=16).hexdigest()
+        return hashlib.blake2b(msgspec.json.encode(self), digest_size=16).hexdigest()
 
 
 class Profile(msgspec.Struct, array_like=True, frozen=True):

@@ -14,9 +14,8 @@ import msgspec
 
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import MemberList
-from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL
 
-PROTOCOL_VERSION: Final = 16
+PROTOCOL_VERSION: Final = 1
 """Of the handshake and the frames. What else changes between releases has a level
 (``runtime.levels``), so that they can work together."""
 LENGTH_BYTES: Final = 4
@@ -248,23 +247,20 @@ GroupMessage = (
 Message = GroupMessage | Payload | Cluster
 
 
-class Hello(msgspec.Struct, array_like=True):
-    """First frame of both sides. ``public_key``: for ``old_way``, else empty. ``ways``: those of
-    ``mutual_tls.Way`` that the sender has; none: it is of release 0.1."""
+class _Preamble(msgspec.Struct, array_like=True):
+    """The fields with which ``Hello`` starts in every protocol version."""
 
     magic: str
     version: int
+
+
+class Hello(_Preamble):
+    """First frame of both sides. ``ways``: those of ``mutual_tls.Way`` that the sender has."""
+
     cluster: str
     sender: str
     receiver: str
-    public_key: bytes
-    ways: tuple[str, ...] = ()
-
-
-class Proof(msgspec.Struct, array_like=True):
-    """In ``old_way`` only: proves that the sender knows the cluster's secret."""
-
-    mac: bytes
+    ways: tuple[str, ...]
 
 
 class Introduction(msgspec.Struct, array_like=True):
@@ -279,28 +275,28 @@ class Introduction(msgspec.Struct, array_like=True):
     incarnation: int
     known: dict[str, int]
     connected: int
-    survivor: bool = False
-    member_list: MemberList = MemberList()
-    groups: int = 0
-    address: tuple[str, int] | None = None
+    survivor: bool
+    member_list: MemberList
+    groups: int
+    address: tuple[str, int] | None
     """Host and port at which the sender is reached."""
-    own_address: bool = False
+    own_address: bool
     """As in ``Profile``."""
-    release: str = ""
-    levels: tuple[int, int] = (LOWEST_LEVEL, LEVEL)
+    release: str
+    levels: tuple[int, int]
     """The lowest and the highest level that the sender speaks."""
-    needed: str = ""
+    needed: str
     """The releases that speak the level of the sender's ``member_list``, in words."""
-    together: tuple[str, ...] = ()
+    together: tuple[str, ...]
     """As in ``Founding``."""
 
 
-MAGIC: Final = "raftcache"
+MAGIC: Final = "raftcache-peer"
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[Message])
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
-_proof_decoder = msgspec.msgpack.Decoder(Proof)
+_preamble_decoder = msgspec.msgpack.Decoder(_Preamble)
 _introduction_decoder = msgspec.msgpack.Decoder(Introduction)
 _MALFORMED: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """Errors of decoding. ``RecursionError`` comes from unknown fields that are nested too deeply."""
@@ -327,7 +323,7 @@ def take_frame(buffer: bytearray, limit: int) -> bytes | None:
     return body
 
 
-def encode_body(value: list[Message] | Hello | Proof | Introduction) -> bytes:
+def encode_body(value: list[Message] | Hello | Introduction) -> bytes:
     """Encode the body of a frame."""
     return _encoder.encode(value)
 
@@ -341,19 +337,19 @@ def decode_messages(body: Bytes) -> list[Message]:
 
 
 def decode_hello(body: Bytes) -> Hello:
-    """Decode the first frame of a handshake. Raises ``WireError`` when it is malformed."""
+    """Decode the first frame of a handshake. Raises ``WireError`` when it is malformed or belongs
+    to another protocol version."""
     try:
+        preamble = _preamble_decoder.decode(body)
+        if (preamble.magic, preamble.version) != (MAGIC, PROTOCOL_VERSION):
+            raise WireError(
+                f"unsupported peer protocol {preamble.magic!r} version {preamble.version}: this"
+                f" node requires {MAGIC!r} version {PROTOCOL_VERSION}. Run compatible releases on"
+                " all nodes"
+            )
         return _hello_decoder.decode(body)
     except _MALFORMED as error:
         raise WireError(f"malformed hello: {error}") from None
-
-
-def decode_proof(body: Bytes) -> Proof:
-    """Decode the second frame of the old way. Raises ``WireError`` when it is malformed."""
-    try:
-        return _proof_decoder.decode(body)
-    except _MALFORMED as error:
-        raise WireError(f"malformed proof: {error}") from None
 
 
 def decode_introduction(body: Bytes) -> Introduction:

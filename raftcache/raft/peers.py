@@ -30,7 +30,6 @@ from raftcache.raft.batching import Batching
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.membership import Membership, Remembered
 from raftcache.raft.messages import GroupMessage, Message, WireError
-from raftcache.raft.old_way import TLS_LEVEL
 from raftcache.raft.secure_stream import RefusedError, SecureStream
 from raftcache.runtime import levels
 from raftcache.runtime.addresses import why_not
@@ -367,7 +366,7 @@ class Peers:
         self.options = options
         self.node = options.node
         self.events = events
-        self.cluster, self.max_frame_bytes = options.cluster, options.max_frame_bytes
+        self.cluster = options.cluster
         self.tls = options.tls
         """May be replaced by one of the same ways. Connections that rest on what it no longer
         accepts are renewed then, or end."""
@@ -615,7 +614,6 @@ class Peers:
         The other side checks this node in the same way."""
         node, membership = link.node, self.membership
         assert node is not None
-        self._check_way(link, said.member_list.level)
         self._check_cluster(node, said)
         self._check_own(said.known.get(self.options.node, 0))
         self._check_incarnation(node, said.incarnation)
@@ -629,14 +627,6 @@ class Peers:
         self.learn({**said.known, node: said.incarnation}, node)
         if said.address is not None:
             self._addresses.on_caller(node, said.address, said.own_address, self.runtime.now())
-
-    def _check_way(self, link: Link, said_level: int = 0) -> None:
-        """Raise ``WireError`` for the old way, once all members speak TLS. A node of release 0.1
-        has been sent the introduction by then, from which it learns why."""
-        level = max(self.membership.member_list.level, said_level)
-        if link.stream.old_way and level >= TLS_LEVEL:
-            mark("no-downgrade")
-            raise WireError(levels.mismatch(str(link.node), "0.1", levels.releases_of(level)))
 
     def _check_cluster(self, node: str, said: wire.Introduction) -> None:
         """Take over what ``node`` knows of the cluster, if that is more. Raises ``WireError``
@@ -819,7 +809,6 @@ class Peers:
     def _check_credentials(self, link: Link) -> None:
         """Have the other side show again who it is, if what it has shown may no longer count."""
         try:
-            self._check_way(link)
             if link.stream.outdated or buggify("session outdated"):
                 link.stream.renew()
         except WireError as error:

@@ -24,10 +24,9 @@ from typing import Final, Protocol
 from raftcache.config.kinds import IDENTIFIER
 from raftcache.raft import messages as wire
 from raftcache.raft.messages import WireError
-from raftcache.raft.old_way import OldSession
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.mutual_tls import Certificate, Session, Tls, TlsError, Way, stretched
+from raftcache.runtime.mutual_tls import Certificate, Session, Tls, TlsError, Way
 
 SESSION_BYTES: Final = 2**36
 """Bytes sent after which a session is renewed, for new keys: a sixth of what RFC 8446, section 5.5,
@@ -72,7 +71,6 @@ class Local(Protocol):
     runtime: Runtime
     node: str
     cluster: str
-    max_frame_bytes: int
     tls: Tls
 
 
@@ -100,10 +98,8 @@ class SecureStream:
         self._credentials = local.tls.credentials
         """Those with which the session has begun."""
         self._session: Session | None = None
-        self._old: OldSession | None = None
         self._unread = bytearray()
         """The part of a ``Hello`` that has come."""
-        self._own_hello = b""
         self._introduced = self._ended = False
         self._held: list[bytes] | None = None
         """Frames that wait for the end of a handshake."""
@@ -115,12 +111,7 @@ class SecureStream:
         if self._dialing and self._credentials.ways == (Way.CERTIFICATE,):
             self._begin(Way.CERTIFICATE)
         elif self._dialing:
-            self._say_hello(old_way=True)
-
-    @property
-    def old_way(self) -> bool:
-        """Whether the other side is of release 0.1."""
-        return isinstance(self._session, OldSession)
+            self._write(self._hello())
 
     # -- bytes
 
@@ -150,21 +141,13 @@ class SecureStream:
 
     # -- hellos
 
-    def _hello(self, public_key: bytes = b"") -> bytes:
+    def _hello(self) -> bytes:
+        """Return this side's ``Hello`` as a frame."""
         local, ways = self._local, self._credentials.ways
         assert self.node is not None
         names = local.cluster, local.node, self.node
-        return wire.encode_body(
-            wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, *names, public_key, ways)
-        )
-
-    def _say_hello(self, old_way: bool) -> None:
-        """In the clear. ``old_way``: the other side may know no other."""
-        if old_way:
-            private_key = self._local.runtime.random.randbytes(32)
-            self._old = OldSession(private_key, self._write, self._local.max_frame_bytes)
-        self._own_hello = self._hello(self._old.public_key if self._old else b"")
-        self._write(wire.frame(self._own_hello))
+        hello = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, *names, ways)
+        return wire.frame(wire.encode_body(hello))
 
     def _read_hello(self, data: bytes) -> bytes:
         unread = self._unread
@@ -188,8 +171,8 @@ class SecureStream:
         self.node = hello.sender
         if self._session is None:
             if not self._dialing:
-                self._say_hello(old_way=not hello.ways)
-            self._choose_way(hello, body)
+                self._write(self._hello())
+            self._choose_way(hello)
         else:
             assert self._session.peer is not None
             self._held = []
@@ -197,13 +180,8 @@ class SecureStream:
             self._on_verified(self._session.peer)
 
     def _check_hello(self, hello: wire.Hello) -> None:
-        """Raise ``WireError`` when names or versions do not fit."""
+        """Raise ``WireError`` when names do not fit."""
         local = self._local
-        if hello.magic != wire.MAGIC or hello.version != wire.PROTOCOL_VERSION:
-            raise WireError(
-                f"protocol {hello.magic!r} version {hello.version} there, {wire.PROTOCOL_VERSION}"
-                " here: these releases cannot work together"
-            )
         if hello.cluster != local.cluster:
             raise WireError(f"cluster is {hello.cluster!r} there, {local.cluster!r} here")
         named = hello.sender != local.node and re.fullmatch(IDENTIFIER, hello.sender)
@@ -212,29 +190,18 @@ class SecureStream:
         if self.node not in (None, hello.sender):
             raise WireError(f"{hello.sender!r} answers for {self.node!r}")
 
-    def _choose_way(self, hello: wire.Hello, body: bytes) -> None:
+    def _choose_way(self, hello: wire.Hello) -> None:
         own = self._credentials.ways
         way = next((each for each in own if each in hello.ways), None)
-        if not hello.ways:
-            self._begin_old_way(body)
-        elif way is None:
+        if way is None:
             there = " and ".join(words for each, words in _CREDENTIAL.items() if each in hello.ways)
             here = " and ".join(_CREDENTIAL[each] for each in own)
             raise RefusedError(f"it has {there or 'other credentials'}, this node has {here}")
-        elif way is Way.PLAIN:
+        if way is Way.PLAIN:
             self.proven, self.waits_since = True, None
             self._introduce()
         else:
             self._begin(way)
-        self._old = None
-
-    def _begin_old_way(self, hello: bytes) -> None:
-        secrets, old = self._credentials.secrets, self._old
-        if old is None or self._credentials.ways == (Way.CERTIFICATE,):
-            raise RefusedError("it runs release 0.1, which needs a secret, and this node has none")
-        key = stretched(secrets[0], self._local.cluster) if secrets else b""
-        old.begin(key, self._own_hello, hello, self._dialing)
-        self._session, self._held = old, []
 
     # -- sessions
 
@@ -247,14 +214,13 @@ class SecureStream:
 
     def _on_verified(self, certificate: Certificate) -> None:
         """The other side has a certificate from a CA that counts here: send what waits for that."""
-        proven, self.proven = self.proven or self.old_way, False
+        proven, self.proven = self.proven, False
         check_certificate(certificate, self.node)
         self.proven, self._expires = proven, certificate.expires
         assert self._held is not None
         if self.node is not None and not self._introduced:
             self._introduced = True
-            if not self.old_way:
-                self._held.append(wire.frame(self._hello()))
+            self._held.append(self._hello())
             self._introduce()
         held, self._held = self._held, None
         if held:
@@ -268,7 +234,7 @@ class SecureStream:
         return (
             not self._local.tls.credentials.accepts_all_of(self._credentials, self._way)
             or self._local.runtime.wall() > self._expires
-            or (self._sent > SESSION_BYTES and not self.old_way)
+            or self._sent > SESSION_BYTES
         )
 
     def renew(self) -> None:

@@ -17,5 +17,4 @@
 - ``logs``: how messages are logged.
 - ``callbacks``: calls a function for many items, even if one call fails.
 - ``checksums``: CRC-32.
-- ``levels``: how nodes of two releases work in one cluster.
 """

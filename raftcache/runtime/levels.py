@@ -15,9 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-RELEASES: Final = {2: "0.1", 3: "0.2"}
-"""The first release of each level. Levels 0 and 1 are only found in old logs. 3 has brought
-collections, waits and messages."""
+RELEASES: Final = {1: "0.1"}
+"""The first release of each level. Level 0 means that the level is not known yet."""
 LEVEL: Final = max(RELEASES)
 """The level of this release."""
 LOWEST_LEVEL: Final = max(min(RELEASES), LEVEL - 1)

@@ -2,8 +2,8 @@
 one process at a time.
 
 - ``lock``: held by the process that uses the directory.
-- ``identity.json``: the node, its cluster, the settings with which it has begun, and the seed of
-  the log's checksums.
+- ``identity.json``: the format of the directory, the node, its cluster, the settings with which it
+  has begun, and the seed of the log's checksums.
 - ``members``: what the node remembers of the other members.
 - ``scripts``: the scripts that Redis clients have loaded.
 - ``users``: the users, as this node has heard last.
@@ -31,10 +31,14 @@ from raftcache.storage.removed_log import RemovedLog
 from raftcache.storage.state_file import State, read_state
 from raftcache.storage.wal import WriteAheadLog
 
-DATA_FORMAT: Final = 9
+MAGIC: Final = "raftcache-data"
+DATA_FORMAT: Final = 1
 """Version of the format of data directories. It must also change when ``cache.store.ENTRY_BYTES``
 does: replicas with different costs would evict different entries."""
 
+_IDENTITY: Final = "identity.json"
+_DATA_FILES: Final = ("log", "members", "placement", "scripts", "users")
+"""Created only after ``identity.json`` is durable, as are the directories of groups."""
 _GROUPS: Final = NumberedFiles("group", digits=4)
 _WITH_DATA: Final = (State.WHOLE, State.OUTDATED)
 
@@ -43,20 +47,32 @@ class StorageError(Exception):
     """The data directory cannot be used. The message says why, and what to do."""
 
 
-class Identity(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class Identity(msgspec.Struct):
     """The node and cluster that the directory belongs to. With the log of another node, a node
     might vote twice in a term, or lack entries that it has acknowledged."""
 
-    format: int
     cluster: str
     node: str
     layout: Founding
     """As at the node's first start. The cluster may have other members and copies by now."""
-    topology: str = ""
-    """Digest of ``layout``, which tells whether that is damaged. ``DataDirectory`` fills it in."""
-    seeds: tuple[int, int] = (0, 0)
-    """Twice the seed of the log's checksums (``format``), since no setting tells whether it is
-    damaged. ``DataDirectory`` draws it for a new directory. Earlier releases had none."""
+
+
+class _Preamble(msgspec.Struct):
+    """The fields of ``identity.json`` that identify the format of the directory."""
+
+    magic: str = ""
+    format: int = 0
+
+
+class IdentityFile(Identity, forbid_unknown_fields=True):
+    """The content of ``identity.json``."""
+
+    magic: str
+    format: int
+    topology: str
+    """Digest of ``layout``, to detect corruption."""
+    seeds: tuple[int, int]
+    """The seed of the WAL checksums (``format``), stored twice to detect corruption."""
 
 
 class DataDirectory:
@@ -67,7 +83,8 @@ class DataDirectory:
     ) -> None:
         """Open the directory at ``path``, or create it. ``any_groups``: it may have another number
         of groups than ``identity``. Raises ``StorageError`` when it is in use, belongs to another
-        node, or cannot be read or written, and ``CorruptJournalError`` when it is damaged."""
+        node, has an unsupported format, or cannot be read or written, and ``CorruptJournalError``
+        when it is damaged."""
         self._logs: dict[int, GroupLog] = {}
         self._removed: dict[int, RemovedLog] = {}
         self._runtime = runtime
@@ -81,6 +98,7 @@ class DataDirectory:
         disk = runtime.disk
         try:
             disk.make_directory(path)
+            self._read_identity()  # reject an unsupported format before creating the lock file
             self._release: Callable[[], None] = disk.lock(f"{path}/lock")
         except BlockingIOError:
             raise StorageError(f"{path}: another process is using this data directory") from None
@@ -105,39 +123,60 @@ class DataDirectory:
             self._release()
             raise
 
-    def _claim(self, identity: Identity) -> Identity:
-        """Check whose directory this is; a new one becomes this node's. Returns what it says."""
-        name = f"{self._path}/identity.json"
-        names = self._runtime.disk.list(self._path)
-        if "identity.json" not in names:
-            if "log" in names:  # without the seed it would seem to be empty
-                raise StorageError(f"{name}: missing; {WHAT_TO_DO}")
-            seed = self._runtime.random.getrandbits(32)
-            return self._write(msgspec.structs.replace(identity, seeds=(seed, seed)))
+    def _read_identity(self) -> IdentityFile | None:
+        """Read ``identity.json`` without modifying the directory. Return None if the directory has
+        no data yet. Raises ``StorageError`` if the format is unsupported or unknown."""
+        disk, name = self._runtime.disk, f"{self._path}/{_IDENTITY}"
+        names = disk.list(self._path)
+        if _IDENTITY not in names:
+            if _GROUPS.numbers(names) or any(each in names for each in _DATA_FILES):
+                raise StorageError(
+                    f"{name}: missing, so the format and owner of the existing data are unknown."
+                    f" Nothing was modified. Use another data_dir, or {WHAT_TO_DO}"
+                )
+            return None
+        content = disk.read(name)
         try:
-            found = msgspec.json.decode(self._runtime.disk.read(name), type=Identity)
+            self._check_format(msgspec.json.decode(content, type=_Preamble))
+            return msgspec.json.decode(content, type=IdentityFile)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise StorageError(f"{name}: unreadable: {error}") from None
-        if found.format != identity.format:
-            raise StorageError(
-                f"{self._path}: this data directory has format {found.format}, this release needs"
-                f" {identity.format}. Either start the release that wrote it. Or, if the cache may"
-                " begin empty, stop all nodes, empty the data directory of each, and start them all"
-                " with this release. Where the others run this release already, empty this one"
-                " only: they fill it"
-            )
+
+    def _check_format(self, found: _Preamble) -> None:
+        if found.magic != MAGIC:
+            cause = "it was written by a pre-release build or by another application"
+        elif found.format != DATA_FORMAT:
+            cause = f"it has format {found.format}"
+        else:
+            return
+        raise StorageError(
+            f"{self._path}: unsupported data directory format: {cause}, and this release reads only"
+            f" format {DATA_FORMAT}. Nothing was modified. To keep the data, run the version that"
+            " wrote it and copy the keys to a new cluster with `raftcache import`. Otherwise, empty"
+            " the directory or use another data_dir; the node then recovers from the other"
+            " members, if they run this release"
+        )
+
+    def _claim(self, identity: Identity) -> IdentityFile:
+        """Check whose directory this is; a new one becomes this node's. Returns what it says."""
+        found = self._read_identity()
+        if found is None:
+            return self._write(identity, self._runtime.random.getrandbits(32))
         for field in ("cluster", "node"):
             there, ours = getattr(found, field), getattr(identity, field)
             if there != ours:
                 raise self._not_ours(f"{field} {there!r}, not {ours!r}")
         if found.layout.digest != found.topology or found.seeds[0] != found.seeds[1]:
-            raise StorageError(f"{name}: damaged; {WHAT_TO_DO}")
+            raise StorageError(f"{self._path}/{_IDENTITY}: damaged; {WHAT_TO_DO}")
         return found
 
-    def _write(self, identity: Identity) -> Identity:
-        identity = msgspec.structs.replace(identity, topology=identity.layout.digest)
-        self._runtime.disk.replace(f"{self._path}/identity.json", msgspec.json.encode(identity))
-        return identity
+    def _write(self, identity: Identity, seed: int) -> IdentityFile:
+        layout = identity.layout
+        content = IdentityFile(
+            identity.cluster, identity.node, layout, MAGIC, DATA_FORMAT, layout.digest, (seed, seed)
+        )
+        self._runtime.disk.replace(f"{self._path}/{_IDENTITY}", msgspec.json.encode(content))
+        return content
 
     def _not_ours(self, owner: str) -> StorageError:
         mark("data-directory")
@@ -147,11 +186,11 @@ class DataDirectory:
         )
 
     def _founding(
-        self, found: Identity, wanted: Founding, used: bool, any_groups: bool
+        self, found: IdentityFile, wanted: Founding, used: bool, any_groups: bool
     ) -> Founding:
         """The settings that count: those of the directory, once it was ``used`` in a cluster."""
         if not used and found.layout != wanted:
-            return self._write(msgspec.structs.replace(found, layout=wanted)).layout
+            return self._write(Identity(found.cluster, found.node, wanted), found.seeds[0]).layout
         if found.layout.groups != wanted.groups and not any_groups:
             raise self._not_ours(
                 f"a cluster with groups {found.layout.groups}, not {wanted.groups}"

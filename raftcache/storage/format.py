@@ -7,7 +7,7 @@ this place of this segment is accepted: no remains of an older file, and no copi
 A client can guess places, and store a value that consists of blocks for them. So the checksum
 begins with a *seed*, a random number of the data directory that no client knows, and the number in
 the header is combined with it (XOR), so that few forged headers cost a checksum. The seed is 0 in
-directories that earlier releases made, and in snapshots, where nothing searches for blocks.
+snapshots and state files, where nothing searches for blocks.
 
 A payload is MessagePack: a ``Record`` for each group that had something to write.
 """
@@ -144,8 +144,9 @@ def decode_payload(path: str, payload: bytes | memoryview) -> Payload:
 # -- blocks
 
 
-MAGIC: Final = b"\xc5RCB"
-"""The first bytes of every block. They help to find the next block after a damaged one."""
+MAGIC: Final = b"\xc5RC1"
+"""The first bytes of every block; the last one is the format version. They help to find the next
+block after a damaged one."""
 _HEADER: Final = struct.Struct("<4sIII")
 HEADER_BYTES: Final = _HEADER.size
 _PLACE: Final = struct.Struct("<IIII")

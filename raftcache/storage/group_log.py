@@ -22,7 +22,13 @@ from typing import Final
 import structlog
 
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CONFIGURATION, Entry, SnapshotHeader
+from raftcache.raft.log_entries import (
+    CONFIGURATION,
+    WHAT_TO_DO,
+    CorruptJournalError,
+    Entry,
+    SnapshotHeader,
+)
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, Record, log_bytes
@@ -98,6 +104,8 @@ class GroupLog(Log):
         runtime.disk.make_directory(directory)
         names = log._file_names()
         state, configuration = read_state(runtime.disk, directory)
+        if state is None and group in wal.found:
+            raise CorruptJournalError(f"{directory}/state: missing; {WHAT_TO_DO}")
         new = state in (State.RECOVERING, State.REMOVED) or group not in wal.found
         if new:
             # Delete the snapshots while the file ``state`` still says that they do not count.

@@ -28,6 +28,8 @@ HALF_BYTES: Final = 32 * 1024
 RETRY_S: Final = 1.0
 """Pause after a failed write."""
 
+MAGIC: Final = b"\xc5RM1"
+"""The first bytes of each half; the last one is the format version."""
 _CHECKSUM: Final = struct.Struct("<I")
 """CRC-32 of everything after it."""
 _HEADER: Final = struct.Struct("<II")
@@ -66,7 +68,10 @@ class MemberFile:
         for half in (data[:HALF_BYTES], data[HALF_BYTES:]):
             if len(half) < HALF_BYTES:
                 break
-            (checksum,), rest = _CHECKSUM.unpack_from(half), half[_CHECKSUM.size :]
+            if not half.startswith(MAGIC):
+                continue
+            (checksum,) = _CHECKSUM.unpack_from(half, len(MAGIC))
+            rest = half[len(MAGIC) + _CHECKSUM.size :]
             version, length = _HEADER.unpack_from(rest)
             rest = rest[: _HEADER.size + length]
             if version > self._version and crc32(rest) == checksum:
@@ -81,7 +86,7 @@ class MemberFile:
         version = self._version + 1
         content = msgspec.msgpack.encode(self.remembered)
         rest = _HEADER.pack(version, len(content)) + content
-        return _CHECKSUM.pack(crc32(rest)) + rest, version % 2 * HALF_BYTES
+        return MAGIC + _CHECKSUM.pack(crc32(rest)) + rest, version % 2 * HALF_BYTES
 
     def write(self, remembered: Remembered) -> None:
         """Write ``remembered``. It is durable when this returns. Raises ``OSError``."""

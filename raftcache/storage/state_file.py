@@ -1,8 +1,7 @@
 """The file ``state`` in the directory of a group: whether its log has everything that this replica
 has acknowledged, and the voters that it knew of then. Later ones are in the log and in snapshots.
 
-The first line is the state. A block (``format``) with the configuration follows, except in files
-from before groups could change.
+The first line is the state. A block (``format``) with the configuration follows.
 """
 
 from __future__ import annotations
@@ -44,8 +43,6 @@ def read_state(disk: Disk, directory: str) -> tuple[State | None, Configuration]
     known = [state.value for state in State]
     if line not in known or not end:
         raise CorruptJournalError(f"{path}: {content[:20]!r} is none of {known}; {WHAT_TO_DO}")
-    if not rest:
-        return State(line), Configuration()
     block = read_block(rest, 0, 0)
     if block is None:
         raise CorruptJournalError(f"{path}: damaged; {WHAT_TO_DO}")

@@ -3,16 +3,13 @@ meanwhile makes sense."""
 
 from __future__ import annotations
 
-import hashlib
-import random
 import sys
 
 import pytest
-from msgspec.structs import replace
 
 from raftcache.cache import Machine
-from raftcache.cache.eviction import FORMER, ORDERS, RULES, Scope
-from raftcache.cache.ops import Adjust, Configure, Delete, Get, LogCommand, Set, Status
+from raftcache.cache.eviction import ORDERS, RULES, Scope
+from raftcache.cache.ops import Adjust, Configure, Get, LogCommand, Set, Status
 from raftcache.cache.state_machine import SORTED_PER_OPERATION
 from raftcache.cache.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.table import BEST, Table
@@ -136,59 +133,3 @@ def test_a_change_during_a_change_waits_for_it_also_after_a_restart(
     assert [*dict.fromkeys(policies)] == ["lfu", "ttl"]
     assert machine.settings.policy == "volatile-ttl"
     assert kept(machine) == set(contents(machine))
-
-
-EARLIER = "ff9ea1bd90e615e1cfd6dad1995a218cd87837eaae488f8cee584ed1fcd8d512"
-
-
-def earlier_log() -> list[LogCommand]:
-    """With changes of policy between evictions, as releases wrote them that made these at once."""
-    choice = random.Random(5)
-    names = sorted(name for name in RULES if name.removeprefix("volatile-") not in FORMER)
-    log = [LogCommand(0, (), (Configure(60_000, "lru", 10_000, 10),))]
-    for now in range(600):
-        keys = [b"%d" % choice.randrange(900) for _ in range(8)]
-        ops = tuple(Set(key, b"v" * (now % 50), choice.choice([0, 90])) for key in keys[:5])
-        log.append(LogCommand(now, tuple(keys[5:]), ops))
-        if now % 40 == 39:
-            log.append(LogCommand(now, (), (Adjust(0, names[now // 40 % len(names)]),)))
-    return log
-
-
-def digest(machine: Machine) -> str:
-    """Of all entries in their order, with what the policy knows of them."""
-    frozen = machine.cache.table.freeze()
-    entries = [frozen.read(kept, 10**6, 2**40) for kept in (False, True)]
-    return hashlib.sha256(repr((frozen.split, entries)).encode()).hexdigest()
-
-
-@both
-def test_a_log_of_an_earlier_release_leads_to_the_state_that_it_led_to_then(
-    table_type: type[Table],
-) -> None:
-    """Another replica may have it from a snapshot."""
-    machine = Machine(table_type=table_type)
-    for command in earlier_log():
-        machine.apply(command)
-    assert machine.stats.evictions > 500
-    assert digest(machine) == EARLIER
-
-
-@both
-@pytest.mark.parametrize("policy", FORMER)
-def test_replicas_that_evicted_by_a_former_policy_are_alike_from_the_next_leader_on(
-    policy: str, table_type: type[Table]
-) -> None:
-    """Each has replayed the log of the earlier release from its own snapshot on."""
-    earlier = Configure(ENTRIES * COST, policy, 10_000, 10, keep=(b"lock:",), level=1)
-    replicas = [Machine(table_type=table_type) for _ in range(2)]
-    for replica, evicted in zip(replicas, (10, 20), strict=True):
-        replica.apply(LogCommand(1000, (), (earlier, Set(b"lock:a", b"1"))))
-        write(replica, range(100))
-        replica.apply(LogCommand(1000, (), tuple(Delete(key(n)) for n in range(evicted))))
-    assert image(replicas[0]) != image(replicas[1])
-    for replica in replicas:
-        replica.apply(LogCommand(1000, (), (replace(earlier, level=LEVEL),)))
-        assert set(contents(replica)) == {b"lock:a"}
-        write(replica, range(5))
-    assert image(replicas[0]) == image(replicas[1])

@@ -84,7 +84,7 @@ def test_replicas_are_alike_however_operations_are_batched(log: list[LogCommand]
 def test_any_batch_that_decodes_gets_one_result_per_operation(log: list[LogCommand]) -> None:
     machine = Machine()
     for batch in log:
-        assert len(machine.apply(decode_command(encode_command(batch)))) == len(batch.operations())
+        assert len(machine.apply(decode_command(encode_command(batch)))) == len(batch.ops)
         machine.next_deadline_ms()
     assert image(Machine.restore(image(machine))) == image(machine)
 

@@ -31,8 +31,8 @@ def rewrite(machine: Machine, number: int) -> None:
     """Write every entry anew."""
     for start in range(0, ENTRIES, 50):
         keys = (b"key:%d" % each for each in range(start, start + 50))
-        pairs = (part for key in keys for part in (key, b"%d" % number * 30))
-        machine.apply(LogCommand(number, (), (), tuple(pairs)))
+        writes = tuple(Set(key, b"%d" % number * 30) for key in keys)
+        machine.apply(LogCommand(number, (), writes))
 
 
 def listed(machine: Machine) -> object:

@@ -236,14 +236,3 @@ def test_evictions_are_counted(policy: str, writes: list[tuple[bytes, bytes]]) -
         [result] = machine.apply(LogCommand(0, (), (Set(key, value),)))
         created += result.status is Status.CREATED
     assert machine.stats.evictions == created - machine.stats.entries
-
-
-def test_a_log_of_an_earlier_release_is_not_refused_what_that_did() -> None:
-    """Replicas that have a snapshot of the time after it do not apply it again."""
-    machine = Machine()
-    machine.apply(LogCommand(0, (), (Configure(50_000, "noeviction", 10_000, 1000),)))
-    names = [b"%d" % number for number in range(300)]
-    machine.apply(LogCommand(0, (), tuple(Set(name, b"") for name in names)))
-    renamed = [Move(name, name + bytes(1000)) for name in names]
-    results = machine.apply(LogCommand(0, (), tuple(renamed)))
-    assert {result.status for result in results} == {Status.CREATED}

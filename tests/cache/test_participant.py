@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
 from raftcache.cache import Machine
 from raftcache.cache.ops import Atomic, Decide, Incr, LogCommand, Once, Prepare, Result, Set, Status
-from raftcache.cache.snapshot import MAGIC
 from tests.support.cache.strategies import image
 
 
@@ -34,15 +31,9 @@ def test_no_key_has_the_name_of_a_locked_session() -> None:
 
 
 def test_a_session_stays_locked_when_a_snapshot_is_restored() -> None:
-    """Earlier releases have it among the keys."""
-    machine = prepared()
-    now = image(machine)
-    vote = machine.participant.prepared[b"txn"]
-    machine.participant.prepared[b"txn"] = replace(vote, locked=(*vote.locked, b"session\0s"))
-    earlier = image(machine).replace(MAGIC + b"\0\4", MAGIC + b"\0\3")
-    for snapshot in (now, earlier):
-        restored = Machine.restore(snapshot)
-        assert image(restored) == now
-        assert do(restored, Once(b"s", 1, Incr(b"n"))).status is Status.LOCKED
-        assert do(restored, Decide(b"txn", 1000, commit=True)).status is Status.OK
-        assert not restored.participant.locks
+    snapshot = image(prepared())
+    restored = Machine.restore(snapshot)
+    assert image(restored) == snapshot
+    assert do(restored, Once(b"s", 1, Incr(b"n"))).status is Status.LOCKED
+    assert do(restored, Decide(b"txn", 1000, commit=True)).status is Status.OK
+    assert not restored.participant.locks

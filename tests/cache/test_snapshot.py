@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from base64 import b64decode
 from itertools import islice
 from typing import Any
 
@@ -13,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, Restoring, SnapshotError
 from raftcache.cache.eviction import POLICIES
-from raftcache.cache.ops import Delete, Get, Incr, LogCommand, Once, Result, Set, Status
+from raftcache.cache.ops import Delete, Incr, LogCommand, Once, Set
 from raftcache.cache.snapshot import MAGIC, PIECE_BYTES
 from tests.support.cache.strategies import (
     at_pace,
@@ -28,11 +27,6 @@ from tests.support.cache.strategies import (
     simple,
 )
 
-FIRST_FORMAT = (
-    "cmFmdGNhY2hlCgABAQAAABuDilgZl5YFAKNscnXOAAknwM4AAYagoM0D6AMDAAABAgAAACTs6KGSlpPEAWHEAWLEAW6TxAEx"
-    "xAEyxAExkwECA5MAzQXcAJCRkgEDBAAAACPTwkMIkZXEAXMBxBDkU2BKeLO10Yy8FaY16tq1lwEDwP8AAZDNA+gFAAAAB1X8"
-    "FpSSA869kYo6"
-)
 every = pytest.mark.parametrize("policy", sorted(POLICIES))
 
 
@@ -223,17 +217,7 @@ def test_hit_and_miss_counters_are_not_in_the_snapshot(log: list[LogCommand]) ->
     assert image(machine) == before
 
 
-def test_snapshots_that_know_nothing_of_missing_keys_are_read() -> None:
-    machine = Machine()
-    machine.apply(LogCommand(0, (), (Set(b"a", b"1"),)))
-    third = image(machine).replace(MAGIC + b"\0\4", MAGIC + b"\0\3")
-    assert third != image(machine) == image(Machine.restore(third))
-
-
-def test_snapshots_of_the_first_format_are_read() -> None:
-    """Written by the last release that had it: a, b with flags and 500 ms to live, a session."""
-    machine = Machine.restore(b64decode(FIRST_FORMAT))
-    assert machine.read(b"a") == Result(Status.OK, 1, b"1")
-    assert machine.read(b"b") == Result(Status.OK, 2, b"2", 500, 3, number=1500)
-    again = machine.apply(LogCommand(1000, (), (Once(b"s", 1, Incr(b"n")), Get(b"n"))))
-    assert [result.version for result in again] == [3, 3]
+def test_snapshot_with_pre_release_magic_is_rejected() -> None:
+    data = b"raftcache\n" + image(Machine()).removeprefix(MAGIC)
+    with pytest.raises(SnapshotError, match="no raftcache snapshot"):
+        Machine.restore(data)

@@ -24,9 +24,9 @@ from tests.support.docs.pages import blocks
 from tests.support.paths import ROOT
 
 GOLDEN = ROOT / "tests/cli/data/format-1.backup"
-"""``filled(3)``, as release 0.2 wrote it. It never changes."""
+"""``filled(3)``, as release 0.1 wrote it. It never changes."""
 HEAD = Head(
-    "golden", "0.2.0", 1_800_000_001_000, [b"#!lua name=lib\n"], [SavedUser(b"user ann on")]
+    "golden", "0.1.0", 1_800_000_001_000, [b"#!lua name=lib\n"], [SavedUser(b"user ann on")]
 )
 
 
@@ -72,6 +72,11 @@ def test_every_changed_byte_and_every_cut_is_found() -> None:
         read(data + b"\0")
     with pytest.raises(BackupError, match="has format 2; this release reads format 1"):
         read(MAGIC + b"\0\2")
+
+
+def test_backup_with_pre_release_magic_is_rejected() -> None:
+    with pytest.raises(BackupError, match="is no backup of raftcache"):
+        read(b"raftcache backup\n" + GOLDEN.read_bytes().removeprefix(MAGIC))
 
 
 @pytest.mark.parametrize("order", [(2,), (3, 2), (2, 2), (2, 3, 3)])

@@ -42,7 +42,6 @@ def emptied(cluster: Cluster) -> Cluster:
         if node.ended is not None:
             cluster.restart(position)
     cluster.wait_until_ready()
-    until(lambda: client.ask(cluster.urls[0], "GET", "/v1/restore").status == 200, "its level")
     resp(cluster).flushall()
     resp(cluster).function_flush()
     return cluster

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cluster.side_file import SideFile
+from raftcache.cluster.side_file import MAGIC, SideFile
 from raftcache.runtime.effects import AsyncioRuntime
 
 
-@pytest.mark.parametrize("content", [b"", b"no such format", b"\x91", b"\x91\x01"])
+@pytest.mark.parametrize(
+    "content", [b"", b"\x91\xc4\x08no magic", MAGIC + b"\x91", MAGIC + b"\x91\x01"]
+)
 async def test_a_damaged_file_is_as_good_as_none(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "scripts"
     path.write_bytes(content)

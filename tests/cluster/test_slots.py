@@ -69,7 +69,7 @@ def test_all_groups_are_equal_and_have_few_ranges(groups: int) -> None:
     assert len(slots.ranges()) <= groups * (groups + 1) // 2
 
 
-def test_the_slot_map_is_the_one_that_earlier_releases_had() -> None:
+def test_slot_map_is_stable() -> None:
     assert SlotMap(3).ranges() == (
         (0, 5461, 0),
         (5462, 8191, 2),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 import redis
@@ -15,7 +14,6 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.config.declaration import QUEUES
 from raftcache.server.resp.replies import array, bulk, integer
 from tests.support.cluster.stage import Stage
-from tests.support.paths import ROOT
 from tests.support.resp.simulated_client import GROUPS, Client
 
 SLOTS = SlotMap(6, QUEUES)
@@ -91,12 +89,9 @@ def slots_told(cluster: Cluster) -> set[int]:
 
 
 @pytest.mark.slow
-def test_a_cluster_of_an_earlier_release_keeps_none_together_nor_does_a_node_that_joins(
-    tmp_path: Path,
-) -> None:
-    with ZipFile(ROOT / "tests/processes/data/log.zip") as archive:
-        archive.extractall(tmp_path)
-    with Cluster(Plan(port=0, directory=tmp_path)) as cluster:
+def test_together_of_the_cluster_overrides_that_of_a_joining_node(tmp_path: Path) -> None:
+    plan = Plan(nodes=1, groups=3, port=0, directory=tmp_path, settings={"together": []})
+    with Cluster(plan) as cluster:
         cluster.wait_until_ready()
-        cluster.add_node()
+        cluster.add_node({"together": ["rq:"]})
         assert slots_told(cluster) == {slot_of(b"rq:a")}

@@ -21,7 +21,7 @@ from raftcache.raft.options import RaftOptions
 from raftcache.raft.pysyncobj.transport import CoreNode
 from raftcache.storage import group_log as durable
 from tests.support.raft.harness import GROUP, Cluster
-from tests.support.raft.peers import Bomb
+from tests.support.raft.peers import Bomb, Net, Relay
 from tests.support.raft.replication import divergent
 from tests.support.raft.scenario import (
     SMALL_MESSAGES,
@@ -218,3 +218,16 @@ def test_a_large_entry_arrives_whole_and_at_once(size: int) -> None:
     c.converge()
     assert c["b"].state == [b"before", payload, b"after"]
     assert len(entries_sent(c, "a", "b")) == 3
+
+
+@construction("tls-records")
+def test_replayed_frame_closes_the_connection() -> None:
+    """PySyncObj accepts a frame that is replayed within a second, even with a password."""
+    message = wire.Payload(bytes(5000))
+    net = Net("ab", openssl=True)
+    Relay.between(net, lambda data: 2 * data if len(data) > len(message.data) else data)
+    net.run(0.3)
+    net.peers["a"].send("b", message)
+    net.run(0.005)
+    assert len(net.events["b"].messages("a")) <= 1
+    assert net.events["b"].changes("a")[:2] == ["up", "down"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.simulation.runtime import SimRuntime
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import COMMAND, CorruptJournalError, SnapshotHeader
 from raftcache.raft.member_list import Founding
 from raftcache.raft.proposals import Outcome
@@ -145,7 +146,7 @@ def test_a_process_that_dies_while_its_log_is_compacted_loses_nothing(guarded: b
     machine.run()
     entry, before = journal.at(8), journal.at(7)
     assert entry is not None and before is not None and journal.durable_index == 12
-    header = SnapshotHeader(8, entry[2], before[2], entry[0])
+    header = SnapshotHeader(8, entry[2], before[2], entry[0], Configuration(0, ("n1",)).encode())
     machine.store(journal, header, b"state", ended=machine.runtime.process.crash)
     machine.scheduler.run(machine.scheduler.now + 1.0)
     assert not machine.runtime.process.alive
@@ -183,7 +184,7 @@ class InDataDirectories(Cluster):
     """Journals in data directories that say whose they are."""
 
     def make_journal(self, runtime: SimRuntime) -> GroupLog:
-        identity = Identity(1, "cluster", runtime.process.name, Founding(self.names, GROUP + 1, 3))
+        identity = Identity("cluster", runtime.process.name, Founding(self.names, GROUP + 1, 3))
         return DataDirectory(runtime, "/data", identity).group_log(GROUP)
 
 

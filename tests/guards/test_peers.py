@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
-from raftcache.raft.member_list import MemberList
 from raftcache.raft.membership import Remembered
 from raftcache.raft.messages import Payload
-from raftcache.raft.old_way import TLS_LEVEL
 from raftcache.raft.peers import ALIVE_S
-from tests.raft.test_old_way import old_node
 from tests.support.raft.peers import LIMIT, Net, admitted
 from tests.support.raft.scenario import scenario
 
@@ -24,31 +21,6 @@ def test_who_has_the_certificate_of_another_does_not_pass_for_a_peer(guarded: bo
     net.run(0.1)
     assert net.peers["b"].connected("a") is not guarded
     assert bool(intruder.heard) is not guarded, "it was told who is here"
-
-
-@scenario("no-downgrade")
-def test_the_old_way_is_closed_once_all_speak_tls(guarded: bool) -> None:
-    """Also to somebody who knows the secret, and says that it speaks the cluster's level."""
-    net = Net("ab")
-    net.start("b", Remembered("id", member_list=MemberList(1, level=TLS_LEVEL)))
-    net.run(0.1)
-    old_node(net, cluster_id="id", levels=(2, TLS_LEVEL))
-    assert net.events["b"].changes("a") == ([] if guarded else ["up"])
-
-
-@scenario("frame-seal")
-def test_a_recorded_frame_is_not_heard_again(guarded: bool) -> None:
-    """PySyncObj accepts a frame that is repeated within a second, even with a password. Between
-    nodes of this release TLS sees to it (``tests/raft/test_secure_stream.py``)."""
-    net = Net("ab")
-    net.start("b")
-    net.run(0.1)
-    peer = old_node(net)
-    peer.tell(Payload(b"x"))
-    peer.write(peer.sent[-1])
-    net.run(0.1)
-    assert net.events["b"].messages("a") == [Payload(b"x")] * (1 if guarded else 2)
-    assert peer.closed is guarded
 
 
 @scenario("frame-limit")

@@ -174,7 +174,9 @@ def test_python_is_not_asked_for_the_usual_forms(monkeypatch: pytest.MonkeyPatch
     apply(machine, 1, *ops, call("hlen", b"h"))
     read(machine, 1, [op for op in ops if isinstance(op, Call) and type(op) is Query])
     assert asked == {"hlen": 1}
-    assert {*USUAL} == {name for name in core.REDIS_COMMANDS if name in NAMED and NAMED[name].level}
+    assert {*USUAL} == {
+        name for name in core.REDIS_COMMANDS if name in NAMED and NAMED[name].takes_elements
+    }
 
 
 def test_a_value_is_changed_in_place_only_if_nobody_can_tell() -> None:

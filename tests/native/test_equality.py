@@ -68,7 +68,7 @@ def compare(
     for command in [first, *(each for part in parts for each in part)]:
         payload = encode_command(command)
         proposed = None  # as at a follower
-        if len(payload) % 2 and not command.pairs:  # as at the leader
+        if len(payload) % 2:  # as at the leader
             cut = len(command.ops) // 2
             proposed = [CommandBatch(command.ops[:cut]), CommandBatch(command.ops[cut:])]
         results, expected = native.apply_payload(payload, proposed), python.apply(command)
@@ -150,12 +150,9 @@ def test_thousands_of_entries_change_their_order_as_python_says(seed: int) -> No
             settings = Configure(budget, choice.choice(names), 100, 10, level=LEVEL)
             written = [b"%d" % choice.randrange(3000) for _ in range(300)]
             ops = [Set(key, b"v", choice.choice([0, 200])) for key in written[:50]]
-            command = LogCommand(
-                now,
-                tuple(written[-100:]),
-                (settings, *ops) if now % 50 == 0 else (),
-                tuple(part for key in written for part in (key, b"v" * (now % 40))),
-            )
+            first = (settings, *ops) if now % 50 == 0 else ()
+            writes = (Set(key, b"v" * (now % 40)) for key in written)
+            command = LogCommand(now, tuple(written[-100:]), (*first, *writes))
             for machine in machines:
                 machine.apply(command)
             assert image(machines[0]) == image(machines[1])

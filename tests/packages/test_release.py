@@ -24,8 +24,8 @@ from tests.support.programs import from_conda_forge
 
 def test_the_changelog_the_levels_and_the_chart_know_this_version() -> None:
     versions = re.findall(r"^## (.*)$", read("CHANGELOG.md"), re.MULTILINE)
-    assert versions[0] == __version__
-    assert {*RELEASES.values()} <= {version.rpartition(".")[0] for version in versions}
+    assert versions[0] in ("Unreleased", __version__)
+    assert {*RELEASES.values()} <= {each.rpartition(".")[0] for each in (__version__, *versions)}
     assert re.search(r"^Level (\d+)", read("CHANGELOG.md"), re.MULTILINE)[1] == str(LEVEL)
     chart = yaml.safe_load(read("docker/chart/Chart.yaml"))
     assert chart["version"] == chart["appVersion"] == __version__

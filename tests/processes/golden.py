@@ -27,11 +27,9 @@ from raftcache.cluster import messages as payloads
 from raftcache.raft import messages as wire
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
-from raftcache.raft.old_way import OldSession
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.levels import LEVEL
-from raftcache.runtime.mutual_tls import stretched
-from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
+from raftcache.storage.data_directory import DataDirectory, Identity
 from tests.support.waiting import until
 
 DATA = Path(__file__).parent / "data"
@@ -45,7 +43,6 @@ NODE = "n2"
 _Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 CODECS: dict[type, _Codec] = {
     wire.Hello: (wire.encode_body, wire.decode_hello),
-    wire.Proof: (wire.encode_body, wire.decode_proof),
     wire.Introduction: (wire.encode_body, wire.decode_introduction),
     **dict.fromkeys(
         typing.get_args(wire.Message),
@@ -108,27 +105,11 @@ def messages() -> dict[str, Any]:
     found = {}
     for kind, (encode, _) in CODECS.items():
         message = sample(inspect.type_info(kind), itertools.count(1))
+        if kind is wire.Hello:
+            message.magic, message.version = wire.MAGIC, wire.PROTOCOL_VERSION
         found[kind.__name__] = {"fields": named(message), "frame": encode(message).hex()}
     assert len(found) == len(CODECS)
     return found
-
-
-def handshake() -> list[str]:
-    """The frames by which two nodes of release 0.1 with given keys begin a connection, and an
-    encrypted one of each."""
-    key, said = stretched(b"the secret of the cluster", "cluster"), []
-    dialer, acceptor = (OldSession(private * 32, said.append, 100) for private in (b"1", b"2"))
-    hellos = [
-        msgspec.msgpack.encode([wire.MAGIC, wire.PROTOCOL_VERSION, "cluster", *ids, own.public_key])
-        for ids, own in ((("n1", "n2"), dialer), (("n2", "n1"), acceptor))
-    ]
-    dialer.begin(key, *hellos, dialing=True)
-    acceptor.begin(key, *hellos[::-1], dialing=False)
-    for side in (acceptor, dialer):
-        side.receive(said[-1])
-    for side in (dialer, acceptor):
-        side.send(wire.frame(wire.encode_body([])))
-    return [frame.hex() for frame in (*hellos, *(each[wire.LENGTH_BYTES :] for each in said))]
 
 
 # -- the data directory
@@ -137,8 +118,7 @@ def handshake() -> list[str]:
 async def stored(directory: Path) -> dict[str, Any]:
     """What this release reads from a data directory."""
     runtime = AsyncioRuntime()
-    said = msgspec.json.decode((directory / "identity.json").read_bytes(), type=Identity)
-    identity = Identity(DATA_FORMAT, said.cluster, NODE, said.layout)
+    identity = msgspec.json.decode((directory / "identity.json").read_bytes(), type=Identity)
     data = DataDirectory(runtime, str(directory), identity)
     logs = [data.group_log(group) for group in data.groups]
     try:
@@ -263,7 +243,7 @@ def write() -> None:
                 archive.write(path, path.relative_to(directory))
         files = {
             "directory.json": {**asyncio.run(stored(directory)), "keys": found},
-            "frames.json": {"handshake": handshake(), "messages": messages()},
+            "frames.json": {"messages": messages()},
         }
     for file, content in files.items():
         (OWN / file).write_text(json.dumps(content, indent=1) + "\n")

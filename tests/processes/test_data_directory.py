@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from zipfile import ZipFile
 
 import aiohttp
 import pytest
 
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, serve_command
-from raftcache.storage.data_directory import DATA_FORMAT
+from raftcache.raft.member_list import Founding
+from raftcache.runtime.effects import AsyncioRuntime
+from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
 
 
 @pytest.fixture
@@ -83,12 +88,58 @@ def test_corruption_in_the_middle_is_refused_with_the_file_and_what_to_do(
     assert f"{path}: corrupt at byte" in said and "empty the data directory" in said
 
 
-def test_a_directory_of_an_older_format_is_refused(stopped: Cluster) -> None:
-    path = stopped.directory / "n1" / "identity.json"
-    path.write_text(path.read_text().replace(f'"format":{DATA_FORMAT}', '"format":1'))
-    said = refusal(stopped.nodes[0].config)
-    assert f"has format 1, this release needs {DATA_FORMAT}. " in said
-    assert "stop all nodes, empty the data directory of each" in said
+def contents(directory: Path) -> dict[Path, tuple[int, bytes | None]]:
+    """Return the modification time and the bytes of everything in a directory."""
+    return {
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else None)
+        for path in (directory, *directory.rglob("*"))
+    }
+
+
+def extract_pre_release(directory: Path, pattern: str) -> None:
+    """Extract the files of a pre-release data directory whose paths match a regular expression."""
+    with ZipFile(Path(__file__).parent / "data" / "pre-release.zip") as archive:
+        names = [name for name in archive.namelist() if re.match(pattern, name)]
+        assert names
+        archive.extractall(directory, names)
+
+
+def test_serve_rejects_a_pre_release_directory_without_modifying_it(tmp_path: Path) -> None:
+    directory, config = tmp_path / "data", tmp_path / "node.toml"
+    extract_pre_release(directory, "(?!lock)")
+    config.write_text(
+        f'node = "n2"\ngroups = 2\ndata_dir = "{directory}"\n'
+        'members = [{ id = "n2", peer = "127.0.0.1:1", http = "127.0.0.1:2" }]\n'
+    )
+    before = contents(directory)
+    error = refusal(config)
+    assert f"{directory}: unsupported data directory format" in error
+    assert "pre-release build" in error and "empty the directory or use another data_dir" in error
+    assert contents(directory) == before
+
+
+@pytest.mark.parametrize(
+    ("pattern", "error"),
+    [
+        *(
+            (pattern, "unsupported data directory format")
+            for pattern in (".", "identity", "(?!log/)", "(?!members)", "(?!group)")
+        ),
+        *(
+            (pattern, r"identity\.json: missing")
+            for pattern in ("(?!identity)", "log/", "members", "group-0001", "scripts", "placement")
+        ),
+    ],
+)
+async def test_partial_pre_release_directory_is_rejected_and_not_modified(
+    tmp_path: Path, pattern: str, error: str
+) -> None:
+    extract_pre_release(tmp_path, pattern)
+    before = contents(tmp_path)
+    identity = Identity("raftcache", "n2", Founding(("n1",), 2, 1))
+    with closing(AsyncioRuntime()) as runtime, pytest.raises(StorageError, match=error):
+        DataDirectory(runtime, str(tmp_path), identity)
+    assert contents(tmp_path) == before
 
 
 def test_files_that_are_none_of_the_nodes_are_named_and_left_alone(stopped: Cluster) -> None:

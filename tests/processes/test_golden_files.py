@@ -49,11 +49,6 @@ def test_every_message_means_what_it_meant(level: int) -> None:
 
 
 @each_level
-def test_connections_begin_and_are_encrypted_as_they_were(level: int) -> None:
-    assert golden.handshake() == recorded(level, "frames")["handshake"]
-
-
-@each_level
 async def test_a_data_directory_leads_to_the_same_state_to_the_byte(
     level: int, tmp_path: Path
 ) -> None:

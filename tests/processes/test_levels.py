@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
+import redis
 
 import raftcache
 from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
@@ -20,10 +22,20 @@ from tests.support.waiting import until
 OLD, NEW = raftcache.__version__, "99.1.0"
 REPORTS_S = 1.0
 """Several times as long as the controller takes to raise the level when it may."""
+NEW_COMMAND = f"""
+from raftcache.cache.commands import Changed, command
+
+
+@command("string", "reverse", 2, "write", number=1_000_000, level={LEVEL + 1})
+def reverse(value, args):
+    return Changed(len(value), value[::-1])
+"""
+"""A write command that replicas with the old release could not apply."""
+SCRIPT = "return redis.call('REVERSE', KEYS[1])"
 
 
 def next_release(directory: Path) -> Path:
-    """Copy the package into ``directory``, as a release with one more level."""
+    """Copy the package into ``directory``, as a release with one more level and a new command."""
     package = directory / "raftcache"
     shutil.copytree(Path(raftcache.__file__).parent, package)
     for file, old, new in (
@@ -33,6 +45,7 @@ def next_release(directory: Path) -> Path:
         text = (package / file).read_text()
         assert text.count(old) == 1
         (package / file).write_text(text.replace(old, new))
+    (package / "cache" / "commands" / "next_release.py").write_text(NEW_COMMAND)
     return directory
 
 
@@ -68,6 +81,11 @@ class Operator:
     def status(self, position: int) -> Any:
         return cluster_status(self.cluster.urls[position])
 
+    def execute(self, position: int, *arguments: str) -> Any:
+        """Send a Redis command to a node and return the reply."""
+        with redis.Redis.from_url(f"redis://{self.cluster.resp[position]}") as client:
+            return client.execute_command(*arguments)
+
     @contextlib.asynccontextmanager
     async def writing(self, *positions: int) -> AsyncIterator[None]:
         """Clients write at these nodes meanwhile, and get no error."""
@@ -100,7 +118,7 @@ class Operator:
         return node.log.read_text().splitlines()[-1]
 
 
-async def test_there_is_a_way_back_until_the_last_node_has_the_new_release(
+async def test_rolling_upgrade_allows_rollback_until_the_level_rises(
     tmp_path: Path, http: aiohttp.ClientSession
 ) -> None:
     operator = Operator(tmp_path, http)
@@ -108,6 +126,14 @@ async def test_there_is_a_way_back_until_the_last_node_has_the_new_release(
         cluster.wait_until_ready()
         await operator.restart(0, NEW)
         await operator.restart(1, NEW)
+
+        # A mixed cluster rejects the new command, also in scripts.
+        operator.execute(0, "SET", "word", "abc")
+        rejection = f"'reverse' needs release 99.1 on all nodes: .*n3 runs {OLD}"
+        for arguments in (("REVERSE", "word"), ("EVAL", SCRIPT, "1", "word")):
+            with pytest.raises(redis.ResponseError, match=rejection):
+                operator.execute(0, *arguments)
+        assert operator.execute(2, "GET", "word") == b"abc"
 
         # All nodes that run have the new release, but one with the old one is down.
         async with operator.writing(0, 1):
@@ -131,6 +157,10 @@ async def test_there_is_a_way_back_until_the_last_node_has_the_new_release(
                 "the level has risen",
             )
 
+        assert operator.execute(0, "REVERSE", "word") == 3
+        assert operator.execute(2, "GET", "word") == b"cba"
+
+        # Rollback is rejected now, with the node's data and with an empty directory.
         sentence = f"raftcache serve: n3 runs release {RELEASES[LEVEL]}, this cluster needs 99.1"
         operator.stop(2)
         assert operator.refusal(2) == sentence

@@ -17,6 +17,7 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.journal import Journal as CoreJournal
 from pysyncobj.transport import Transport
 
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SnapshotHeader
 from raftcache.raft.pysyncobj.engine import Engine
@@ -253,7 +254,7 @@ def test_a_stored_log_is_taken_up_where_it_ended() -> None:
 def test_a_node_leads_at_once_however_long_its_log_was() -> None:
     """PySyncObj looks at every entry after its commit index."""
     log = Log()
-    log.install(SnapshotHeader(10**12, 4, 3, COMMAND + b"last"))
+    log.install(SnapshotHeader(10**12, 4, 3, COMMAND + b"last", Configuration(0, ("n1",)).encode()))
     log.vote(4, None)
     rig = Rig(log)
     rig.lead()

@@ -54,7 +54,6 @@ def instances(kind: type) -> st.SearchStrategy[Any]:
 DECODERS = (
     wire.decode_messages,
     wire.decode_hello,
-    wire.decode_proof,
     wire.decode_introduction,
 )
 ANY_MESSAGE = st.one_of([instances(kind) for kind in MESSAGES])
@@ -69,12 +68,12 @@ def test_every_message_comes_back_as_it_was(messages: list[Any]) -> None:
         assert [type(message) for message in decoded] == [type(message) for message in messages]
 
 
-@given(instances(wire.Hello), instances(wire.Proof), instances(wire.Introduction))
+@given(instances(wire.Hello), instances(wire.Introduction))
 def test_the_handshake_comes_back_as_it_was(
-    hello: wire.Hello, proof: wire.Proof, introduction: wire.Introduction
+    hello: wire.Hello, introduction: wire.Introduction
 ) -> None:
+    hello.magic, hello.version = wire.MAGIC, wire.PROTOCOL_VERSION
     assert wire.decode_hello(wire.encode_body(hello)) == hello
-    assert wire.decode_proof(wire.encode_body(proof)) == proof
     assert wire.decode_introduction(wire.encode_body(introduction)) == introduction
 
 

@@ -104,7 +104,7 @@ def test_without_a_secret_nodes_connect_without_tls() -> None:
     ("changed", "reason"),
     [
         ({"magic": "other"}, f"protocol 'other' version {wire.PROTOCOL_VERSION}"),
-        ({"version": 99}, "protocol 'raftcache' version 99"),
+        ({"version": 99}, "protocol 'raftcache-peer' version 99"),
         ({"cluster": "other"}, "cluster is 'other' there"),
         ({"receiver": "c"}, "connection from 'a' to 'c'"),
         ({"sender": "no name"}, "connection from 'no name' to 'b'"),
@@ -185,6 +185,15 @@ def test_a_new_incarnation_is_that_of_every_connection() -> None:
 # -- frames
 
 
+def test_handshake_rejects_a_pre_release_peer(logs: list[dict[str, Any]]) -> None:
+    net = Net().start_all()
+    peer = net.intruder("b")
+    peer.say(msgspec.msgpack.encode(["raftcache", 16, "cluster", "a", "b", bytes(32), ["secret"]]))
+    net.run(0.1)
+    assert peer.closed
+    assert "unsupported peer protocol 'raftcache' version 16" in reasons(logs)
+
+
 GARBAGE = [
     b"\x00" * 64,
     b"\xff" * 64,
@@ -192,7 +201,7 @@ GARBAGE = [
     frame(b"not a hello"),
     frame(pickle.dumps({"type": "append_entries", "term": 9})),
     frame(wire.encode_body([Payload(b"x")])),
-    frame(wire.encode_body(wire.Proof(b"x" * 32))),
+    frame(wire.encode_body(INTRODUCTION)),
     frame(b"\x9f" + b"\x91" * 4000),
     (wire.HANDSHAKE_FRAME_BYTES + 1).to_bytes(4, "little"),
 ]

@@ -6,12 +6,10 @@ which is thereby held to the same.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import ssl
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -28,7 +26,7 @@ from raftcache.runtime import certificates, mutual_tls
 from raftcache.runtime import tls as contexts
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, TlsError, Way
 from tests.support.logs import logs, reasons
-from tests.support.raft.peers import LIMIT, PORT, SECRET, WITH_SECRET, Intruder, Net, hello
+from tests.support.raft.peers import LIMIT, SECRET, WITH_SECRET, Intruder, Net, Relay, hello
 
 __all__ = ["logs"]
 
@@ -81,46 +79,6 @@ def started(openssl: bool, seed: int = 1, **credentials: Credentials) -> Net:
 def change(net: Net, name: str, credentials: Credentials, seconds: float = 0.7) -> None:
     net.peers[name].tls = net.tls(net.runtimes[name], credentials, name)
     net.run(seconds)
-
-
-class Relay(asyncio.Protocol):
-    """Somebody between a and b, who passes each piece on as ``edit`` makes it."""
-
-    def __init__(self, edit: Callable[[bytes], bytes], other: Relay | None = None) -> None:
-        self._edit, self._waiting = edit, b""
-        self.other = other or Relay(edit, self)
-        self.transport: Any = None
-
-    @classmethod
-    def between(cls, net: Net, edit: Callable[[bytes], bytes], **credentials: Credentials) -> None:
-        runtime = net.runtime("relay")
-        net.network.cut = 0.0
-
-        async def connect(far: Relay) -> None:
-            await runtime.connect("b", PORT, lambda: far)
-
-        def accept() -> Relay:
-            near = cls(edit)
-            runtime.spawn(connect(near.other), "relay")
-            return near
-
-        net.network.listen(runtime.process, "relay", PORT, accept)
-        net.start("b", seeds={}, credentials=credentials.get("b", WITH_SECRET))
-        net.start("a", seeds={"b": ("relay", PORT)}, credentials=credentials.get("a", WITH_SECRET))
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport
-        self.transport.write(self._waiting)
-
-    def data_received(self, data: bytes) -> None:
-        if self.other.transport is None:
-            self.other._waiting += self._edit(data)
-        else:
-            self.other.transport.write(self._edit(data))
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self.other.transport is not None:
-            self.other.transport.close()
 
 
 # -- who is let in

@@ -9,23 +9,10 @@ import msgspec
 import pytest
 
 from raftcache.raft.member_list import Founding
-from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, StorageError
-from tests.support.storage import IDENTITY, LOG, NodeMachine, commands, fill, log_end
+from raftcache.storage.data_directory import DataDirectory, StorageError
+from tests.support.storage import IDENTITY, NodeMachine
 
 IDENTITY_FILE: Final = "/data/identity.json"
-EARLIER_IDENTITY: Final = (
-    b'{"format":%d,"cluster":"cluster","node":"n1","topology":"6a88fd53a4282e19acd00197a0511d96",'
-    b'"layout":{"members":["n1"],"groups":8,"replication":1}}' % DATA_FORMAT
-)
-EARLIER_LOG: Final = (
-    b"\xc5RCB\x00\x00\x00\x00\x15\x00\x00\x00_\x88\x0b%"
-    b"\x92\x91\x96\x00\x00\xc0\x00\x00\x90\x94\x00\x00\x00\x91\x96\x00\x00\xc0\x00\x00\x90"
-    b"\xc5RCB\x01\x00\x00\x00\x14\x00\x00\x00\xd7O\xc9\xd4"
-    b"\x92\x91\x96\x00\x03\xa2n2\x00\x00\x91\x93\xc4\x03one\x01\x03\xc0"
-    b"\xc5RCB\x02\x00\x00\x00\x14\x00\x00\x00\xae\x86\xca\xa3"
-    b"\x92\x91\x96\x00\x03\xa2n2\x00\x01\x91\x93\xc4\x03two\x02\x03\xc0"
-)
-"""What the last release without seeds wrote: a vote in term 3, and two entries."""
 
 
 @pytest.fixture
@@ -68,21 +55,6 @@ def test_a_directory_that_was_in_no_cluster_takes_other_settings(machine: NodeMa
     assert directory.founding.groups == 2 and directory.groups == []
 
 
-def test_a_directory_of_a_release_without_seeds_goes_on_as_it_was(machine: NodeMachine) -> None:
-    """That release can read it again, too."""
-    machine.disk.put(IDENTITY_FILE, EARLIER_IDENTITY)
-    machine.disk.put(f"{LOG}/journal-0000000001", EARLIER_LOG.ljust(4096, b"\0"))
-    machine.disk.put("/data/group-0000/state", b"whole\n")
-    (journal,) = machine.open_all()
-    assert commands(journal) == [b"one", b"two"]
-    assert (journal.term, journal.voted_for) == (3, "n2")
-    fill(journal, b"three", term=3)
-    machine.run()
-    assert commands(machine.restart_all()[0]) == [b"one", b"two", b"three"]
-    assert log_end(machine.runtime.disk, LOG, seed=0) > (1, len(EARLIER_LOG))
-    assert machine.disk.contents()[IDENTITY_FILE] == EARLIER_IDENTITY
-
-
 def test_each_directory_has_a_seed_of_its_own_and_keeps_it(machine: NodeMachine) -> None:
     """Also when its identity is written again, with other settings before it was in a cluster."""
     seed = DataDirectory(machine.runtime, "/data", IDENTITY).wal.seed
@@ -109,5 +81,5 @@ def test_a_log_without_its_identity_is_refused(machine: NodeMachine) -> None:
     machine.open_all()
     machine.runtime.disk.delete(IDENTITY_FILE)
     machine.runtime.process.crash()
-    with pytest.raises(StorageError, match=r"identity\.json: missing; empty the data directory"):
+    with pytest.raises(StorageError, match=r"identity\.json: missing, .* empty the data directory"):
         DataDirectory(machine.boot(), "/data", IDENTITY)

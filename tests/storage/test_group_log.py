@@ -25,11 +25,12 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from jepsen_like.simulation.runtime import SimRuntime
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader
 from raftcache.raft.member_list import Founding
 from raftcache.runtime import disk
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.storage import group_log, segments, snapshot_files
+from raftcache.storage import group_log, segments, snapshot_files, state_file
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
 from raftcache.storage.format import decode_payload, encode_block, read_block
 from raftcache.storage.group_log import GroupLog
@@ -37,6 +38,7 @@ from raftcache.storage.wal import WriteAheadLog
 from tests.support.storage import (
     DIRECTORY,
     LOG,
+    VOTERS,
     Machine,
     PowerCutError,
     commands,
@@ -132,7 +134,7 @@ class Model:
         entry, before = journal.at(journal.last_index - 1), journal.at(journal.last_index - 2)
         if entry is not None and before is not None and self.storing is not journal:
             self.storing = journal
-            header = SnapshotHeader(entry[1], entry[2], before[2], entry[0])
+            header = SnapshotHeader(entry[1], entry[2], before[2], entry[0], VOTERS)
             self.committed = max(self.committed, entry[1])
             self.machine.store(journal, header, b"state at %d" % entry[1], self._stored)
 
@@ -150,7 +152,7 @@ class Model:
         term = journal.term + 1
         journal.vote(term, None)
         self.history.append(self.state())
-        header = SnapshotHeader(index, term, term, b"installed")
+        header = SnapshotHeader(index, term, term, b"installed", VOTERS)
 
         async def receive() -> None:
             stored = await journal.store(header, [b"state at %d" % index])
@@ -286,7 +288,7 @@ def test_a_tail_torn_at_any_byte_is_cut_off_and_everything_before_it_kept() -> N
         assert commands(machine.restart())[-1] == b"next"
 
 
-@pytest.mark.parametrize("filler", [b"\x00", b"\xff", b"\xc5RCB"])
+@pytest.mark.parametrize("filler", [b"\x00", b"\xff", b"\xc5RC1"])
 def test_a_tail_of_rubbish_is_cut_off(filler: bytes) -> None:
     """The size may reach the disk before the data."""
     machine = Machine()
@@ -492,7 +494,10 @@ def test_a_snapshot_is_kept_until_the_record_of_the_next_one_is_no_more_in_doubt
         machine.run(0.0)  # its record is on its way to the disk
         machine.restart(power=False)
         machine.run(0.0)
-        machine.runtime.disk.replace(f"{DIRECTORY}/state", b"whole\n")  # deletions are durable
+        # Also makes the deletions durable.
+        state_file.write_state(
+            machine.runtime.disk, DIRECTORY, state_file.State.WHOLE, Configuration()
+        )
         machine.restart(power=True)
         assert machine.snapshot is not None
         index = machine.snapshot.header.index
@@ -641,7 +646,7 @@ def test_a_snapshot_overtaken_by_the_leaders_compacts_nothing(machine: Machine) 
     journal = machine.open()
     fill(journal, *[b"%d" % i for i in range(10)])
     machine.run()
-    theirs = SnapshotHeader(50, 9, 9, b"theirs")
+    theirs = SnapshotHeader(50, 9, 9, b"theirs", VOTERS)
     ours = snapshot_at(journal, 8)
 
     async def receive() -> None:
@@ -667,7 +672,7 @@ def test_an_installed_snapshot_is_durable_only_when_the_log_says_so(machine: Mac
     journal = machine.open()
     fill(journal, *[b"mine-%d" % i for i in range(30)])
     machine.run()
-    theirs = SnapshotHeader(20, 9, 9, b"theirs")
+    theirs = SnapshotHeader(20, 9, 9, b"theirs", VOTERS)
     seen: list[tuple[int, int]] = []
     journal.on_durable = lambda: seen.append((journal.durable_index, len(machine.files())))
 
@@ -695,7 +700,7 @@ def test_an_installed_snapshot_is_durable_only_when_the_log_says_so(machine: Mac
 def test_an_installed_snapshot_that_a_killed_process_wrote_is_synced_before_it_counts() -> None:
     """Its successor finds it in the page cache only. A power failure brings the log before it
     back, which is another one."""
-    theirs, found = SnapshotHeader(20, 9, 9, b"theirs"), set()
+    theirs, found = SnapshotHeader(20, 9, 9, b"theirs", VOTERS), set()
     for seed in range(60):
         machine = Machine(seed)
         journal = machine.open()
@@ -746,7 +751,7 @@ def test_a_snapshot_whose_record_fails_to_be_written_gives_way_to_the_leaders(
     machine.run_until(stored.done)
     machine.disk.errors["fdatasync"] = 3
     machine.run(0.1)
-    theirs = SnapshotHeader(50, 9, 9, b"theirs")
+    theirs = SnapshotHeader(50, 9, 9, b"theirs", VOTERS)
 
     async def receive() -> None:
         while not await journal.store(theirs, [b"state at 50"]):
@@ -967,7 +972,7 @@ def test_a_snapshot_that_finds_no_room_is_due_again_only_after_a_while(
     stored: list[bool] = []
 
     async def store() -> None:
-        stored.append(await journal.store(SnapshotHeader(2, 1, 0, b"\x40"), [b"s" * 100]))
+        stored.append(await journal.store(SnapshotHeader(2, 1, 0, b"\x40", VOTERS), [b"s" * 100]))
 
     machine.runtime.spawn(store(), "store")
     machine.run(1.0)
@@ -1138,7 +1143,7 @@ async def test_the_same_over_real_files(tmp_path: Path) -> None:
     wal.close()
 
 
-IDENTITY = Identity(format=1, cluster="c", node="n1", layout=Founding(("n1",), 4, 1))
+IDENTITY = Identity(cluster="c", node="n1", layout=Founding(("n1",), 4, 1))
 
 
 async def test_a_second_process_cannot_open_the_same_directory(tmp_path: Path) -> None:
@@ -1151,7 +1156,7 @@ async def test_a_second_process_cannot_open_the_same_directory(tmp_path: Path) -
         "from raftcache.raft.member_list import Founding\n"
         "async def main():\n"
         "    layout = Founding(('n1',), 4, 1)\n"
-        "    identity = Identity(format=1, cluster='c', node='n1', layout=layout)\n"
+        "    identity = Identity(cluster='c', node='n1', layout=layout)\n"
         "    DataDirectory(AsyncioRuntime(), sys.argv[1], identity)\n"
         "asyncio.run(main())\n"
     )
@@ -1200,9 +1205,10 @@ def test_another_nodes_directory_is_refused(machine: Machine, field: str) -> Non
 
 def test_a_directory_of_another_format_is_refused_with_what_to_do(machine: Machine) -> None:
     DataDirectory(machine.runtime, "/data", IDENTITY).close()
-    identity = msgspec.structs.replace(IDENTITY, format=2)
-    with pytest.raises(StorageError, match=r"format 1, this release needs 2. .*stop all nodes"):
-        DataDirectory(machine.runtime, "/data", identity)
+    disk, path = machine.runtime.disk, "/data/identity.json"
+    disk.replace(path, disk.read(path).replace(b'"format":1', b'"format":2,"new_field":0'))
+    with pytest.raises(StorageError, match=r"has format 2, .* reads only format 1\. .* empty the"):
+        DataDirectory(machine.runtime, "/data", IDENTITY)
 
 
 def test_a_refused_directory_is_not_kept_locked(machine: Machine) -> None:

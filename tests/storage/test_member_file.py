@@ -114,7 +114,7 @@ def test_damage_of_one_half_leaves_the_other_and_that_of_both_is_refused() -> No
     file = machine.start()
     file.write(state(1))
     file.write(state(2))
-    machine.disk.flip("/data/members", HALF_BYTES + 14, 0)
+    machine.disk.flip("/data/members", HALF_BYTES + 18, 0)
     assert machine.start().remembered == state(1)
     machine.disk.flip("/data/members", 14, 0)
     with pytest.raises(CorruptJournalError, match="empty the data directory"):

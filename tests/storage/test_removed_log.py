@@ -218,8 +218,15 @@ def test_a_state_comes_back_as_it_was_and_any_flipped_bit_is_refused(state: Stat
         machine.disk.flip(STATE, at, bit)
 
 
-def test_a_state_from_before_groups_could_change_names_no_voters() -> None:
+def test_state_file_without_configuration_is_rejected() -> None:
     machine, _, _ = used()
     machine.disk.put(STATE, b"whole\n")
-    log = restart(machine)[1]
-    assert not log.may_have_lost_state and log.configurations.latest == Configuration()
+    with pytest.raises(CorruptJournalError, match="state: damaged"):
+        restart(machine)
+
+
+def test_log_without_state_file_is_rejected() -> None:
+    machine, _, _ = used()
+    machine.runtime.disk.delete(STATE)
+    with pytest.raises(CorruptJournalError, match="state: missing"):
+        restart(machine)

@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 
 from jepsen_like.simulation.disk import SECTOR
 from jepsen_like.simulation.runtime import SimRuntime
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader
 from raftcache.storage import group_log, segments
@@ -25,10 +26,12 @@ from raftcache.storage.format import (
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.replay import recover
 from raftcache.storage.segments import segment_path
+from raftcache.storage.state_file import State, write_state
 from raftcache.storage.wal import WriteAheadLog
 from tests.support.raft.harness import GROUP, Cluster
 from tests.support.storage import (
     LOG,
+    VOTERS,
     NodeMachine,
     PowerCutError,
     commands,
@@ -144,7 +147,7 @@ def test_one_group_that_recovers_anew_leaves_the_others_theirs(machine: NodeMach
     machine.cover(journals[1])
     fill(journals[1], b"old")
     machine.run()
-    machine.runtime.disk.replace("/data/group-0001/state", b"recovering\n")
+    write_state(machine.runtime.disk, "/data/group-0001", State.RECOVERING, Configuration())
     journals = machine.restart_all()
     assert [commands(journal) for journal in journals] == [[b"first"], [], [b"first"]]
     assert journals[1].term == 0
@@ -502,7 +505,7 @@ class Story:
     async def install(self, index: int) -> None:
         """A snapshot of the leader's, with whose log ours does not agree."""
         journal, command = self.journal, b"installed"
-        header = SnapshotHeader(index, journal.term, 0, command)
+        header = SnapshotHeader(index, journal.term, 0, command, VOTERS)
         self.ever.add((index, command))
         if await journal.store(header, [b"state"]) and self.committed < index - 1:
             self.committed = index

@@ -10,10 +10,11 @@ from jepsen_like.simulation.disk import SimDisk
 from jepsen_like.simulation.network import Network
 from jepsen_like.simulation.runtime import SimRuntime
 from jepsen_like.simulation.scheduler import Scheduler
+from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import SnapshotHeader
 from raftcache.raft.member_list import Founding
 from raftcache.runtime.disk import Disk
-from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, Identity
+from raftcache.storage.data_directory import DataDirectory, Identity
 from raftcache.storage.format import SEGMENTS, read_blocks
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.segments import segment_path
@@ -21,7 +22,9 @@ from raftcache.storage.wal import WriteAheadLog
 
 LOG = "/data/log"
 DIRECTORY = "/data/group-0001"
-IDENTITY = Identity(DATA_FORMAT, "cluster", "n1", Founding(("n1",), 8, 1))
+VOTERS = Configuration(0, ("n1",)).encode()
+"""The configuration for snapshot headers in tests that do not depend on it."""
+IDENTITY = Identity("cluster", "n1", Founding(("n1",), 8, 1))
 
 
 class PowerCutError(BaseException):
@@ -199,7 +202,7 @@ def commands(journal: GroupLog) -> list[bytes]:
 def snapshot_at(journal: GroupLog, index: int) -> SnapshotHeader:
     entry, before = journal.at(index), journal.at(index - 1)
     assert entry is not None and before is not None
-    return SnapshotHeader(index, entry[2], before[2], entry[0])
+    return SnapshotHeader(index, entry[2], before[2], entry[0], VOTERS)
 
 
 def settled(machine: NodeMachine) -> list[GroupLog]:

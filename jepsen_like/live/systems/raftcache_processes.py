@@ -89,8 +89,6 @@ class Raftcache(ProcessSystem):
         self._tls = options.tls
         self._certs: Directory | None = None
         self._context: ssl.SSLContext | None = None
-        if options.tls and options.old is not None and level_of(options.old) != LEVEL:
-            raise StartError("--tls: the release of --old has no TLS")
         self._versions = Versions()
         self._status_clients: dict[str, HttpClient] = {}
         self.replicas = tuple(
@@ -103,8 +101,6 @@ class Raftcache(ProcessSystem):
         self.level_rises = self._old is not None and level_of(self._old) != LEVEL
         if self.level_rises and options.spares:
             raise StartError("--old has another level, which could rise while a member is away")
-        if self.level_rises:  # the other release may have no collections
-            self.operations -= {"commands"}
         own |= {FaultKind.MEMBERS} if options.spares else set()
         own |= {FaultKind.UPGRADE} if self._old is not None else set()
         faults = PROCESS_FAULTS | own | network.faults | machine.faults
@@ -311,7 +307,7 @@ def level_of(checkout: Path) -> int:
     """The level of the release in a checkout. ``StartError``."""
     levels = checkout / "raftcache" / "runtime" / "levels.py"
     if not levels.is_file():
-        raise StartError(f"--old: there is no {levels}; name a checkout of a release with levels")
+        raise StartError(f"--old: there is no {levels}; name a checkout of raftcache")
     code = "from raftcache.runtime.levels import LEVEL; print(LEVEL)"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=checkout, capture_output=True, text=True, check=False

@@ -99,9 +99,9 @@ class DeclaredCommand(NamedTuple):
         return "write" in self.flags
 
     @property
-    def level(self) -> int:
-        """The level (``runtime.levels``) from which on all nodes know it."""
-        return 3 if self.number >= 100 else 0
+    def takes_elements(self) -> bool:
+        """Whether its arguments may be many elements. Such commands are numbered from 100."""
+        return self.number >= 100
 
 
 COMMANDS: Final[list[DeclaredCommand]] = []
@@ -147,7 +147,7 @@ def operation_for(
 ) -> Execute | ExecuteMany | Query:
     """The operation for a call with these ``words`` behind the name. ``RedisError``: its keys
     cannot be told. ``LookupError``: it has none."""
-    resp2 = not resp3 and known.level > 0
+    resp2 = not resp3
     if known.keys is None:
         key, args = PREFIXES[database] + words[0], tuple(words[1:])
         return (Execute if known.writes else Query)(known.number, key, args, resp2, seed)

@@ -22,7 +22,7 @@ try:
 except ImportError:
     import zlib  # type: ignore[no-redef]
 
-MAGIC: Final = b"raftcache backup\n"
+MAGIC: Final = b"raftcache-backup\n"
 VERSION: Final = 1
 HEAD, PAGE, END = range(1, 4)
 MAX_FRAME_BYTES: Final = 2**30 + 2**24

@@ -106,12 +106,10 @@ class Nodes:
         the address of a member may be one of another cluster."""
         try:
             status = view.json
-            cluster_id = status.get("cluster_id")
+            cluster_id = status["cluster_id"]
             members = [client.member_url(member, view.url) for member in status["members"]]
         except (ValueError, LookupError, TypeError, AttributeError):
             raise BackupError(f"{view.url} is no node of raftcache") from None
-        if cluster_id is None and not self._cluster_id:
-            raise BackupError(f"{view.url} runs release {status.get('version')}; this needs 0.2")
         if not cluster_id:
             return "the node does not know its cluster yet"
         if self._cluster_id not in ("", cluster_id):

@@ -265,8 +265,6 @@ async def end_backup(request: Request, query: Query) -> Reply:
 async def restore_target(request: Request, query: Timed) -> Reply:
     """What the cluster has, and what it has room for."""
     service, limits = request.server.service, request.server.limits
-    with _as_problems():
-        service.backups.require_level()
     counts, deadline = [*map(Count, range(DATABASES))], request.deadline(query)
     results = await _ask(request, dict.fromkeys(range(service.topology.groups), counts), deadline)
     (stored,) = await _ask(request, {libraries.GROUP: [ReadLibraries(b"")]}, deadline)
@@ -319,8 +317,6 @@ async def restore(request: Request, query: RestoreQuery) -> Reply:
         records = decode_page(body)
     except ValueError as error:
         raise bad_request(f"The body is no page of a backup: {error}.") from None
-    with _as_problems():
-        service.backups.require_level()
     parts: dict[int, list[Record]] = {}
     groups = service.topology.slots.groups_of([record.key for record in records])
     for group, record in zip(groups, records, strict=True):
@@ -351,8 +347,6 @@ async def restore_users(request: Request, query: UsersQuery) -> Reply:
     request.require(*[Need("acl|deluser")] * query.replace)
     if request.server.context.access.reload is not None:
         raise ProblemError(Kind.REFUSED, "The users come from users_file; none were restored.")
-    with _as_problems():
-        service.backups.require_level()
     edit = partial(_with_users, request.server.context.access, body, query.replace, service.draw())
     try:
         result = await service.users.change(

@@ -285,9 +285,7 @@ class Connection(ClientConnection):
         command, session = TABLE.get(args[0].upper()), self.session
         if command is None or self._turn.over:
             return None
-        assert self.front is not None
-        self.front.level = level = self._backend.level  # it may know the command from now on
-        if command.level > level:
+        if command.level > self._backend.level:
             return None
         if not command.keys_at[0] or "noscript" in command.flags or session.cluster_aware:
             return None

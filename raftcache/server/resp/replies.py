@@ -78,11 +78,6 @@ def bulk(value: bytes) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-def in_protocol(reply: bytes, resp3: bool) -> bytes:
-    """A reply that the state machine has made, which is RESP3, as the connection speaks."""
-    return NULL[resp3] if reply == NULL[True] else reply
-
-
 def verbatim(text: bytes, resp3: bool) -> bytes:
     """Text for people: clients show it as it is."""
     return b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text) if resp3 else bulk(text)

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from raftcache.cache.elements import Elements
-from raftcache.raft.member_list import Listed
 from raftcache.server.memcached.operations import Expiry, MemcachedError, found, read
-from raftcache.server.resp.commands.command import Session
-from raftcache.server.resp.commands.dispatch import plan
 from tests.support.cache.data_types import ADD, each_type
 from tests.support.resp.server import Served
 
@@ -94,17 +90,3 @@ async def test_memcached_never_gets_another_type_as_a_value(served: Served) -> N
         (result,) = await served.node.batch([op], served.node.now() + 5)  # type: ignore[list-item]
         with pytest.raises(MemcachedError, match="no string"):
             found(result)
-
-
-async def test_new_commands_name_the_node_that_is_too_old(served: Served) -> None:
-    topology, session = served.node.topology, Session(served.server.backend)
-    now = topology.member_list
-    profile = replace(now.members[0].profile, id="n7", release="0.1.0", level=2)
-    topology.member_list = replace(
-        now, revision=1, level=2, members=(*now.members, Listed(profile))
-    )
-    for line in ("HSET k f v", "BLPOP k 0", "PUBLISH c m"):
-        _, reply = plan(session, line.encode().split())
-        name = line.split()[0].lower().encode()
-        assert reply == b"-ERR '%b' needs release 0.2 on all nodes: n7 runs 0.1.0\r\n" % name
-    topology.member_list = now

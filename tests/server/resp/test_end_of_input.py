@@ -61,13 +61,13 @@ async def test_who_hangs_up_in_a_pause_has_asked_for_nothing(served: Served) -> 
 async def test_a_transaction_whose_client_leaves_while_the_level_is_unknown_does_nothing(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that has just started holds back commands on collections, also after ``MULTI``."""
-    await served.ask("RPUSH", "list", "before")
+    """A starting node holds back commands that require a level, also after ``MULTI``."""
+    await served.ask("PUBLISH", "channel", "before")
     session = Session(served.server.backend)
     plan(session, [b"MULTI"])
     with monkeypatch.context() as starting:
         starting.setattr(Backend, "level", 0)
-        _, steps = plan(session, [b"RPUSH", b"list", b"half"])
+        _, steps = plan(session, [b"PUBLISH", b"channel", b"half"])
         assert isinstance(steps, Generator)
         next(steps)
     session.end_transaction()  # as when the connection is lost

@@ -28,7 +28,7 @@ class Scene:
 
     def __init__(self, **settings: object) -> None:
         self.stage = stage = Stage(durable=False, **settings)  # type: ignore[arg-type]
-        stage.until(lambda: all(x.topology.member_list.level >= 3 for x in self._nodes()))
+        stage.until(lambda: all(x.topology.member_list.revision for x in self._nodes()))
         self.a, self.a2, self.b = (stage.key_of(*x).decode() for x in ((0, 0), (0, 1), (1, 0)))
         self._servers: dict[str, RespServer] = {}
         self.admin = self.client("n3")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, state_machine, store
 from raftcache.cache.commands import NUMBERED
-from raftcache.cache.eviction import FORMER, RULES
+from raftcache.cache.eviction import RULES
 from raftcache.cache.ops import (
     Adjust,
     Append,
@@ -52,9 +52,7 @@ values = st.one_of(
     st.sampled_from([b"", b"0", b"-1", b"007", b"9223372036854775807"]),
     st.integers(0, 700).map(lambda size: b"v" * size),
 )
-policies = st.sampled_from(
-    sorted(name for name in RULES if name.removeprefix("volatile-") not in FORMER)
-)
+policies = st.sampled_from(sorted(RULES))
 keeps = st.sampled_from([(), (b"a",), (b"b", b"key:")])
 conditions = st.one_of(
     st.none(),
@@ -139,7 +137,7 @@ configures = st.builds(
     st.integers(0, 60),
     st.integers(0, 4),
     keep=keeps,
-    level=st.integers(0, LEVEL),
+    level=st.just(LEVEL),
 )
 adjusts = st.builds(
     Adjust,
@@ -259,8 +257,6 @@ def wild_logs() -> Strategy:
         wild_integers,
         st.lists(keys, max_size=3).map(tuple),
         st.lists(wild_operations, max_size=6).map(tuple),
-        st.lists(wild_values, max_size=6).map(tuple),
-        st.lists(wild_integers, max_size=3).map(tuple),
         wild_integers,
     )
     return st.lists(batches, max_size=6)

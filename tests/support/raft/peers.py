@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -14,12 +15,13 @@ from jepsen_like.simulation.network import Network
 from jepsen_like.simulation.runtime import SimRuntime
 from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.raft import messages as wire
+from raftcache.raft.member_list import MemberList
 from raftcache.raft.membership import Remembered
 from raftcache.raft.messages import Message, WireError, frame
 from raftcache.raft.peers import PeerOptions, Peers
 from raftcache.raft.secure_stream import SecureStream
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.levels import ReleaseError
+from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL, ReleaseError
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls, Way
 
 PORT = 7000
@@ -193,9 +195,7 @@ class Caller(Intruder):
     def __init__(self, runtime: Runtime, tls: Tls) -> None:
         super().__init__()
         self.heard, self.refusal, self.sent = b"", "", list[bytes]()
-        local: Any = SimpleNamespace(
-            runtime=runtime, node="a", cluster="cluster", max_frame_bytes=LIMIT, tls=tls
-        )
+        local: Any = SimpleNamespace(runtime=runtime, node="a", cluster="cluster", tls=tls)
         self.stream = SecureStream(local, "b", self.write, lambda: None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -225,8 +225,63 @@ class Caller(Intruder):
         self.tell()
 
 
-HELLO = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, "cluster", "a", "b", b"", (Way.SECRET,))
-INTRODUCTION = wire.Introduction("founding", "", 1 << 60, {}, 0)
+class Relay(asyncio.Protocol):
+    """Somebody between a and b, who passes each piece on as ``edit`` makes it."""
+
+    def __init__(self, edit: Callable[[bytes], bytes], other: Relay | None = None) -> None:
+        self._edit, self._waiting = edit, b""
+        self.other = other or Relay(edit, self)
+        self.transport: Any = None
+
+    @classmethod
+    def between(cls, net: Net, edit: Callable[[bytes], bytes], **credentials: Credentials) -> None:
+        runtime = net.runtime("relay")
+        net.network.cut = 0.0
+
+        async def connect(far: Relay) -> None:
+            await runtime.connect("b", PORT, lambda: far)
+
+        def accept() -> Relay:
+            near = cls(edit)
+            runtime.spawn(connect(near.other), "relay")
+            return near
+
+        net.network.listen(runtime.process, "relay", PORT, accept)
+        net.start("b", seeds={}, credentials=credentials.get("b", WITH_SECRET))
+        net.start("a", seeds={"b": ("relay", PORT)}, credentials=credentials.get("a", WITH_SECRET))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        self.transport.write(self._waiting)
+
+    def data_received(self, data: bytes) -> None:
+        if self.other.transport is None:
+            self.other._waiting += self._edit(data)
+        else:
+            self.other.transport.write(self._edit(data))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.other.transport is not None:
+            self.other.transport.close()
+
+
+HELLO = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, "cluster", "a", "b", (Way.SECRET,))
+INTRODUCTION = wire.Introduction(
+    founding="founding",
+    cluster_id="",
+    incarnation=1 << 60,
+    known={},
+    connected=0,
+    survivor=False,
+    member_list=MemberList(),
+    groups=0,
+    address=None,
+    own_address=False,
+    release="",
+    levels=(LOWEST_LEVEL, LEVEL),
+    needed="",
+    together=(),
+)
 
 
 def hello(**changed: Any) -> bytes:

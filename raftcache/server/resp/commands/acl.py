@@ -17,7 +17,7 @@ import structlog
 from raftcache.cache.arguments import integer_argument
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import Finish
-from raftcache.cluster.users import MAX_BYTES, USERS_LEVEL
+from raftcache.cluster.users import MAX_BYTES
 from raftcache.server.audit import Entry
 from raftcache.server.resp.commands import rights
 from raftcache.server.resp.commands.command import (
@@ -35,7 +35,6 @@ from raftcache.server.resp.replies import (
     BUG,
     NULL,
     OK,
-    UNAVAILABLE,
     RedisError,
     array,
     bulk,
@@ -260,10 +259,6 @@ def _change(
     backend, who, reply = session.backend, session.user.name, b""
     if backend.context.access.reload is not None:
         raise RedisError(_FROM_FILE)
-    yield from backend.until_level_is_known()
-    if not backend.level:
-        raise RedisError(UNAVAILABLE)
-    backend.require_level(USERS_LEVEL, action)
 
     def edited(before: bytes) -> bytes:
         nonlocal reply

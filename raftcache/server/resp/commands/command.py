@@ -478,7 +478,8 @@ class Command(NamedTuple):
     options: str = ""
     """Supported options, for docs/redis.md."""
     level: int = 0
-    """The level (``runtime.levels``) from which on all nodes know it."""
+    """The level (``runtime.levels``) that the cluster must have reached; 0: no requirement. With
+    any other value, a node that has just started first waits for the membership list."""
     find_keys: Callable[[Sequence[bytes]], Sequence[bytes]] | None = None
     """Finds the keys among the words behind the name, instead of ``keys_at``."""
     adds_prefix: bool = False

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.databases import DATABASES
-from raftcache.cache.events import EVENTS_LEVEL
 from raftcache.cache.eviction import RULES, name_for_redis
 from raftcache.cache.glob import glob
 from raftcache.cache.ops import Adjust, Status
@@ -204,9 +203,6 @@ def _both(first: Adjust, other: Adjust) -> Adjust:
 def _adjust(backend: Backend, of_group: Sequence[Adjust], note: Callable[[], None]) -> Steps:
     """Have every group change its settings. The reply comes when this node has heard of
     that, so that ``CONFIG GET`` shows it."""
-    if of_group[0].events is not None:
-        yield from backend.until_level_is_known()
-        backend.require_level(EVENTS_LEVEL, "config set notify-keyspace-events")
     note()
     for adjust in dict.fromkeys(of_group):
         groups = [group for group, its in enumerate(of_group) if its == adjust]
@@ -290,8 +286,6 @@ def _policy(backend: Backend, value: bytes) -> Change:
 
 def _events(backend: Backend, value: bytes) -> Change:
     flags = event_flags(value.decode(errors="replace"))
-    if not flags and 0 < backend.level < EVENTS_LEVEL:
-        return lambda: None
     return [Adjust(events=flags)] * backend.groups
 
 

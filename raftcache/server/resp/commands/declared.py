@@ -22,7 +22,6 @@ from raftcache.server.resp.replies import (
     RedisError,
     Rendered,
     checked,
-    in_protocol,
     value_or_null,
 )
 
@@ -36,7 +35,7 @@ def plan_of_call(known: DeclaredCommand, session: Session, args: list[bytes]) ->
         backend.value(max(words, key=len))
     seed = backend.service.draw() if known.random else 0
     op = operation_for(known, words, session.database, session.resp3, seed)
-    return Ask((op,), reply_of_call if known.level else partial(_of_string, session.resp3))
+    return Ask((op,), reply_of_call)
 
 
 def reply_of_call(results: Sequence[Result]) -> Rendered:
@@ -46,12 +45,6 @@ def reply_of_call(results: Sequence[Result]) -> Rendered:
     if result.status is Status.PRECONDITION_FAILED:
         raise RedisError(reply.decode())
     return reply if len(reply) <= UNCOPIED_BYTES else (b"", reply, b"")
-
-
-def _of_string(resp3: bool, results: Sequence[Result]) -> Rendered:
-    """Nodes at level 2 reply in RESP3, whatever the client speaks."""
-    reply = reply_of_call(results)
-    return in_protocol(reply, resp3) if isinstance(reply, bytes) else reply
 
 
 def _read_here(known: DeclaredCommand, session: Session, args: list[bytes]) -> Plan:
@@ -70,9 +63,9 @@ def _read_here(known: DeclaredCommand, session: Session, args: list[bytes]) -> P
 
 for _known in COMMANDS:
     _more = {"keys_at": (0, 0, 0) if _known.keys else ONE_KEY, "adds_prefix": True}
-    if _known.level:
+    if _known.takes_elements:
         _more |= {"most": 2 * MAX_COMMAND_ELEMENTS + 8, "values": 1 if _known.keys else 2}
-    _more |= {"level": _known.level, "find_keys": _known.keys, **_known.more}
+    _more |= {"find_keys": _known.keys, **_known.more}
     declare(_known.group, _known.name, _known.arity, _known.flags, **_more)(  # type: ignore[arg-type]
         partial(plan_of_call if _known.number else _read_here, _known)
     )

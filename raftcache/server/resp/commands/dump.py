@@ -41,12 +41,10 @@ SMALL_BYTES: Final = 4096
 MOST_EXPANDED: Final = 8
 """A string that is longer, and so many times as long as what was sent of it, goes alone. So does
 a collection whose dump is longer, or becomes that much, or has an element in every other byte."""
-_TYPES_LEVEL: Final = 3
-"""Both commands wait until the level is known, and take only strings below this one."""
 _BUSY: Final = "BUSYKEY Target key name already exists."
 
 
-@_command("dump", 2, "readonly", ONE_KEY, level=1)
+@_command("dump", 2, "readonly", ONE_KEY)
 def dump(session: Session, args: list[bytes]) -> Plan:
     resp3 = session.resp3
 
@@ -62,10 +60,10 @@ def dump(session: Session, args: list[bytes]) -> Plan:
         pieces = b"$%d\r\n%b" % (len(head) + len(value) + len(tail), head), value, tail + b"\r\n"
         return pieces if len(value) > UNCOPIED_BYTES else b"".join(pieces)
 
-    return Ask(((Export if session.backend.level >= _TYPES_LEVEL else Get)(args[1]),), render)
+    return Ask((Export(args[1]),), render)
 
 
-@_command("restore", -4, WRITE, ONE_KEY, values=3, key_flags="OW update", level=1)
+@_command("restore", -4, WRITE, ONE_KEY, values=3, key_flags="OW update")
 def restore(session: Session, args: list[bytes]) -> Plan:
     """``RESTORE key ttl dump [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ count]``. When a key was
     used last is not kept, so that the last two change nothing."""
@@ -95,12 +93,10 @@ def restore(session: Session, args: list[bytes]) -> Plan:
             string = reader.packed()
             if string.size <= max(SMALL_BYTES, MOST_EXPANDED * len(string.data)):
                 return Ask((write(most_bytes, Budget(most_bytes)),), _done)
-        else:
-            backend.require_level(_TYPES_LEVEL, "restore")
-            if len(payload) <= SMALL_BYTES:
-                little = min(most_bytes, MOST_EXPANDED * len(payload))
-                with suppress(RedisError):  # the job will say what is wrong, if anything
-                    return Ask((write(little, Budget(len(payload) * STRING_WORK // 2)),), _done)
+        elif len(payload) <= SMALL_BYTES:
+            little = min(most_bytes, MOST_EXPANDED * len(payload))
+            with suppress(RedisError):  # the job will say what is wrong, if anything
+                return Ask((write(little, Budget(len(payload) * STRING_WORK // 2)),), _done)
         return Expansion(key, partial(write, most_bytes), replace=replace)
     except RedisError as refusal:
         if replace:

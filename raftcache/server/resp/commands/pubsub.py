@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftcache.cache.events import EVENTS_LEVEL, is_on
+from raftcache.cache.events import is_on
 from raftcache.cache.glob import MAX_PATTERN_BYTES, glob
 from raftcache.cache.ops import Result, Status, decode_keys
 from raftcache.cluster.channels import MAX_LISTED_BYTES
@@ -159,10 +159,7 @@ def _checked_name(backend: Backend, topic: Topic, name: bytes) -> bytes:
 def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     backend = session.backend
     names = [_checked_name(backend, topic, name) for name in args[1:]]
-    about_keys = any(is_about_keys(topic, name) for name in names)
-    if about_keys:
-        yield from backend.until_level_is_known()
-    if about_keys and backend.level >= EVENTS_LEVEL:
+    if any(is_about_keys(topic, name) for name in names):
         feeds = backend.service.feeds
         (result,) = yield Later(partial(feeds.listen, Interest.EVENTS))
         if any(is_on(feeds.flags(group)) for group in range(backend.groups)):
@@ -219,10 +216,11 @@ for _topic, _prefix in _PREFIXES.items():
 
 
 # -- publishing
+# These commands involve all members. ``level=1`` makes them wait for the membership list.
 
 
-@_command("publish", 3, "pubsub loading stale fast", values=1, level=3, channels=slice(1, 2))
-@_command("spublish", 3, "pubsub loading stale fast", values=1, level=3, channels=slice(1, 2))
+@_command("publish", 3, "pubsub loading stale fast", values=1, level=1, channels=slice(1, 2))
+@_command("spublish", 3, "pubsub loading stale fast", values=1, level=1, channels=slice(1, 2))
 def publish(session: Session, args: list[bytes]) -> Plan:
     return Publication(args[1], session.backend.value(args[2]), args[0].upper() == b"SPUBLISH")
 
@@ -281,7 +279,7 @@ class QueuedMessages:
     "loading stale",
     most=MAX_NAMES,
     values=2,
-    level=3,
+    level=1,
     subcommands={
         "channels": -2,
         "numpat": 2,

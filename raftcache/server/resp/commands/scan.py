@@ -62,8 +62,7 @@ def scan(session: Session, args: list[bytes]) -> Plan:
         return array([bulk(b"0"), array(())])
 
     op = Scan(place, count, pattern, database=session.database, kind=kind or b"")
-    # Nodes at level 2 have only strings, and do not look at the type.
-    wanted = kind in (None, b"string") or (kind != b"" and backend.level != 2)
+    wanted = kind != b""
     return _scan(session, op, [group, *(each for each in groups if each > group)], own, wanted)
 
 

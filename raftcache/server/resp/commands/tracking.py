@@ -20,7 +20,6 @@ from typing import Any, Final
 
 from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.events import EVENTS_LEVEL
 from raftcache.cache.ops import (
     Append,
     Atomic,
@@ -376,8 +375,6 @@ def _check(tracker: Tracker | None, options: set[bytes], prefixes: list[bytes]) 
 def _turn_on(
     session: Session, options: frozenset[bytes], prefixes: list[bytes], redirect: Session | None
 ) -> Steps:
-    yield from session.backend.until_level_is_known()
-    session.backend.require_level(EVENTS_LEVEL, "client tracking")
     (result,) = yield Later(partial(session.backend.service.feeds.listen, Interest.KEYS))
     checked(result, UNAVAILABLE=NOT_FOLLOWED)
     if session.connection is not None and session.connection.transport is not None:

@@ -49,7 +49,7 @@ from raftcache.server.resp.scripting.scripts import (
 )
 
 _command = partial(declare, "scripting")
-_CALL: Final[dict[str, Any]] = {"counted": 2, "most": 2 * MAX_KEYS_AT_ONCE, "values": 1, "level": 3}
+_CALL: Final[dict[str, Any]] = {"counted": 2, "most": 2 * MAX_KEYS_AT_ONCE, "values": 1}
 _LIBRARY: Final = b"\xf5"
 """Stands before each source in a dump."""
 _DUMP_VERSION: Final = 10
@@ -94,7 +94,6 @@ def fcall(session: Session, args: list[bytes]) -> Plan:
     -2,
     "noscript",
     values=2,
-    level=3,
     subcommands={
         "delete": 3,
         "dump": 2,

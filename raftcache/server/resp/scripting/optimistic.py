@@ -95,7 +95,7 @@ class Jobs:
     def route(self, job: Job) -> None:
         """Have the job run at the leader of its first group, or else here."""
         backend = self.backend
-        groups = self.groups_of(job.keys) if job.has_scripts and backend.level >= 3 else ()
+        groups = self.groups_of(job.keys) if job.has_scripts else ()
         if groups and backend.topology.leaders[groups[0]] != backend.service.name:
             self.shipping.send(job, groups[0])
         else:
@@ -291,8 +291,7 @@ class JobQueue:
         self._libraries = libraries[0].value or b""
         backend, local = self._backend, self._backend.service.local
         keys = dict.fromkeys(key for job in self._round for key in job.keys)
-        whole = Export if backend.level >= 3 else Get
-        ops = [Get(k) if local.has(k) else whole(k) for k in keys if not local.is_current(k)]
+        ops = [Get(k) if local.has(k) else Export(k) for k in keys if not local.is_current(k)]
         if ops:
             backend.service.submit(ops, self._deadline(), partial(self._have_read, ops))
         else:

@@ -90,9 +90,6 @@ class Shipping:
         assert isinstance(op, Run)
         backend, shipment = self._backend, _decode(op.value)
         scripts = backend.shared(Scripts)
-        if backend.level < 3:  # the sender has heard of the level, and this node will soon
-            batch.end_attempt(Outcome.NOT_APPLIED)
-            return
         if shipment.sources is None and not all(map(scripts.knows, _hashes(shipment))):
             batch.end_attempt(Outcome.APPLIED, Results([Result(Status.NOT_FOUND)]))
             return
