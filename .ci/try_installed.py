@@ -8,8 +8,8 @@ import tempfile
 import urllib.request
 from importlib import resources
 
-from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.native import ENABLED
+from raftcache.testing.local_cluster import Cluster, Plan
 
 if not ENABLED:
     sys.exit("expected the C extension, but raftcache runs in pure Python")

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import uvloop
 
-from raftcache.cli.load.dialects import DIALECTS
-from raftcache.cli.load.load import address, fill
-from raftcache.cli.load.workload import Workload
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
 from raftcache.config.units import parse_size
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
+from raftcache.tools.loadgen.load import address, fill
+from raftcache.tools.loadgen.protocols import DIALECTS
+from raftcache.tools.loadgen.workload import Workload
 
 
 def resident(pid: int) -> int:

@@ -28,8 +28,8 @@ from measuring.figures import figures
 from measuring.servers import ServerError
 from peers import Load, Peer, PeerError, Running, Setup, Through, load_peers
 
-from raftcache.cli.load.load import BenchError
-from raftcache.cli.load.workload import Workload
+from raftcache.tools.loadgen.load import BenchError
+from raftcache.tools.loadgen.workload import Workload
 
 OPERATIONS = ("set", "get")
 

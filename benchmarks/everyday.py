@@ -35,11 +35,11 @@ from peers.raftcache_nodes import MAX_MEMORY, leader_first, of_checkout
 from peers.redis_servers import run_redis
 from redis.lock import Lock
 
-from raftcache.cli.load.dialects import Client, HttpClient, RespClient, Run, http_message
-from raftcache.cli.load.dialects import resp_command as command
-from raftcache.cli.load.load import keep_busy
-from raftcache.cli.local_cluster import Cluster, Plan
-from raftcache.cli.ports import free_ports
+from raftcache.testing.local_cluster import Cluster, Plan
+from raftcache.testing.ports import free_ports
+from raftcache.tools.loadgen.load import keep_busy
+from raftcache.tools.loadgen.protocols import Client, HttpClient, RespClient, Run, http_message
+from raftcache.tools.loadgen.protocols import resp_command as command
 
 KEYS = 10_000
 VALUE = b"x" * 100

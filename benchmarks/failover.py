@@ -21,10 +21,10 @@ from http.client import HTTPConnection
 
 import uvloop
 
-from raftcache.cli.load.dialects import HttpClient, Run, http_message
-from raftcache.cli.load.load import address, keep_busy
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
 from raftcache.cluster.slots import SlotMap
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
+from raftcache.tools.loadgen.load import address, keep_busy
+from raftcache.tools.loadgen.protocols import HttpClient, Run, http_message
 
 GROUPS = 4
 SETTLE_S = 1.0

@@ -28,10 +28,10 @@ import uvloop
 from measuring import machine
 from measuring.figures import number, text_table
 
-from raftcache.cli.load.dialects import DIALECTS, resp_request
-from raftcache.cli.load.load import address, fill
-from raftcache.cli.load.workload import Workload
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
+from raftcache.tools.loadgen.load import address, fill
+from raftcache.tools.loadgen.protocols import DIALECTS, resp_request
+from raftcache.tools.loadgen.workload import Workload
 
 CLIENTS = 600
 LONGEST_S = 600.0

@@ -39,15 +39,15 @@ import structlog
 import uvloop
 
 from raftcache.cache.ops import Get, Result, Set
-from raftcache.cli.load.dialects import DIALECTS, Run
-from raftcache.cli.load.workload import Workload, requests
 from raftcache.cli.serve import GC_THRESHOLDS
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime, Listener
-from raftcache.server.context import ServerContext
 from raftcache.server.http import HttpServer
+from raftcache.server.net.context import ServerContext
 from raftcache.server.resp import RespServer
+from raftcache.tools.loadgen.protocols import DIALECTS, Run
+from raftcache.tools.loadgen.workload import Workload, requests
 
 SLOWER = 40
 """Factor by which a program is slower under valgrind. Its clocks run slower by the same factor;

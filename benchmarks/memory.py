@@ -1,8 +1,8 @@
 """Compares the resident memory of a state machine with the bytes that it counts.
 
-``ENTRY_BYTES`` (``cache.store``) is calibrated with this. For each policy and shape of entries a
-new process fills a state machine through encoded batches, as a replica does, and then writes new
-keys, reads and rewrites. Linux only.
+``ENTRY_BYTES`` (``cache.keyspace.store``) is calibrated with this. For each policy and shape of
+entries a new process fills a state machine through encoded batches, as a replica does, and then
+writes new keys, reads and rewrites. Linux only.
 
     python benchmarks/memory.py [--entries 1000000] [--policy lru] [--value 100] [--ttl]
 """

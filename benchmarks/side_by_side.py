@@ -26,9 +26,9 @@ from measuring.wire import BENCH, REDIS_BENCHMARK, WireRunning
 from peers import Load, Through
 from peers.raftcache_nodes import MAX_MEMORY, leader_first, of_checkout
 
-from raftcache.cli.load.dialects import DIALECTS
-from raftcache.cli.load.workload import Workload
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
+from raftcache.tools.loadgen.protocols import DIALECTS
+from raftcache.tools.loadgen.workload import Workload
 
 HEADS = ("load", "cluster", "ops/s", "of the first", "quartiles", "CPU us/op", "of the first")
 

@@ -2,7 +2,7 @@
 
 Read from top to bottom: the parts in the order in which they need each other, then what happens
 every half heartbeat, when a message comes, when a connection changes, and when clients ask.
-``server.front_ends`` has its ports for clients, ``cli.process`` runs it as a process.
+``server.frontends`` has its ports for clients, ``cli.process`` runs it as a process.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import structlog
 
 from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.keyspace.table import BEST, Table
 from raftcache.cache.ops import (
     Atomic,
     Configure,
@@ -27,18 +28,15 @@ from raftcache.cache.ops import (
     Status,
     Write,
 )
-from raftcache.cache.table import BEST, Table
-from raftcache.cluster.backups import Backups
-from raftcache.cluster.balancer import Balancer
+from raftcache.cluster.backup.coordinator import Backups
 from raftcache.cluster.batches import Batch, Finish, HungUp
-from raftcache.cluster.channels import Channels
-from raftcache.cluster.clock import ClusterClock
-from raftcache.cluster.controller import Controller
-from raftcache.cluster.exactly_once import ExactlyOnce
-from raftcache.cluster.feeds import Feeds
-from raftcache.cluster.graceful_stop import GracefulStop
-from raftcache.cluster.hosting import Hosting
-from raftcache.cluster.local_keys import LocalKeys
+from raftcache.cluster.blocking.blocked_clients import Waits
+from raftcache.cluster.control.controller import Controller
+from raftcache.cluster.control.decommission import Removals, unknown
+from raftcache.cluster.control.leader_balancer import Balancer
+from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.hint_file import SideFile
 from raftcache.cluster.messages import (
     AskBackup,
     AskSubscriptions,
@@ -73,34 +71,36 @@ from raftcache.cluster.messages import (
     decode_payload,
     payload,
 )
+from raftcache.cluster.metadata.clock import ClusterClock
+from raftcache.cluster.metadata.script_cache import ScriptStore
+from raftcache.cluster.metadata.sentinel_names import ServiceNames
+from raftcache.cluster.metadata.users import Parts, UserStore
 from raftcache.cluster.overview import Overviews
-from raftcache.cluster.removals import Removals, unknown
-from raftcache.cluster.replica import Replica, ReplicaOptions
-from raftcache.cluster.reports import Reports
-from raftcache.cluster.router import Router
-from raftcache.cluster.script_cache import ScriptStore
+from raftcache.cluster.pubsub.changefeed import Feeds
+from raftcache.cluster.pubsub.channels import Channels
+from raftcache.cluster.replica.manager import Hosting
+from raftcache.cluster.replica.replica import Replica, ReplicaOptions
+from raftcache.cluster.replica.touches import TokenBucket
+from raftcache.cluster.routing.exactly_once import ExactlyOnce
+from raftcache.cluster.routing.router import Router
 from raftcache.cluster.service import ClusterStatus, Consistency, Overview
-from raftcache.cluster.service_names import ServiceNames
-from raftcache.cluster.side_file import SideFile
 from raftcache.cluster.status import StatusPage
 from raftcache.cluster.topology import Topology
-from raftcache.cluster.touches import TokenBucket
-from raftcache.cluster.transactions import Transactions, as_one, each_of
-from raftcache.cluster.users import Parts, UserStore
-from raftcache.cluster.waits import Waits
+from raftcache.cluster.txn.coordinator import Transactions, as_one, each_of
+from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.config import Settings, split_address
 from raftcache.native import ENABLED
 from raftcache.raft.configuration import Configuration
-from raftcache.raft.credentials import NodeCredentials
 from raftcache.raft.log import Log
 from raftcache.raft.member_list import Founding, Profile
 from raftcache.raft.messages import GroupMessage, Payload
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.peers import PeerOptions, Peers
-from raftcache.runtime import levels
+from raftcache.raft.transport.credentials import NodeCredentials
+from raftcache.raft.transport.peers import PeerOptions, Peers
+from raftcache.runtime import cluster_version
+from raftcache.runtime.cluster_version import ReleaseError
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Cancellable, Runtime
-from raftcache.runtime.levels import ReleaseError
 from raftcache.runtime.mutual_tls import Tls
 from raftcache.server.metrics import Metrics
 from raftcache.storage.data_directory import DataDirectory, Identity
@@ -222,7 +222,7 @@ class Node:
             memory_bytes=available,
             replication=settings.replication,
             release=__version__,
-            level=levels.LEVEL,
+            level=cluster_version.LEVEL,
         )
 
     def _make_peers(self) -> Peers:
@@ -257,10 +257,12 @@ class Node:
         """Those on the disk. A node that knows no cluster may be about to begin one."""
         membership, topology = self.peers.membership, self.topology
         level = membership.member_list.level
-        if level and not levels.LOWEST_LEVEL <= level <= levels.LEVEL:
+        if level and not cluster_version.LOWEST_LEVEL <= level <= cluster_version.LEVEL:
             profiles = (each.profile for each in membership.member_list.members)
-            needed = levels.releases_of(level, (x.release for x in profiles if x.level >= level))
-            raise ReleaseError(levels.mismatch(self.name, __version__, needed))
+            needed = cluster_version.releases_of(
+                level, (x.release for x in profiles if x.level >= level)
+            )
+            raise ReleaseError(cluster_version.mismatch(self.name, __version__, needed))
         if membership.member_list.revision:
             topology.set_member_list(membership.member_list)
         if self._data is not None:

@@ -36,9 +36,9 @@ UNHURRIED: Final = (
 """Tests that compute, in virtual time or without any. ``.ci/run`` gives them the processor time
 that the others leave, which may be a tenth of a processor for a while."""
 REAL_TIME: Final = (
-    "tests/cluster/test_threads.py",
-    "tests/native/test_writer.py",
-    "tests/raft/test_peers.py",
+    "tests/runtime/test_threads.py",
+    "tests/native/test_wal_writer.py",
+    "tests/raft/transport/test_peers.py",
     "tests/simulation/test_command.py",
     "tests/storage/test_group_log.py",
 )

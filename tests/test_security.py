@@ -16,8 +16,8 @@ from typing import Final
 import pytest
 import redis
 
-from raftcache.cli.local_cluster import Cluster, Plan
 from raftcache.config.load import load
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.paths import ROOT
 from tests.support.programs import program
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 Run = Mapping[str, Any]
-"""The result of one run: ``raftcache.cli.load.report.Report.summary``, or a part of it."""
+"""The result of one run: ``raftcache.tools.loadgen.report.Report.summary``, or a part of it."""
 
 MEDIANS = (
     "p50_ms",

@@ -12,8 +12,8 @@ from typing import Any
 import uvloop
 from peers import Load, PeerError, Running, Through
 
-from raftcache.cli.load.dialects import Dialect
-from raftcache.cli.load.load import fill, measure
+from raftcache.tools.loadgen.load import fill, measure
+from raftcache.tools.loadgen.protocols import Dialect
 
 BENCH = "raftcache bench"
 REDIS_BENCHMARK = "redis-benchmark"

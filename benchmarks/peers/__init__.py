@@ -23,7 +23,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, ClassVar
 
-from raftcache.cli.load.workload import Workload
+from raftcache.tools.loadgen.workload import Workload
 
 
 class PeerError(Exception):
@@ -86,8 +86,8 @@ class Running:
         raise NotImplementedError
 
     def run(self, generator: str, load: Load) -> Mapping[str, Any]:
-        """Run the load. Returns the fields of ``raftcache.cli.load.report.Report.summary`` that the
-        generator reports."""
+        """Run the load. Returns the fields of ``raftcache.tools.loadgen.report.Report.summary``
+        that the generator reports."""
         raise NotImplementedError
 
 

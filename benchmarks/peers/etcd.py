@@ -20,7 +20,7 @@ from measuring.wire import WireRunning
 from jepsen_like.controls import etcd
 from jepsen_like.live.system import Options
 from peers import Peer, PeerError, Running, Setup, output_of
-from raftcache.cli.load.dialects import Dialect, HttpClient, http_message
+from raftcache.tools.loadgen.protocols import Dialect, HttpClient, http_message
 
 SHARED_MEMORY = Path("/dev/shm")
 FLAGS = {

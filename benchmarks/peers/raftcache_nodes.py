@@ -11,9 +11,9 @@ from typing import ClassVar
 from measuring.wire import Address, WireRunning
 
 from peers import Peer, PeerError, Running, Setup
-from raftcache.cli.load.dialects import DIALECTS
-from raftcache.cli.local_cluster import Cluster, DemoError, Plan, cluster_status
-from raftcache.cli.ports import PortsError
+from raftcache.testing.local_cluster import Cluster, DemoError, Plan, cluster_status
+from raftcache.testing.ports import PortsError
+from raftcache.tools.loadgen.protocols import DIALECTS
 
 MAX_MEMORY = "2gb"
 

@@ -18,7 +18,13 @@ from measuring.wire import WireRunning
 from jepsen_like.controls.redis_replicated import RedisServers
 from jepsen_like.live.system import Options
 from peers import Peer, Running, Setup, output_of
-from raftcache.cli.load.dialects import DIALECTS, Dialect, RespClient, resp_command, resp_request
+from raftcache.tools.loadgen.protocols import (
+    DIALECTS,
+    Dialect,
+    RespClient,
+    resp_command,
+    resp_request,
+)
 
 WAIT_TIMEOUT_MS = 5_000
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from jepsen_like.guards.catalogue import Guard
-from raftcache.cluster.hosting import Hosting
 from raftcache.cluster.messages import GroupReport
+from raftcache.cluster.replica.manager import Hosting
 from raftcache.raft.configuration import Configurations
 from raftcache.raft.log import Log
 from raftcache.raft.progress import Followers

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from jepsen_like.guards.catalogue import Guard
-from raftcache.raft import secure_stream
-from raftcache.raft.membership import Membership
-from raftcache.raft.peers import Link, Peers
+from raftcache.raft.transport import secure_stream
+from raftcache.raft.transport.identity import Membership
+from raftcache.raft.transport.peers import Link, Peers
 from raftcache.storage.member_file import MemberFile
 
 

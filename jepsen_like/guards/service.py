@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from jepsen_like.guards.catalogue import Guard
 from raftcache.cache import Machine
-from raftcache.cache.refresh_leases import RefreshLease, RefreshLeases
-from raftcache.cache.scan import KeyIndex
-from raftcache.cache.store import Cache
-from raftcache.cache.table import AnyTable, Entry
-from raftcache.cache.transaction import Transaction
+from raftcache.cache.engine.transaction import Transaction
+from raftcache.cache.keyspace.refresh_leases import RefreshLease, RefreshLeases
+from raftcache.cache.keyspace.scan import KeyIndex
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import AnyTable, Entry
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.clock import ClusterClock
-from raftcache.cluster.replica import Replica
+from raftcache.cluster.metadata.clock import ClusterClock
+from raftcache.cluster.replica.replica import Replica
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.election import Election

@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from raftcache.cache.calls import WRONG_TYPE, Args, Keys
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import NUMBERED, DeclaredCommand
+from raftcache.cache.commands.context import WRONG_TYPE, Args, Keys
+from raftcache.cache.commands.replies import encoded, with_replies
 from raftcache.cache.databases import PREFIXES, database_of, name_of
-from raftcache.cache.elements import PythonElements
+from raftcache.cache.engine.execute import MISTAKES
 from raftcache.cache.errors import RedisError
-from raftcache.cache.execution import MISTAKES
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query, Result, Status
-from raftcache.cache.replies import encoded, with_replies
-from raftcache.cache.table import Entry
+from raftcache.cache.types.btree import PythonElements
+from raftcache.cache.types.collection import Collection
 
 
 class Outcome(NamedTuple):

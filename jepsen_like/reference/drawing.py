@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from jepsen_like.clients.collections import EXPIRING, Drawer
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, Model
-from raftcache.cache.collection import pack
 from raftcache.cache.commands import NAMED, NUMBERED, operation_for
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
@@ -38,7 +37,8 @@ from raftcache.cache.ops import (
     Run,
     Scan,
 )
-from raftcache.runtime.levels import LEVEL
+from raftcache.cache.types.collection import pack
+from raftcache.runtime.cluster_version import LEVEL
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")
 KEYS: Final = ("a", "b", "c")

@@ -28,13 +28,12 @@ from jepsen_like.reference.sizes import (
     session_bytes,
     value_bytes,
 )
-from raftcache.cache.collection import Collection, pack, unpack
 from raftcache.cache.commands import NUMBERED, Changed
+from raftcache.cache.commands.replies import encoded
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.declaration import OPERATIONS
+from raftcache.cache.engine.execute import MISTAKES
+from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.errors import RedisError
-from raftcache.cache.execution import MISTAKES
-from raftcache.cache.floats import FloatError, add_floats
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
@@ -79,7 +78,8 @@ from raftcache.cache.ops import (
     WriteLibraries,
     WriteUsers,
 )
-from raftcache.cache.replies import encoded
+from raftcache.cache.types.collection import Collection, pack, unpack
+from raftcache.cache.types.floats import FloatError, add_floats
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10

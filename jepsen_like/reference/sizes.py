@@ -6,11 +6,12 @@ checks is what follows from them: which writes are refused, and when entries are
 
 from __future__ import annotations
 
-from raftcache.cache import participant, table
-from raftcache.cache.collection import ELEMENT_BYTES, Collection
+from raftcache.cache.engine import participant
+from raftcache.cache.engine.sessions import Record, record_cost
+from raftcache.cache.keyspace import table
+from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Result
-from raftcache.cache.sessions import Record, record_cost
-from raftcache.cache.store import ENTRY_BYTES
+from raftcache.cache.types.collection import ELEMENT_BYTES, Collection
 
 
 def entry_bytes(key: bytes, value: bytes | Collection) -> int:

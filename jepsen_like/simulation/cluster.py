@@ -21,31 +21,31 @@ import structlog
 
 from jepsen_like.clients.keys import Kind
 from jepsen_like.reference.calls import with_long_replies
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.fault_atlas import CLUSTER_ID, FaultAtlas
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.process import Process
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.process import Process
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
-from raftcache.cluster.replica import Applied, Replica, ReplicaOptions
+from raftcache.cluster.replica.replica import Applied, Replica, ReplicaOptions
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.raft import group as raft_group
 from raftcache.raft import messages as wire
-from raftcache.raft import peers as raft_peers
 from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CONFIGURATION, CorruptJournalError
 from raftcache.raft.member_list import Listed
-from raftcache.raft.membership import Remembered
 from raftcache.raft.proposals import Done, Outcome
-from raftcache.server.front_ends import FrontEnds
+from raftcache.raft.transport import peers as raft_peers
+from raftcache.raft.transport.identity import Remembered
+from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
 from raftcache.storage.data_directory import StorageError

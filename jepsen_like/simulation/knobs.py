@@ -20,21 +20,21 @@ from typing import Final
 from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
-    "cache.elements": {"FANOUT": 4},
-    "cache.eviction": {"_SLACK": 0},
-    "cache.records": {"PAGE_ROWS": 16},
-    "cache.replies": {"PIECE_ELEMENTS": 24},
-    "cache.scan": {"SLICE_KEYS": 5, "_SLACK": 0},
-    "cache.snapshot": {
+    "cache.types.btree": {"FANOUT": 4},
+    "cache.keyspace.eviction": {"_SLACK": 0},
+    "cache.engine.records": {"PAGE_ROWS": 16},
+    "cache.commands.replies": {"PIECE_ELEMENTS": 24},
+    "cache.keyspace.scan": {"SLICE_KEYS": 5, "_SLACK": 0},
+    "cache.engine.snapshot": {
         "FRAME_ENTRIES": 10,
         "PIECE_BYTES": 4_000,
         "_FRAME_BYTES": 200,
         "_FRAME_OUTCOMES": 2,
         "_FRAME_SESSIONS": 2,
     },
-    "cache.store": {"_CHANGES": 4},
-    "cache.table": {"_SLACK": 0},
-    "cluster.balancer": {
+    "cache.keyspace.store": {"_CHANGES": 4},
+    "cache.keyspace.table": {"_SLACK": 0},
+    "cluster.control.leader_balancer": {
         "BALANCE_INTERVAL_S": 0.3,
         "FLAPPING_FOR": 1,
         "LAGGING_ENTRIES": 5,
@@ -44,27 +44,27 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "SPREAD_AFTER": 2,
     },
     "cluster.batches": {"BATCH_OPERATIONS": 2},
-    "cluster.forwarder": {"PART_BYTES": 50},
-    "cluster.replica": {"ENTRY_BYTES": 200, "FREED_PER_TIMER": 64, "MAX_ENTRY_WORK": 8_192},
+    "cluster.routing.forwarder": {"PART_BYTES": 50},
+    "cluster.replica.replica": {"ENTRY_BYTES": 200, "FREED_PER_TIMER": 64, "MAX_ENTRY_WORK": 8_192},
     "cluster.overview": {"STEP_S": 0.5},
-    "cluster.scans": {"KEEP_S": 0.01, "MOST_FURTHER": 2},
-    "cluster.script_cache": {"MAX_BYTES": 1_000},
-    "cluster.slices": {"CUT_KEYS": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
-    "cluster.touches": {"MAX_MESSAGE_BYTES": 20, "MAX_TOGETHER": 2, "MOST_GENERATIONS": 2},
+    "cluster.replica.scans": {"KEEP_S": 0.01, "MOST_FURTHER": 2},
+    "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
+    "cluster.txn.slices": {"CUT_KEYS": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
+    "cluster.replica.touches": {"MAX_MESSAGE_BYTES": 20, "MAX_TOGETHER": 2, "MOST_GENERATIONS": 2},
     "raft.batching": {"LARGE_OPERATIONS": 2},
     "raft.group": {"APPLY_BYTES": 1, "CLOSE_ENTRIES": 1, "SHORT_BYTES": 10},
-    "raft.peers": {"LONG_FRAME_BYTES": 50},
-    "raft.secure_stream": {"SESSION_BYTES": 50_000},
+    "raft.transport.peers": {"LONG_FRAME_BYTES": 50},
+    "raft.transport.secure_stream": {"SESSION_BYTES": 50_000},
     "raft.thrifty": {"LARGE_BYTES": 100},
     "runtime.disk": {"FREED_AT_ONCE": 500},
-    "server.clients": {"NOTICE_BYTES": 1},
-    "server.http.all_keys": {"STEP": 3},
+    "server.net.limits": {"NOTICE_BYTES": 1},
+    "server.http.keyspace": {"STEP": 3},
     "server.http.batch": {"PIECE_OPERATIONS": 2},
     "server.http.parser": {"PIECE_BYTES": 10},
-    "server.resp.commands.scan": {"PAGE": 20, "PIECE_KEYS": 2},
+    "server.resp.commands.keyspace.scan": {"PAGE": 20, "PIECE_KEYS": 2},
     "server.resp.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
     "server.resp.parser": {"MAX_BATCH_COMMANDS": 2, "MAX_PIECE_BYTES": 50},
-    "server.writer": {"PIECE_BYTES": 20, "TURN_BYTES": 50, "UNCOPIED_BYTES": 10},
+    "server.net.output_buffer": {"PIECE_BYTES": 20, "TURN_BYTES": 50, "UNCOPIED_BYTES": 10},
     "storage.group_log": {"SNAPSHOT_APART_S": 0.5, "STORE_RETRY_S": 0.3},
     "storage.member_file": {"RETRY_S": 0.05},
     "storage.segments": {"MAX_REUSABLE": 1},
@@ -73,17 +73,17 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
 """Modules of raftcache -> their limits, and how small each may be. HTTP batches, which have 5
 operations at most here, are never so long that they are done in slices."""
 CHEAP: Final = (
-    "cache.replies",
-    "cache.scan",
-    "cluster.script_cache",
+    "cache.commands.replies",
+    "cache.keyspace.scan",
+    "cluster.metadata.script_cache",
     "server.http.batch",
     "storage.member_file",
 )
 """Modules that only some clients or faults reach, so that their limits are small ``OFTEN``."""
 TRANSACTION_TIMES: Final = {
-    "cache.participant": ("MAX_AHEAD_MS",),
-    "cluster.lock_table": ("WAIT_S",),
-    "cluster.transactions": (
+    "cache.engine.participant": ("MAX_AHEAD_MS",),
+    "cluster.replica.lock_table": ("WAIT_S",),
+    "cluster.txn.coordinator": (
         "ATTEMPT_S",
         "LIFETIME_MS",
         "RECOVER_MS",
@@ -114,7 +114,7 @@ NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "most_in_turn": (1,),
     "small_bytes": (20,),
 }
-"""Limits of the parts in C (``native/knobs.h``), and how small each may be."""
+"""Limits of the parts in C (``native/base/tunables.h``), and how small each may be."""
 REMOVAL_CELLS: Final = 64
 """The one limit that Python, C and the reference model have to agree on."""
 OFTEN: Final = 0.5
@@ -153,7 +153,7 @@ def small_knobs(seed: int, share: float) -> Iterator[None]:
             if (generator := draw(limit)).random() < OFTEN:
                 turn_native(limit, generator.choice(values))
         if draw("removals").random() < share:
-            turn("cache.table", "REMOVAL_CELLS", REMOVAL_CELLS)
+            turn("cache.keyspace.table", "REMOVAL_CELLS", REMOVAL_CELLS)
             turn_native("removal_cells", REMOVAL_CELLS)
         turn_native("secret_hashes", 0)
         yield

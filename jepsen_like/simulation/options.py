@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from jepsen_like.faults.schedule import FAMILIES
-from jepsen_like.simulation.load import Load, drawn_load
+from jepsen_like.simulation.workloads.load import Load, drawn_load
 
 SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
 """Lengths of runs. Many short runs see more different clusters, a few long ones grow old."""

@@ -30,8 +30,6 @@ from jepsen_like.clients.keys import evictable
 from jepsen_like.clients.workloads import NAMES, NEED_PRESSURE
 from jepsen_like.faults.partitions import Cut, both_ways
 from jepsen_like.faults.schedule import Fault, applicable, schedule
-from jepsen_like.simulation.backups import BACKUP_TIMEOUT_S, Backups
-from jepsen_like.simulation.clients import Clients
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.ledgers import Ledgers
@@ -39,20 +37,22 @@ from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.commands.rivals import Rivals
 from jepsen_like.simulation.commands.tester import Tester
-from jepsen_like.simulation.injector import Injector
-from jepsen_like.simulation.invariants import InvariantChecker
+from jepsen_like.simulation.env.links import WINDOW
+from jepsen_like.simulation.env.scheduler import Scheduler, StandstillError, Violation
+from jepsen_like.simulation.faults.injector import Injector
+from jepsen_like.simulation.faults.membership import HEAL_AFTER_S
+from jepsen_like.simulation.invariants.leaks import NativeMemory
+from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import small_knobs
-from jepsen_like.simulation.leaks import NativeMemory
-from jepsen_like.simulation.links import WINDOW
-from jepsen_like.simulation.listeners import Messengers, Trackers
-from jepsen_like.simulation.load import drawn_workloads
 from jepsen_like.simulation.marks import Marks
-from jepsen_like.simulation.member_faults import HEAL_AFTER_S
 from jepsen_like.simulation.options import SLOWNESS, Options
-from jepsen_like.simulation.queues import Queues
-from jepsen_like.simulation.scheduler import Scheduler, StandstillError, Violation
-from jepsen_like.simulation.self_checking import Filler, ScanClient, TtlClient
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.backups import BACKUP_TIMEOUT_S, Backups
+from jepsen_like.simulation.workloads.clients import Clients
+from jepsen_like.simulation.workloads.load import drawn_workloads
+from jepsen_like.simulation.workloads.pubsub import Messengers, Trackers
+from jepsen_like.simulation.workloads.queues import Queues
+from jepsen_like.simulation.workloads.self_checking import Filler, ScanClient, TtlClient
+from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache.ops import REFUSED, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.buggify import simulated

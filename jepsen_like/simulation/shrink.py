@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from jepsen_like.faults.schedule import Fault
+from jepsen_like.simulation.env.scheduler import Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import Outcome, drawn, run
-from jepsen_like.simulation.scheduler import Violation
 
 SHORTEST_S: Final = 0.02
 """No fault is made shorter than this."""

@@ -35,7 +35,8 @@ from raftcache.cache.ops import (
 from raftcache.native import ENABLED, core
 
 LIGHT: Final = frozenset((Get, Set, Delete, Incr, Expire))
-"""Operations that change one short value at most. Others may make more work (``cache.work``)."""
+"""Operations that change one short value at most. Others may make more work
+(``cache.engine.cost``)."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_asked: Final = msgspec.msgpack.Decoder(list[Read | Write]).decode

@@ -25,8 +25,8 @@ INT64_MAX: Final = 2**63 - 1
 
 
 class Status(enum.IntEnum):
-    """Outcome of an operation. Statuses marked "Router" come from ``cluster.router``, all others
-    from the state machine."""
+    """Outcome of an operation. Statuses marked "Router" come from ``cluster.routing.router``, all
+    others from the state machine."""
 
     OK = 0
     """Done: read found, value replaced, deleted, incremented, expiry set."""
@@ -178,7 +178,7 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     session_ttl_ms: int
     max_sessions: int
     cluster_id: str = ""
-    """The random id of the cluster (``raft.membership``). Once set, it never changes."""
+    """The random id of the cluster (``raft.transport.identity``). Once set, it never changes."""
     keep: tuple[bytes, ...] = ()
     """Prefixes of keys that are never evicted, whatever the policy."""
     given_budget_bytes: int = 0
@@ -186,8 +186,8 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """The leader's settings when ``Adjust`` replaced them, in the state machine only; 0 and
     empty where it has not."""
     level: int = 0
-    """The level (``runtime.levels``) of the following log entries. A release that changes the
-    effect of an operation checks it, so that all replicas switch at the same entry."""
+    """The level (``runtime.cluster_version``) of the following log entries. A release that changes
+    the effect of an operation checks it, so that all replicas switch at the same entry."""
     revision: int = 0
     """Of the list of members from which the budget follows."""
     members: bytes = b""
@@ -209,8 +209,9 @@ class Adjust(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
 
 
 class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
-    """Let one client compute the new value of a key (``cache.refresh_leases``): ``CREATED`` if that
-    is this one. ``version``: of the entry that the client has read, 0 if there was none."""
+    """Let one client compute the new value of a key (``cache.keyspace.refresh_leases``):
+    ``CREATED`` if that is this one. ``version``: of the entry that the client has read, 0 if there
+    was none."""
 
     key: bytes
     version: int
@@ -374,7 +375,7 @@ class Import(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=36):
 
 
 class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
-    """Store a page of records (``cache.records``), all or none. They are of one
+    """Store a page of records (``cache.engine.records``), all or none. They are of one
     group, that of ``key``. ``OUT_OF_MEMORY``: others would have to be evicted, and it may not
     ``evict``. The result's ``number`` counts the records that were left out, since their key is not
     what earlier ones had made of it."""
@@ -399,9 +400,9 @@ class Count(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
 
 class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """One step of an iteration: look at about ``count`` keys from ``place`` on, a position in the
-    order of ``cache.scan``. The result's ``value`` has those of ``database`` (``cache.databases``)
-    that match ``pattern`` and ``slot`` (-1: any), encoded by ``encode_keys``; ``number`` is the
-    place for the next step, 0 at the end. A read."""
+    order of ``cache.keyspace.scan``. The result's ``value`` has those of ``database``
+    (``cache.databases``) that match ``pattern`` and ``slot`` (-1: any), encoded by ``encode_keys``;
+    ``number`` is the place for the next step, 0 at the end. A read."""
 
     place: int
     count: int
@@ -439,7 +440,7 @@ Simple = (
     | Restore
 )
 """Operations on keys. The function that does one declares what else is to be known of it
-(``declaration``)."""
+(``engine.registry``)."""
 
 
 class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -467,7 +468,7 @@ class Once(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Vote on a transaction over several groups, of which this one does ``part``
-    (``cache.participant``)."""
+    (``cache.engine.participant``)."""
 
     txn: bytes
     """The transaction's random id; further slices have a number behind it."""

@@ -1,19 +1,18 @@
-"""The command line: run a node or a demo cluster, look at a cluster, and use it from the shell.
+"""The ``raftcache`` command: argument parsing and output.
 
-- ``serve``: runs one node, as a ``process`` that tells ``systemd`` how it is.
-- ``demo``: runs a cluster on this machine, with ``local_cluster`` and ``ports``.
-- ``init``: writes the settings of a new cluster, and the systemd unit.
-- ``ready``: the health check of containers.
+- ``serve``: runs one node, using ``process`` and ``systemd``.
+- ``demo``: runs a cluster on this machine.
+- ``init``: writes the configuration and the systemd unit of a new cluster.
+- ``ready``: the health check for containers.
 - ``keys``: get, set, del, incr, ttl, expire, keys and flush.
-- ``status``, ``removal``, ``recovery``: for operators; ``moves`` has words that they share.
-- ``backups``: backup, restore and verify-backup.
-- ``migration``: import from Redis and its like, and export to them.
-- ``bench``: measures throughput and latency with the load generator in ``load``.
-- ``certs``: makes a CA and certificates.
-- ``client``: HTTP for these commands.
+- ``status``, ``remove_node``, ``force_recovery``: cluster administration.
+- ``backup``: backup, restore and verify-backup.
+- ``migrate``: import from and export to Redis-compatible servers.
+- ``bench``: measures throughput and latency.
+- ``certs``: creates a CA and certificates.
 
-Modules import what a command needs when it runs: ``raftcache get`` loads nothing of a server, and
-``raftcache serve`` nothing of a client.
+Reusable code is in ``raftcache.tools`` and ``raftcache.testing``. Commands import their
+dependencies when they run, so ``raftcache get`` does not load the server.
 """
 
 from __future__ import annotations
@@ -40,19 +39,19 @@ def build(command: str | None) -> typer.Typer:
     import typer
 
     from raftcache.cli import (
-        backups,
+        backup,
         bench,
         certs,
         demo,
+        force_recovery,
         init,
         keys,
         ready,
-        recovery,
-        removal,
+        remove_node,
         serve,
         status,
     )
-    from raftcache.cli.migration import command as migration
+    from raftcache.cli.migrate import command as migration
 
     def root(
         version: bool = typer.Option(
@@ -75,9 +74,9 @@ def build(command: str | None) -> typer.Typer:
     init.add_to(app)
     status.add_to(app)
     ready.add_to(app)
-    removal.add_to(app)
-    recovery.add_to(app)
-    backups.add_to(app)
+    remove_node.add_to(app)
+    force_recovery.add_to(app)
+    backup.add_to(app)
     keys.add_to(app)
     migration.add_to(app)
     bench.add_to(app)

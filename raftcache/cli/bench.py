@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftcache.cli import client
+from raftcache.tools import http_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftcache.cli.load.load import Address
-    from raftcache.cli.load.report import Report
+    from raftcache.tools.loadgen.load import Address
+    from raftcache.tools.loadgen.report import Report
 
 DEFAULTS = {"resp": "127.0.0.1:6379", "http": "127.0.0.1:8001"}
 _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
@@ -24,7 +24,7 @@ _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("bench")(client.reads_settings(bench))
+    app.command("bench")(http_client.reads_settings(bench))
 
 
 def bench(
@@ -81,9 +81,9 @@ def bench(
 
     import uvloop
 
-    from raftcache.cli.load.dialects import DIALECTS
-    from raftcache.cli.load.load import BenchError, measure
-    from raftcache.cli.load.workload import WORKLOADS, Workload
+    from raftcache.tools.loadgen.load import BenchError, measure
+    from raftcache.tools.loadgen.protocols import DIALECTS
+    from raftcache.tools.loadgen.workload import WORKLOADS, Workload
 
     if protocol not in DIALECTS:
         raise typer.BadParameter(f"--protocol is one of {', '.join(DIALECTS)}")
@@ -123,12 +123,12 @@ def bench(
 
 
 def _addresses(protocol: str, given: list[str] | None) -> list[Address]:
-    from raftcache.cli.load.load import Address, address
+    from raftcache.tools.loadgen.load import Address, address
 
     texts = given or [*filter(None, os.environ.get(_ENVIRONMENT[protocol], "").split(","))]
     texts = [re.sub("^redis(s?)://", r"http\1://", text.strip()) for text in texts]
     found = []
-    for url in client.with_settings(protocol, texts, DEFAULTS[protocol]):
+    for url in http_client.with_settings(protocol, texts, DEFAULTS[protocol]):
         if url.startswith("unix:"):
             found.append(Address(url.removeprefix("unix:"), 0))
             continue
@@ -136,7 +136,7 @@ def _addresses(protocol: str, given: list[str] | None) -> list[Address]:
             host, port = address(url.partition("://")[2])
         except ValueError as error:
             raise typer.BadParameter(str(error)) from None
-        found.append(Address(host, port, client.ssl_context() if "https:" in url else None))
+        found.append(Address(host, port, http_client.ssl_context() if "https:" in url else None))
     return found
 
 

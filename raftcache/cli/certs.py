@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from raftcache.cli.ca import CA_DAYS, DAYS, LOOPBACK, CertsError, Directory
+from raftcache.tools.ca import CA_DAYS, DAYS, LOOPBACK, CertsError, Directory
 
 _Dir = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="Directory of the CA and its certificates.")

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.cli.client import password_given
+from raftcache.tools.http_client import password_given
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from raftcache.cli.local_cluster import Cluster
+    from raftcache.testing.local_cluster import Cluster
 
 _WATCH_S = 0.2
 
@@ -124,8 +124,8 @@ def demo(
     """Start a cluster of separate processes on this machine; Ctrl-C stops it."""
     if memory and data_dir is not None:
         raise typer.BadParameter("--memory and --data-dir exclude each other")
-    from raftcache.cli.local_cluster import DemoError, Plan
-    from raftcache.cli.ports import PortsError
+    from raftcache.testing.local_cluster import DemoError, Plan
+    from raftcache.testing.ports import PortsError
 
     settings = {"max_memory": max_memory, "policy": policy, "keep": keep}
     given = {name: value for name, value in settings.items() if value is not None}
@@ -153,7 +153,7 @@ def _raise_stop(number: int, _frame: FrameType | None) -> None:
 
 
 def _run_cluster(plan: Any, command: str | None) -> int:
-    from raftcache.cli.local_cluster import Cluster
+    from raftcache.testing.local_cluster import Cluster
 
     started = time.monotonic()
     with Cluster(plan) as cluster:
@@ -180,7 +180,7 @@ def _run_cluster(plan: Any, command: str | None) -> int:
 
 def _started_elsewhere(cluster: Cluster) -> list[str]:
     """Members that run, and that the demo cannot stop."""
-    from raftcache.cli.local_cluster import cluster_status
+    from raftcache.testing.local_cluster import cluster_status
 
     running = next((node.url for node in cluster.nodes if node.ended is None), None)
     status = cluster_status(running, cluster.context) if running else None
@@ -198,7 +198,7 @@ class Exits:
 
     def report(self) -> bool:
         """Report the nodes that ended since the last call. Returns whether any node still runs."""
-        from raftcache.cli.local_cluster import serve_command
+        from raftcache.testing.local_cluster import serve_command
 
         for node in self._cluster.nodes:
             if node.id in self._gone or node.ended is None:

@@ -17,8 +17,8 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli import ca
-from raftcache.cli.removal import fail
+from raftcache.cli.remove_node import fail
+from raftcache.tools import ca
 
 UNIT: Final = Path(__file__).with_name("raftcache.service")
 DATA: Final = Path("/var/lib/raftcache")

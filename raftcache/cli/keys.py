@@ -14,8 +14,8 @@ from urllib.parse import quote, urlencode
 
 import typer
 
-from raftcache.cli import client
 from raftcache.config.units import parse_duration_ms
+from raftcache.tools import http_client
 
 _PANEL = "Keys"
 NEVER = "never"
@@ -27,8 +27,8 @@ Urls = Annotated[
         "--url",
         "-u",
         metavar="URL",
-        help=client.URLS_HELP + " Default: RAFTCACHE_URLS (comma-separated), or "
-        f"{client.DEFAULT_URL}.",
+        help=http_client.URLS_HELP + " Default: RAFTCACHE_URLS (comma-separated), or "
+        f"{http_client.DEFAULT_URL}.",
         show_default=False,
     ),
 ]
@@ -62,7 +62,7 @@ def add_to(app: typer.Typer) -> None:
         text = command.__doc__ or ""
         page = f"{text}\n\nExample: {example}\n\n{EXITS}"
         app.command(name, rich_help_panel=_PANEL, short_help=text, help=page)(
-            client.reads_settings(command)
+            http_client.reads_settings(command)
         )
 
 
@@ -77,9 +77,9 @@ def get(
 ) -> None:
     """Print the value of KEY: a string byte for byte, other types as JSON."""
     query = {} if consistency == "linearizable" else {"consistency": consistency}
-    answer = _request(url, "GET", client.key_path(key), query, timeout)
+    answer = _request(url, "GET", http_client.key_path(key), query, timeout)
     if answer.status == 404:
-        raise typer.Exit(client.EXIT_NO)
+        raise typer.Exit(http_client.EXIT_NO)
     if answer.status == 409:
         kind = _command(url, timeout, "TYPE", key)
         if kind not in _READ_WHOLE:  # it has changed meanwhile
@@ -139,7 +139,7 @@ def set_(
     headers["Content-Type"] = "application/octet-stream"
     query = {} if ttl is None else {"ttl": ttl}
     body = _value(value)
-    answer = _request(url, "PUT", client.key_path(key), query, timeout, body, headers)
+    answer = _request(url, "PUT", http_client.key_path(key), query, timeout, body, headers)
     typer.echo(_succeeded(answer).headers.get("ETag", "").strip('"'))
 
 
@@ -147,10 +147,10 @@ def delete(
     key: Key, if_version: IfVersion = None, url: Urls = None, timeout: Timeout = "5s"
 ) -> None:
     """Delete KEY."""
-    path = client.key_path(key)
+    path = http_client.key_path(key)
     answer = _request(url, "DELETE", path, {}, timeout, headers=_condition(if_version))
     if answer.status == 404:
-        raise typer.Exit(client.EXIT_NO)
+        raise typer.Exit(http_client.EXIT_NO)
     _succeeded(answer)
 
 
@@ -161,21 +161,21 @@ def incr(
     timeout: Timeout = "5s",
 ) -> None:
     """Increment the number stored at KEY, 0 if there is none; prints the new value."""
-    answer = _request(url, "POST", client.key_path(key, "/incr"), {"by": str(by)}, timeout)
+    answer = _request(url, "POST", http_client.key_path(key, "/incr"), {"by": str(by)}, timeout)
     typer.echo(_succeeded(answer).json["value"])
 
 
 def ttl(key: Key, url: Urls = None, timeout: Timeout = "5s") -> None:
     """Print the time that KEY has left to live, or "never" if it does not expire."""
-    answer = _request(url, "HEAD", client.key_path(key), {}, timeout)
+    answer = _request(url, "HEAD", http_client.key_path(key), {}, timeout)
     if answer.status == 404:
-        raise typer.Exit(client.EXIT_NO)
+        raise typer.Exit(http_client.EXIT_NO)
     if answer.status == 409:  # no string
         left_ms = _command(url, timeout, "PTTL", key)
     else:
         left_ms = int(_succeeded(answer).headers.get("Raftcache-TTL-Ms", -1))
     if left_ms == -2:
-        raise typer.Exit(client.EXIT_NO)
+        raise typer.Exit(http_client.EXIT_NO)
     typer.echo(NEVER if left_ms < 0 else f"{left_ms / 1000:.3f}s")
 
 
@@ -197,10 +197,10 @@ def expire(
     with suppress(ValueError):  # the node says what is wrong
         if parse_duration_ms(after) == 0:
             raise typer.BadParameter('0: "never" removes the expiry, "del" the key')
-    path, query = client.key_path(key, "/expire"), {"ttl": "0" if after == NEVER else after}
+    path, query = http_client.key_path(key, "/expire"), {"ttl": "0" if after == NEVER else after}
     answer = _request(url, "POST", path, query, timeout, headers=_condition(if_version))
     if answer.status == 404:
-        raise typer.Exit(client.EXIT_NO)
+        raise typer.Exit(http_client.EXIT_NO)
     typer.echo(_succeeded(answer).json["version"])
 
 
@@ -271,7 +271,7 @@ def _request(
     timeout: str,
     body: bytes | None = None,
     headers: dict[str, str] | None = None,
-) -> client.Answer:
+) -> http_client.Answer:
     from raftcache.config.units import parse_duration
 
     try:
@@ -284,26 +284,28 @@ def _request(
         target += "?" + urlencode({**query, "timeout": timeout}, quote_via=quote)
     try:
         # The node ends a request at its timeout; a little longer leaves time for its answer.
-        return client.request(client.base_urls(urls), method, target, body, headers, timeout_s + 1)
-    except client.UnavailableError as error:
-        _fail(str(error), client.EXIT_UNAVAILABLE)
-    except client.OutcomeUnknownError as error:
-        _fail(f"{error}; the write may or may not have been applied", client.EXIT_UNKNOWN)
+        return http_client.request(
+            http_client.base_urls(urls), method, target, body, headers, timeout_s + 1
+        )
+    except http_client.UnavailableError as error:
+        _fail(str(error), http_client.EXIT_UNAVAILABLE)
+    except http_client.OutcomeUnknownError as error:
+        _fail(f"{error}; the write may or may not have been applied", http_client.EXIT_UNKNOWN)
 
 
 _EXITS_BY_STATUS = {
-    400: client.EXIT_USAGE,
-    404: client.EXIT_NO,
-    409: client.EXIT_NO,
-    412: client.EXIT_NO,
-    413: client.EXIT_USAGE,
-    504: client.EXIT_UNKNOWN,
+    400: http_client.EXIT_USAGE,
+    404: http_client.EXIT_NO,
+    409: http_client.EXIT_NO,
+    412: http_client.EXIT_NO,
+    413: http_client.EXIT_USAGE,
+    504: http_client.EXIT_UNKNOWN,
 }
 
 
-def _succeeded(answer: client.Answer) -> client.Answer:
+def _succeeded(answer: http_client.Answer) -> http_client.Answer:
     if answer.status >= 300:
-        _fail(answer.detail, _EXITS_BY_STATUS.get(answer.status, client.EXIT_UNAVAILABLE))
+        _fail(answer.detail, _EXITS_BY_STATUS.get(answer.status, http_client.EXIT_UNAVAILABLE))
     return answer
 
 

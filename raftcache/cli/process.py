@@ -22,7 +22,7 @@ from raftcache.node import Node, OtherGroupsError
 from raftcache.runtime.addresses import why_not
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
-from raftcache.server.front_ends import FrontEnds
+from raftcache.server.frontends import FrontEnds
 
 OWN_NAMES_S: Final = 60.0
 """Longest wait of a starting node for its own name to exist."""

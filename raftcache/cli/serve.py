@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftcache.raft.log_entries import CorruptJournalError
-from raftcache.runtime.levels import ReleaseError
+from raftcache.runtime.cluster_version import ReleaseError
 
 if TYPE_CHECKING:
     from raftcache.config import Settings

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.cli import client, moves
 from raftcache.cli.keys import Urls
-from raftcache.cli.moves import counted, listing
+from raftcache.tools import formatting, http_client
+from raftcache.tools.formatting import counted, listing
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -29,7 +29,7 @@ WRONG_CLOCK_S = 1.0
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("status")(client.reads_settings(status))
+    app.command("status")(http_client.reads_settings(status))
 
 
 def status(
@@ -56,21 +56,21 @@ def status(
     held up (with --wait: or under way); 1 otherwise; 3 when no node answers.
     """
     deadline = time.monotonic() + wait_s
-    urls, calm_since = client.base_urls(url), math.inf
+    urls, calm_since = http_client.base_urls(url), math.inf
     while True:
         try:
             answered, asked = ask_cluster(urls)
             nodes, silent = views(asked, answered)
             good = healthy(asked, nodes) and not (wait_s and changing(nodes))
-            code = 0 if good else client.EXIT_NO
-        except client.UnavailableError as error:
-            code, failure = client.EXIT_UNAVAILABLE, str(error)
+            code = 0 if good else http_client.EXIT_NO
+        except http_client.UnavailableError as error:
+            code, failure = http_client.EXIT_UNAVAILABLE, str(error)
         now = time.monotonic()
         calm_since = math.inf if code else min(calm_since, now)
         if now >= min(deadline, calm_since + CALM_S):
             break
         time.sleep(ASK_AGAIN_S)
-    if code == client.EXIT_UNAVAILABLE:
+    if code == http_client.EXIT_UNAVAILABLE:
         for line in failure.splitlines():
             typer.echo(f"raftcache status: {line}", err=True)
     elif as_json:
@@ -82,9 +82,9 @@ def status(
 
 def ask_cluster(urls: Sequence[str]) -> tuple[str, Status]:
     """The first node that answers, and its status of the cluster."""
-    answer = client.request(urls, "GET", "/v1/cluster", timeout_s=3)
+    answer = http_client.request(urls, "GET", "/v1/cluster", timeout_s=3)
     if answer.status != 200:
-        raise client.UnavailableError(f"{answer.url}: {answer.detail}")
+        raise http_client.UnavailableError(f"{answer.url}: {answer.detail}")
     return answer.url, answer.json
 
 
@@ -115,11 +115,13 @@ def views(asked: Status, url: str) -> tuple[dict[str, Status | None], dict[str, 
             found[member["id"]] = asked
             continue
         try:
-            answer = client.ask(client.member_url(member, url), "GET", "/v1/cluster", timeout_s=2)
+            answer = http_client.ask(
+                http_client.member_url(member, url), "GET", "/v1/cluster", timeout_s=2
+            )
             found[member["id"]] = answer.json if answer.status == 200 else None
             if answer.status != 200:
                 silent[member["id"]] = f"{answer.url}: {answer.detail}"
-        except (client.UnavailableError, client.OutcomeUnknownError, ValueError) as error:
+        except (http_client.UnavailableError, http_client.OutcomeUnknownError, ValueError) as error:
             found[member["id"]] = None
             silent[member["id"]] = str(error)
     return found, silent
@@ -179,7 +181,7 @@ def notes(asked: Status) -> list[str]:
             " only a new cluster with more groups uses all their memory."
         )
     if asked["move"]:
-        found.append(moves.sentence(asked["move"]))
+        found.append(formatting.sentence(asked["move"]))
     if asked["waits_for"]:
         found.append(f"Waiting: {asked['waits_for']}.")
     return found

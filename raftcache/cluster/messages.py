@@ -1,7 +1,7 @@
 """Messages between nodes that are not Raft's: forwarded operations and their results, keys that
 were read, where clients connect and what they ask, where groups are and move to, and Lua scripts.
 
-The connections of ``raft.peers`` carry them as the bytes of a ``Payload``.
+The connections of ``raft.transport.peers`` carry them as the bytes of a ``Payload``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftcache.config import split_address
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import FOR_GOOD, Profile
-from raftcache.raft.peers import Peers
+from raftcache.raft.transport.peers import Peers
 
 
 class Kind(enum.IntEnum):
@@ -71,7 +71,8 @@ class Touches(msgspec.Struct, array_like=True, gc=False, tag=2):
 class Demand(msgspec.Struct, array_like=True, gc=False, tag=3):
     """Operations that clients have asked of the sender in the last second: ``routed`` by clients of
     Redis Cluster, which find leaders by themselves, ``plain`` by all others. ``wants_all``: the
-    sender wants to lead all its groups (``balancer``). ``ready``: it could lead at once."""
+    sender wants to lead all its groups (``control.leader_balancer``). ``ready``: it could lead at
+    once."""
 
     plain: int
     routed: int
@@ -133,7 +134,8 @@ class LeaveReply(msgspec.Struct, array_like=True, gc=False, tag=8):
 
 
 class Names(msgspec.Struct, array_like=True, gc=False, tag=9):
-    """Names by which clients have asked the sender for the cluster (``service_names``)."""
+    """Names by which clients have asked the sender for the cluster
+    (``metadata.sentinel_names``)."""
 
     names: list[str]
 
@@ -297,7 +299,7 @@ class LastPublished(msgspec.Struct, array_like=True, gc=False, tag=23):
 
 
 class Interest(enum.IntFlag):
-    """What a node wants to hear of a group (``feeds``)."""
+    """What a node wants to hear of a group (``pubsub.changefeed``)."""
 
     KEYS = 1
     EVENTS = 2
@@ -316,8 +318,8 @@ class Follow(msgspec.Struct, array_like=True, gc=False, tag=24):
 
 class Changes(msgspec.Struct, array_like=True, gc=False, tag=25):
     """What one log entry has done, as far as the receiver has an ``interest`` in it: the ``keys``
-    that it has changed with their ``versions`` (``feeds.KeyListener``), or all (``cleared``), and
-    the ``events`` that the setting ``flags`` asks for."""
+    that it has changed with their ``versions`` (``changefeed.KeyListener``), or all (``cleared``),
+    and the ``events`` that the setting ``flags`` asks for."""
 
     group: int
     feed: int
@@ -344,7 +346,7 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Waiting(msgspec.Struct, array_like=True, gc=False, tag=30):
-    """Waits of the sender for keys of ``group`` (``waits``) that have ``begun``, or go on after
+    """Waits of the sender for keys of ``group`` (``blocking``) that have ``begun``, or go on after
     they were woken, and ids of those that have ``ended``. ``anew``: earlier ones do not count."""
 
     group: int
@@ -375,7 +377,7 @@ class UsersRead(msgspec.Struct, array_like=True, gc=False, tag=71):
 
 
 class BackupStep(enum.IntEnum):
-    """What a node is to do for a backup (``backups``)."""
+    """What a node is to do for a backup (``backup``)."""
 
     PROBE = 0
     FREEZE = 1

@@ -14,10 +14,10 @@ from typing import Final
 
 from raftcache import __version__
 from raftcache.cluster.messages import GroupLoad, Load, MoveStatus, tell_all
-from raftcache.cluster.replica import Replica
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.service import GroupOverview, History, NodeOverview, Overview
 from raftcache.cluster.topology import Topology
-from raftcache.raft.peers import Peers
+from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.counters import SECONDS, quantile
 from raftcache.runtime.effects import Runtime
 

@@ -18,20 +18,20 @@ import msgspec
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Atomic, Get, Once, Read, Result, Status, Write
-from raftcache.cluster.backups import Backups
+from raftcache.cluster.backup.coordinator import Backups
 from raftcache.cluster.batches import Finish, HungUp
-from raftcache.cluster.channels import Channels
-from raftcache.cluster.exactly_once import ExactlyOnce
-from raftcache.cluster.feeds import Feeds
-from raftcache.cluster.local_keys import LocalKeys
+from raftcache.cluster.blocking.blocked_clients import Waits
 from raftcache.cluster.messages import MoveStatus, Remove, RemoveReply
-from raftcache.cluster.script_cache import ScriptStore
-from raftcache.cluster.service_names import ServiceNames
+from raftcache.cluster.metadata.script_cache import ScriptStore
+from raftcache.cluster.metadata.sentinel_names import ServiceNames
+from raftcache.cluster.metadata.users import UserStore
+from raftcache.cluster.pubsub.changefeed import Feeds
+from raftcache.cluster.pubsub.channels import Channels
+from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
-from raftcache.cluster.users import UserStore
-from raftcache.cluster.waits import Waits
+from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.turn import Turn
+from raftcache.runtime.tick import Turn
 
 
 class Consistency(enum.Enum):
@@ -299,7 +299,8 @@ class Service(Protocol):
 
     def advertised_leader(self, group: int) -> str | None:
         """The node that ``CLUSTER SLOTS`` and ``MOVED`` name for ``group``: its leader, or the node
-        that will lead it once most requests come from clients of Redis Cluster (``balancer``)."""
+        that will lead it once most requests come from clients of Redis Cluster
+        (``control.leader_balancer``)."""
         ...
 
     def advertised_groups(self, *, recently: bool = False) -> Sequence[int]:
@@ -355,8 +356,8 @@ class Service(Protocol):
         deadline: float,
         finish: Finish,
     ) -> None:
-        """``submit`` for what many clients have asked of one group (``server.front``). ``hung_up``:
-        which of them have hung up."""
+        """``submit`` for what many clients have asked of one group (``server.net.fastpath``).
+        ``hung_up``: which of them have hung up."""
         ...
 
     def note_hung_up(self, finish: Finish) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
 
-from raftcache.cache.hash_slots import SLOTS, Together
+from raftcache.cache.keyspace.hash_slots import SLOTS, Together
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.native import core
 
@@ -31,7 +31,7 @@ class SlotMap:
         """The group of each slot."""
         in_c = groups <= core.MOST_GROUPS
         self.native = _packed(self.table, kept.patterns) if in_c else None
-        """All of this for ``native/slots.h``, if that can be used."""
+        """All of this for ``native/keyspace/slots.h``, if that can be used."""
 
     def group_of(self, key: bytes) -> int:
         """The group of ``key``. Every operation calls this."""

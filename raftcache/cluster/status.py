@@ -8,15 +8,15 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftcache import __version__
-from raftcache.cluster.balancer import Balancer
-from raftcache.cluster.clock import ClusterClock
-from raftcache.cluster.controller import Controller
-from raftcache.cluster.hosting import Home
-from raftcache.cluster.planner import crowding
-from raftcache.cluster.removals import Removals
-from raftcache.cluster.reports import Reports
+from raftcache.cluster.control.controller import Controller
+from raftcache.cluster.control.decommission import Removals
+from raftcache.cluster.control.leader_balancer import Balancer
+from raftcache.cluster.control.planner import crowding
+from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.metadata.clock import ClusterClock
+from raftcache.cluster.metadata.users import UserStore
+from raftcache.cluster.replica.manager import Home
 from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus, Placement
-from raftcache.cluster.users import UserStore
 from raftcache.config import Settings
 
 

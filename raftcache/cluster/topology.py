@@ -14,15 +14,15 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from raftcache.cluster.hint_file import SideFile
 from raftcache.cluster.messages import Ports
 from raftcache.cluster.placement import place_groups
-from raftcache.cluster.side_file import SideFile
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import Founding, Listed, MemberList, Profile
 from raftcache.runtime.checksums import crc32
-from raftcache.runtime.levels import LOWEST_LEVEL
+from raftcache.runtime.cluster_version import LOWEST_LEVEL
 
 
 class Topology:
@@ -61,8 +61,8 @@ class Topology:
         self.listed = {each.profile.id: each for each in member_list.members}
         """Its entries, by id."""
         self.members = {name: self._reached(each.profile) for name, each in self.listed.items()}
-        """All members by id, with the addresses that count here (``raft.addresses``). This node is
-        one of them, unless it is joining or was removed."""
+        """All members by id, with the addresses that count here (``raft.transport.addresses``).
+        This node is one of them, unless it is joining or was removed."""
         self._addresses: dict[tuple[str, bool], dict[str, tuple[str, int]]] = {}
 
     def _reached(self, profile: Profile) -> Profile:

@@ -7,14 +7,14 @@ from typing import ClassVar, Final
 from pydantic import BaseModel
 from pydantic_settings import SettingsConfigDict
 
-from raftcache.config.kinds import Duration, Size, Whole, setting
+from raftcache.config.types import Duration, Size, Whole, setting
 
 MAX_GROUPS: Final = 1024
 LEAST_GROUPS: Final = 6
 """With so many groups and three copies, every further node adds memory up to six nodes."""
 MAX_ATOMIC_OPERATIONS: Final = 4096
 """Operations that a replica applies as one: it does nothing else meanwhile, about 10 ms. A longer
-transaction is done in slices (``cluster.slices``)."""
+transaction is done in slices (``cluster.txn.slices``)."""
 
 MAX_TRANSACTION_KEYS: Final = 131_072
 """Keys of one transaction, and of a command that does the same to each of them, in pieces."""

@@ -11,8 +11,8 @@ from typing import Any, Final, cast
 from pydantic import BaseModel, ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, TomlConfigSettingsSource
 
-from raftcache.config.kinds import MEMBERS, Kind, Member, choices_of, kind_of, show
 from raftcache.config.settings import Settings
+from raftcache.config.types import MEMBERS, Kind, Member, choices_of, kind_of, show
 
 _NEVER_SHOWN: Final[Mapping[str, str]] = {
     "secret": "text of at least 16 characters",

@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from raftcache.config.kinds import Kind, choices_of, kind_of, show
 from raftcache.config.settings import ENV_PREFIX, Settings
+from raftcache.config.types import Kind, choices_of, kind_of, show
 
 SECTIONS: Final = ("Cluster", "Storage", "Cache", "Raft", "Network", "TLS", "Limits", "Logging")
-_BEGIN: Final = "<!-- settings: made from raftcache/config/declaration.py -->\n"
+_BEGIN: Final = "<!-- settings: made from raftcache/config/schema.py -->\n"
 _END: Final = "<!-- end of settings -->\n"
 
 

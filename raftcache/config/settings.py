@@ -11,8 +11,9 @@ from typing import Final
 from pydantic import model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from raftcache.config.declaration import Declaration
-from raftcache.config.kinds import (
+from raftcache.config.limits import FRAME_OVERHEAD_BYTES
+from raftcache.config.schema import Declaration
+from raftcache.config.types import (
     DURATION,
     Bind,
     Member,
@@ -21,7 +22,6 @@ from raftcache.config.kinds import (
     split_addresses,
     split_binds,
 )
-from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.units import format_size
 
 ENV_PREFIX: Final = "RAFTCACHE_"

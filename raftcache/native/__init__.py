@@ -7,36 +7,24 @@ Only this module chooses between C and Python. The extension is required unless
 The Python implementations define the behavior. They live in higher layers, where each module binds
 its public name once, at import time, according to ``ENABLED``.
 
-- ``installation``: the pure-Python opt-in and the source checksum, shared with ``setup.py``.
-- ``module.c``: functions and types as Python sees them; ``table_type.h``: the table.
-- ``table.h``: the entries of a group, and the eviction policies (``cache.table``,
-  ``cache.eviction``).
-- ``order.h``: the order of eviction; ``snapshots.h``: the table as it was when a snapshot began.
-- ``deadlines.h``: which entry expires next.
-- ``index.h``: the hash table.
-- ``entry.h``: one entry.
-- ``elements.h`` with ``tree.h``: the container of hashes, lists and the like (``cache.elements``).
-- ``blocks.h``: takes and frees memory, and counts its blocks.
-- ``hashing.h``: hash functions.
-- ``knobs.h``: limits that the simulator makes small.
-- ``objects.h``: keys and entries as Python objects.
-- ``edit.h``: changes of parts of a value, where it is.
-- ``command_batch.h`` with ``msgpack.h``: operations on their way (``cache.command_batch``).
-- ``results.h``: what they have led to.
-- ``carry_out.h``: what a table does with them (``cache.strings``, ``cache.state_machine``);
-  ``transaction.h``: all or none of them (``cache.transaction``).
-- ``calls.h``: the usual commands on hashes, lists and the like (``cache.commands``);
-  ``collections.h``: their values (``cache.collection``).
-- ``client.h``: one connection, and its pipeline under way.
-- ``front.h``: the batches of a port's clients.
-- ``redis.h``, ``memcached.h``: the usual commands of their clients; ``http.h``: ``GET`` and ``PUT``
-  of one key. ``planned.h``: Redis's commands that Python plans among them.
-- ``one_moment.h``: Redis's commands that read keys of several groups.
-- ``serving.h``: from the bytes of clients to batches, and from results to the bytes of replies.
-- ``slots.h``: the group of a key (``cluster.slots``); ``databases.h``: which of Redis's databases
-  it is in (``cache.databases``).
-- ``values.h``: ``BITOP``, ``BITCOUNT``, and the format of ``DUMP`` (``server.resp.commands``).
-- ``writer.h``: the thread that writes the log to disk (``runtime.threads``).
+``installation`` has the pure-Python opt-in and the source checksum, shared with ``setup.py``.
+
+The extension is one translation unit: ``module.c`` defines the module and includes these headers.
+
+- ``protocol/``: the fast path. ``resp.h``, ``memcached.h`` and ``http.h`` parse common requests;
+  ``dispatch.h`` turns them into batches and results into replies; ``client.h`` is one connection
+  and ``fastpath.h`` the batches of one listener; ``fallback.h`` interleaves commands that Python
+  plans; ``snapshot_read.h`` reads keys of several groups atomically.
+- ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
+  ``commands.h``, ``collections.h`` and ``transaction.h`` apply them; ``table_type.h`` exposes the
+  table to Python. See ``cache.engine``.
+- ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
+  and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python
+  objects; ``slots.h`` and ``databases.h`` locate a key. See ``cache.keyspace``.
+- ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
+  ``bitops.h`` has ``BITOP``, ``BITCOUNT`` and the encoding of ``DUMP``.
+- ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
+- ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ from typing import Any, ClassVar, Final, Self, TypeAlias, final, overload, type_
 
 from typing_extensions import disjoint_base
 
-from raftcache.cache import table
-from raftcache.cache.collection import Collection
-from raftcache.cache.eviction import Ghosts
+from raftcache.cache.keyspace import table
+from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.ops import Get, Op, Query, Read, ReadUnchanged, Result, Status, Write
+from raftcache.cache.types.collection import Collection
 
 MOST_GROUPS: Final[int]
 REDIS_COMMANDS: Final[list[str]]

@@ -1,10 +1,10 @@
 /* The extension ``_core`` as Python sees it: the types of a port's clients, and all functions. */
 
-#include "elements.h"
-#include "serving.h"
-#include "table_type.h"
-#include "values.h"
-#include "writer.h"
+#include "types/elements.h"
+#include "protocol/dispatch.h"
+#include "engine/table_type.h"
+#include "types/bitops.h"
+#include "wal_writer.h"
 
 /* Defined by ``setup.py``. ``raftcache.native`` uses it to detect a stale build. */
 #ifndef SOURCE_CHECKSUM

@@ -38,11 +38,7 @@ The rest of a group:
 
 Shared by all groups of a node:
 
-- ``peers``: one connection to each other node, for all groups.
-- ``addresses``: which nodes these are, and where.
-- ``secure_stream``: mutual TLS on a connection, and who is at its other end.
-- ``credentials``: the secrets and certificates of this node, from its settings and files.
+- ``transport``: authenticated connections to the other nodes.
 - ``messages``: the messages between nodes and their encoding.
-- ``membership``: which cluster a node belongs to, and the latest start of every node.
 - ``member_list``: the nodes of the cluster.
 """

@@ -30,7 +30,7 @@ from raftcache.raft.recovery import Recovery
 from raftcache.raft.replication import Replication
 from raftcache.raft.snapshot_transfer import SnapshotTransfer
 from raftcache.runtime.buggify import buggify, mark
-from raftcache.runtime.turn import APPLY
+from raftcache.runtime.tick import APPLY
 
 APPLY_ENTRIES: Final = 1000
 APPLY_BYTES: Final = 256 * 1024
@@ -70,7 +70,8 @@ class RaftGroup:
         self.options = options
         self.log = log
         self.machine = machine
-        """In a node this is the ``cluster.replica.Replica``, which has the cache's ``Machine``."""
+        """In a node this is the ``cluster.replica.replica.Replica``, which has the cache's
+        ``Machine``."""
         self.network = network
         self.leader: str | None = None
         """The leader of the current term, as far as known. It stays after its death, until this

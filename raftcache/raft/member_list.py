@@ -1,8 +1,8 @@
 """``MemberList``: the nodes that belong to a cluster.
 
-The log of group 0 decides about it (``cluster.controller``). Every node keeps the newest one that
-it has heard of with its data, and passes it on (``peers``). Which of these nodes have a group is in
-the log of that group (``configuration``).
+The log of group 0 decides about it (``cluster.control.controller``). Every node keeps the newest
+one that it has heard of with its data, and passes it on (``peers``). Which of these nodes have a
+group is in the log of that group (``configuration``).
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Profile(msgspec.Struct, array_like=True, frozen=True):
     """The setting of this name."""
     release: str = ""
     level: int = 0
-    """The highest level that it speaks (``runtime.levels``)."""
+    """The highest level that it speaks (``runtime.cluster_version``)."""
 
     def __post_init__(self) -> None:
         """Raise ``ValueError`` for what is no address: on a list, it would keep every node that has

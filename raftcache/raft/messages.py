@@ -17,7 +17,7 @@ from raftcache.raft.member_list import MemberList
 
 PROTOCOL_VERSION: Final = 1
 """Of the handshake and the frames. What else changes between releases has a level
-(``runtime.levels``), so that they can work together."""
+(``runtime.cluster_version``), so that they can work together."""
 LENGTH_BYTES: Final = 4
 HANDSHAKE_FRAME_BYTES: Final = 1024
 """Longest frame accepted on a connection that is not authenticated yet."""
@@ -208,7 +208,8 @@ class Payload(msgspec.Struct, array_like=True, gc=False, tag=15):
 
 @final
 class Cluster(msgspec.Struct, array_like=True, gc=False, tag=22):
-    """The sender has learnt the id of its cluster, or a newer list of members (``membership``)."""
+    """The sender has learnt the id of its cluster, or a newer list of members
+    (``transport.identity``)."""
 
     id: str
     member_list: MemberList = MemberList()

@@ -3,15 +3,15 @@
 - ``effects``: time, randomness, tasks, network and disk. The simulator replaces them.
 - ``disk``: durable file operations over system calls. The simulator replaces only the calls.
 - ``addresses``: why an address cannot be used, in words.
-- ``watched``: files that may change while a node runs.
+- ``file_watcher``: files that may change while a node runs.
 - ``tls``: contexts, and failures in plain words; ``certificates``: makes these.
 - ``mutual_tls``: TLS between nodes, from bytes to bytes. The simulator replaces it.
-- ``turn``: what all clients together may take of a turn of the event loop.
+- ``tick``: what all clients together may take of a turn of the event loop.
 - ``threads``: blocking calls off the event loop.
-- ``worker``: a program in a process of its own.
+- ``subprocess_worker``: a program in a process of its own.
 - ``process``: the limit of open files.
 - ``huge_pages``: memory pages of 2 MB.
-- ``levels``: how nodes of two releases work in one cluster.
+- ``cluster_version``: how nodes of two releases work in one cluster.
 - ``counters``: what the metrics count.
 - ``buggify``: marks for the simulator.
 - ``logs``: how messages are logged.

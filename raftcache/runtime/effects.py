@@ -20,9 +20,9 @@ from typing import Any, Final, Protocol
 
 from raftcache.runtime.disk import DataFile, Disk, OperatingSystem
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls
+from raftcache.runtime.subprocess_worker import ProcessWorker, Worker
 from raftcache.runtime.threads import BlockWriter, NativeWriter, Threads
-from raftcache.runtime.turn import Turn
-from raftcache.runtime.worker import ProcessWorker, Worker
+from raftcache.runtime.tick import Turn
 
 CONNECT_TIMEOUT_S: Final = 3.0
 """The system tries for two minutes, but ever more rarely: when a network was cut for a minute,

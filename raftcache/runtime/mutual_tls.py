@@ -2,7 +2,7 @@
 
 ``Tls`` and ``Session`` are effects (``Runtime.tls``): OpenSSL draws its own random numbers and
 reads the system's clock, so the simulator has a stand-in. Whose certificate may stand for which
-node is not decided here, but in ``raft.secure_stream``.
+node is not decided here, but in ``raft.transport.secure_stream``.
 
 The event loop's own TLS is not used: it can neither begin a second session on a connection, nor
 run in the simulator.

@@ -101,7 +101,7 @@ class Threads:
 
 
 class NativeWriter(Protocol):
-    """A thread that writes blocks without the interpreter's lock (``native/writer.h``)."""
+    """A thread that writes blocks without the interpreter's lock (``native/wal_writer.h``)."""
 
     def fileno(self) -> int:
         """A descriptor that is readable when a block has ended."""

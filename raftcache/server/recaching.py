@@ -1,5 +1,5 @@
 """Marks of values of which one client computes new ones, while the others go on with the old, or
-wait (``cache.refresh_leases``)."""
+wait (``cache.keyspace.refresh_leases``)."""
 
 from __future__ import annotations
 

@@ -33,8 +33,9 @@ from raftcache.storage.wal import WriteAheadLog
 
 MAGIC: Final = "raftcache-data"
 DATA_FORMAT: Final = 1
-"""Version of the format of data directories. It must also change when ``cache.store.ENTRY_BYTES``
-does: replicas with different costs would evict different entries."""
+"""Version of the format of data directories. It must also change when
+``cache.keyspace.store.ENTRY_BYTES`` does: replicas with different costs would evict different
+entries."""
 
 _IDENTITY: Final = "identity.json"
 _DATA_FILES: Final = ("log", "members", "placement", "scripts", "users")

@@ -1,5 +1,5 @@
 """``MemberFile``: the file ``members``, in which a node keeps the cluster's id and the incarnations
-of all nodes (``raft.membership``).
+of all nodes (``raft.transport.identity``).
 
 The file is created whole, with its full size and a first version, and is then written in place. So
 a node can start, and record its new incarnation, even if the disk is full. Versions are written to
@@ -17,7 +17,7 @@ import msgspec
 import structlog
 
 from raftcache.raft.log_entries import WHAT_TO_DO, CorruptJournalError
-from raftcache.raft.membership import Remembered
+from raftcache.raft.transport.identity import Remembered
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.checksums import crc32

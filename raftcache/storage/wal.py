@@ -28,7 +28,7 @@ import structlog
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.turn import WRITE
+from raftcache.runtime.tick import WRITE
 from raftcache.storage.format import (
     HEADER_BYTES,
     SEGMENTS,

@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from raftcache.cli import client, local_cluster
-from raftcache.cli.ports import HOST, free_ports
+from raftcache.testing import local_cluster
+from raftcache.testing.ports import HOST, free_ports
 from raftcache.testing.relay import Relays
+from raftcache.tools import http_client
 
 WAIT_S: Final = 60.0
 """Longest wait for nodes to be ready, or for a leader."""
@@ -235,12 +236,12 @@ class Cluster:
                 raise TimeoutError(f"after {WAIT_S:.0f} s {otherwise}")
             time.sleep(_POLL_S)
 
-    def _ask(self, number: int, path: str) -> client.Answer | None:
+    def _ask(self, number: int, path: str) -> http_client.Answer | None:
         token = base64.b64encode(f"default:{self._password}".encode()).decode()
         headers = {"Authorization": f"Basic {token}"}
         try:
-            answer = client.ask(self._process(number).url, "GET", path, None, headers, 2)
-        except (client.UnavailableError, client.OutcomeUnknownError):
+            answer = http_client.ask(self._process(number).url, "GET", path, None, headers, 2)
+        except (http_client.UnavailableError, http_client.OutcomeUnknownError):
             return None
         return answer if answer.status == 200 else None
 

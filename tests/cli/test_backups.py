@@ -11,12 +11,13 @@ import pytest
 import redis
 from pymemcache.client.base import Client as Memcached
 
-from raftcache.cli import client
-from raftcache.cli.backups import restoring, taking
-from raftcache.cli.backups.errors import BackupError
-from raftcache.cli.backups.nodes import Nodes
-from raftcache.cli.backups.progress import Progress
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
+from raftcache.tools import http_client
+from raftcache.tools.backup import create
+from raftcache.tools.backup import restore as restoring
+from raftcache.tools.backup.errors import BackupError
+from raftcache.tools.backup.nodes import Nodes
+from raftcache.tools.backup.progress import Progress
 from tests.support.cli.runner import raftcache
 from tests.support.waiting import until
 
@@ -98,7 +99,7 @@ def contents(cluster: Cluster) -> list[Any]:
 
 def back_up(cluster: Cluster, path: Path, progress: Progress = QUIET) -> str:
     with Nodes(cluster.urls[:1], 60) as nodes:
-        return taking.take(nodes, str(path), progress)
+        return create.take(nodes, str(path), progress)
 
 
 def restore(cluster: Cluster, path: Path, progress: Progress = QUIET, **flags: bool) -> str:
@@ -142,9 +143,9 @@ def test_everything_goes_into_another_cluster_and_back_while_the_asked_node_dies
     assert resp(four).delete("brief") == 1
     assert contents(four) == before
 
-    group = client.ask(four.urls[0], "GET", "/v1/cluster").json["groups"][-1]["id"]
+    group = http_client.ask(four.urls[0], "GET", "/v1/cluster").json["groups"][-1]["id"]
     transfer = f"/v1/cluster/groups/{group}/transfer?to=n1"
-    until(lambda: client.ask(four.urls[0], "POST", transfer).status == 204, "n1 leads")
+    until(lambda: http_client.ask(four.urls[0], "POST", transfer).status == 204, "n1 leads")
     killing = Killing(four, "backing up", 1)
     back_up(four, tmp_path / "second", killing)
     assert killing.said[0].endswith("beginning again")
@@ -192,7 +193,7 @@ def test_nothing_is_deleted_for_a_backup_that_is_damaged_or_does_not_fit(
         restore(one, tmp_path / "cut", replace=True)
     try:
         keys.config_set("maxmemory", 2_000_000)
-        budgets = lambda: client.ask(one.urls[0], "GET", "/v1/restore").json["budgets"]  # noqa: E731
+        budgets = lambda: http_client.ask(one.urls[0], "GET", "/v1/restore").json["budgets"]  # noqa: E731
         until(lambda: budgets()[0] <= 2_000_000, "the budget is known")
         with pytest.raises(BackupError, match=r"does not fit: group 0 would need 3\.0 MB"):
             restore(one, path, replace=True)
@@ -200,7 +201,7 @@ def test_nothing_is_deleted_for_a_backup_that_is_damaged_or_does_not_fit(
         until(lambda: budgets()[0] > 3_100_000, "the budget is known")
         with pytest.raises(BackupError, match="does not fit: say --evict") as refusal:
             restore(one, path, merge=True)
-        assert refusal.value.code == client.EXIT_UNKNOWN
+        assert refusal.value.code == http_client.EXIT_UNKNOWN
         assert len(keys.keys("new-*")) == 15
         assert "The cluster has 39 keys now" in restore(one, path, merge=True, evict=True)
     finally:
@@ -276,7 +277,7 @@ def test_a_node_of_another_cluster_is_never_asked_instead(four: Cluster, one: Cl
 
 def test_requests_that_are_no_part_of_a_backup_are_refused(one: Cluster) -> None:
     def status(method: str, path: str, body: bytes | None = None) -> int:
-        return client.ask(one.urls[0], method, path, body).status
+        return http_client.ask(one.urls[0], method, path, body).status
 
     assert status("GET", "/v1/backups/%ff?group=0&node=n1&page=0") == 410
     assert status("GET", "/v1/backups/x?group=999&node=nobody&page=0") == 410
@@ -308,7 +309,7 @@ def test_exhaustive_a_backup_goes_to_s3_and_comes_back(
         assert raftcache("backup", url, "--url", one.urls[0]).returncode == 0
         resp(one).set("later", "1")
         with pytest.raises(KeyboardInterrupt), Nodes(one.urls, 60) as nodes:
-            taking.take(nodes, url, Interrupting(2 * LARGEST + 1000))
+            create.take(nodes, url, Interrupting(2 * LARGEST + 1000))
         assert bucket.ls("backups") == ["backups/cache.backup"]
         assert not bucket.list_multipart_uploads("backups")
         assert raftcache("restore", url, "--replace", "--url", one.urls[0]).returncode == 0

@@ -9,8 +9,9 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from raftcache.cli import build, client
-from raftcache.cli.client import password_given
+from raftcache.cli import build
+from raftcache.tools import http_client
+from raftcache.tools.http_client import password_given
 
 SETTINGS = """
 node = "n2"
@@ -27,14 +28,14 @@ http = "10.0.0.2:8001"
 @pytest.fixture(autouse=True)
 def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, str]:
     (tmp_path / "node.toml").write_text(SETTINGS)
-    monkeypatch.setattr(client, "NODE_SETTINGS", tmp_path / "node.toml")
+    monkeypatch.setattr(http_client, "NODE_SETTINGS", tmp_path / "node.toml")
     variables = {name: os.environ[name] for name in os.environ if not name.startswith("RAFTCACHE")}
     monkeypatch.setattr(os, "environ", variables)
     return variables
 
 
 def test_commands_use_the_settings_of_the_node_on_this_machine() -> None:
-    assert client.base_urls(None) == ["http://10.0.0.2:8001", "http://10.0.0.1:8001"]
+    assert http_client.base_urls(None) == ["http://10.0.0.2:8001", "http://10.0.0.1:8001"]
     assert password_given() == "known to members only"
 
 
@@ -43,38 +44,38 @@ def test_the_password_of_a_node_is_told_to_its_members_only(
     given: list[str] | None, environment: dict[str, str]
 ) -> None:
     environment["RAFTCACHE_URLS"] = "10.0.0.3:8001"
-    client.base_urls(given)
+    http_client.base_urls(given)
     assert password_given() is None
 
 
 def test_a_file_that_is_named_has_to_be_there(environment: dict[str, str]) -> None:
     shown = CliRunner().invoke(build("status"), ["status", "--config", "/no/such/file"])
-    assert shown.exit_code == client.EXIT_USAGE and "No such file" in shown.output
+    assert shown.exit_code == http_client.EXIT_USAGE and "No such file" in shown.output
     environment["RAFTCACHE_CONFIG"] = os.devnull
-    assert client.base_urls(None) == [client.DEFAULT_URL]
+    assert http_client.base_urls(None) == [http_client.DEFAULT_URL]
 
 
 @pytest.mark.parametrize("text", ["members", "members = [1]", "members = [{id = 1}]"])
 def test_a_file_with_other_things_in_it_is_named(text: str) -> None:
-    client.NODE_SETTINGS.write_text(text)
+    http_client.NODE_SETTINGS.write_text(text)
     with pytest.raises(typer.BadParameter, match=r"node\.toml"):
-        client.base_urls(None)
+        http_client.base_urls(None)
 
 
 def test_a_file_that_all_nodes_share_names_no_node() -> None:
-    client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', ""))
-    assert client.base_urls(None) == ["http://10.0.0.1:8001", "http://10.0.0.2:8001"]
+    http_client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', ""))
+    assert http_client.base_urls(None) == ["http://10.0.0.1:8001", "http://10.0.0.2:8001"]
     assert password_given() == "known to members only"
 
 
 def test_a_node_that_has_joined_is_asked_before_the_members() -> None:
     own = 'node = "n4"\naddress = "10.0.0.4:7001/10.0.0.4:8001"'
-    client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', own))
-    assert client.base_urls(None)[:2] == ["http://10.0.0.4:8001", "http://10.0.0.1:8001"]
+    http_client.NODE_SETTINGS.write_text(SETTINGS.replace('node = "n2"', own))
+    assert http_client.base_urls(None)[:2] == ["http://10.0.0.4:8001", "http://10.0.0.1:8001"]
 
 
 @pytest.mark.parametrize("scheme", ["http://", "rediss://", ""])
 def test_a_password_in_a_url_is_refused_and_not_repeated(scheme: str) -> None:
     with pytest.raises(typer.BadParameter, match="has no password here") as refusal:
-        client.base_urls([f"{scheme}default:s3cret@127.0.0.1:6379"])
+        http_client.base_urls([f"{scheme}default:s3cret@127.0.0.1:6379"])
     assert "s3cret" not in str(refusal.value)

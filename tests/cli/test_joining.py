@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.cli import client
-from raftcache.cli.local_cluster import Cluster, Plan, is_ready
+from raftcache.testing.local_cluster import Cluster, Plan, is_ready
+from raftcache.tools import http_client
 from tests.support.waiting import until
 
 
@@ -16,11 +16,11 @@ def test_who_knows_the_secret_joins_and_needs_no_password(monkeypatch: pytest.Mo
         stranger = cluster.add_node({"secret": "a guess at the secret"})
         joined = cluster.add_node({"password": "its own"})
         until(lambda: is_ready(joined.url), "it has joined")
-        assert client.ask(cluster.urls[0], "PUT", "/v1/keys/k", b"v").status == 201
+        assert http_client.ask(cluster.urls[0], "PUT", "/v1/keys/k", b"v").status == 201
         until(lambda: "peer connection refused" in cluster.nodes[0].log.read_text(), "a refusal")
         assert not is_ready(stranger.url)
         monkeypatch.setenv("RAFTCACHE_PASSWORD", "its own")
-        assert client.ask(joined.url, "GET", "/v1/keys/k").body == b"v"
+        assert http_client.ask(joined.url, "GET", "/v1/keys/k").body == b"v"
         cluster.keep = False
 
 

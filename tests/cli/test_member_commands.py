@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from raftcache.cli import build, client, recovery, removal
+from raftcache.cli import build, force_recovery, remove_node
+from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
 
 FOUR = "n1 n2 n3 n4"
@@ -29,16 +30,16 @@ class Nodes:
         self.changes: list[str] = []
         """The requests that were no ``GET``."""
 
-    def ask(self, url: str, method: str, path: str, *_: object, **__: object) -> client.Answer:
+    def ask(self, url: str, method: str, path: str, *_: object, **__: object) -> http_client.Answer:
         node = url.removeprefix("http://").removesuffix(":1")
         answers = self.answers.get(node, [None])
         said = answers.pop(0) if answers[1:] else answers[0]
         if said is None:
-            raise client.UnavailableError(f"{url}: nothing listens")
+            raise http_client.UnavailableError(f"{url}: nothing listens")
         if method != "GET":
             self.changes.append(f"{node} {method} {path}")
         status, body = (200, said) if isinstance(said, dict) else said
-        return client.Answer(url, status, {}, json.dumps(body).encode())
+        return http_client.Answer(url, status, {}, json.dumps(body).encode())
 
     def run(self, line: str, typed: str = "", **answers: list[Said]) -> Result:
         self.answers = answers
@@ -48,9 +49,9 @@ class Nodes:
 @pytest.fixture
 def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     made = Nodes()
-    monkeypatch.setattr(client, "ask", made.ask)
-    monkeypatch.setattr(removal, "ASK_AGAIN_S", 0)
-    monkeypatch.setattr(recovery, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(http_client, "ask", made.ask)
+    monkeypatch.setattr(remove_node, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(force_recovery, "ASK_AGAIN_S", 0)
     return made
 
 
@@ -82,7 +83,7 @@ def test_a_node_that_knows_only_its_settings_is_not_believed(nodes: Nodes) -> No
         n1=[four("n1"), (202, None), blank],
         n3=[four("n3")],
     )
-    assert done.exit_code == client.EXIT_UNKNOWN
+    assert done.exit_code == http_client.EXIT_UNKNOWN
     assert "do not stop n4 yet" in done.stderr and "Stop it" not in done.stdout
 
 

@@ -17,7 +17,7 @@ from raftcache.cluster.batches import (
     Request,
 )
 from raftcache.cluster.messages import Kind
-from raftcache.cluster.replica import ENTRY_BYTES
+from raftcache.cluster.replica.replica import ENTRY_BYTES
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries, fill
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.hash_slots import SLOTS, hash_tag, slot_of
+from raftcache.cache.keyspace.hash_slots import SLOTS, hash_tag, slot_of
 from raftcache.cluster.slots import SlotMap
 
 maps = settings(max_examples=25, deadline=None)  # a map takes tens of milliseconds to build

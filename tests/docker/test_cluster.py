@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.cli.ca import Directory
 from raftcache.cluster.slots import SlotMap
+from raftcache.tools.ca import Directory
 from tests.support.deploy.compose import GROUPS, NODES, Cluster
 from tests.support.deploy.workload import Load, judge
 from tests.support.docs.pages import blocks

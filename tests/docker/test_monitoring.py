@@ -21,7 +21,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.deploy.monitoring import (
     DASHBOARD,
     DOCKER,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.ports import free_ports
+from raftcache.testing.ports import free_ports
 from tests.support.deploy.compose import NODES, Cluster
 from tests.support.programs import program
 from tests.support.waiting import until

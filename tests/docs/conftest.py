@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 
 
 @pytest.fixture(scope="package")

@@ -26,8 +26,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 from PIL import Image
 
-from raftcache.cli.local_cluster import Cluster, Plan
-from raftcache.cli.ports import free_ports
+from raftcache.testing.local_cluster import Cluster, Plan
+from raftcache.testing.ports import free_ports
 from tests.support.deploy.monitoring import DASHBOARD, ask, plain, prometheus
 from tests.support.paths import ROOT
 from tests.support.programs import program

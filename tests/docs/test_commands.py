@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, is_ready
+from raftcache.testing.local_cluster import Cluster, is_ready
 from tests.support.docs.commands import PYTHON, run, run_python, workplace
 from tests.support.docs.pages import PAGES, blocks, read, shell_lines
 from tests.support.paths import ROOT
@@ -19,7 +19,7 @@ from tests.support.waiting import until
 
 ELSEWHERE = {
     "docker/README.md": "tests/docker/test_readme.py",
-    "docs/moving.md": "tests/migration/test_page.py",
+    "docs/moving.md": "tests/tools/migrate/test_page.py",
     "docs/operations.md": "tests/docs/test_operations.py",
     "docs/recipes.md": "tests/docs/test_recipes.py",
     "docs/security.md": "tests/test_security.py",

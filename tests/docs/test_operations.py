@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready
 from tests.support.docs.commands import on, run
 from tests.support.docs.pages import blocks, read, shell_lines
 from tests.support.paths import ROOT

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan
-from raftcache.cli.ports import free_ports
 from raftcache.config import load
+from raftcache.testing.local_cluster import Cluster, Plan
+from raftcache.testing.ports import free_ports
 from tests.support.clients.runner import Use
 from tests.support.clients.runner import run as run_use
 from tests.support.docs.commands import on, run, run_python

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen_like.simulation.runtime import SimRuntime
+from jepsen_like.simulation.env.runtime import SimRuntime
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import COMMAND, CorruptJournalError, SnapshotHeader
 from raftcache.raft.member_list import Founding

@@ -1,4 +1,4 @@
-"""Replicas are made and deleted on whole nodes (``raftcache.cluster.hosting``)."""
+"""Replicas are made and deleted on whole nodes (``raftcache.cluster.replica.manager``)."""
 
 from __future__ import annotations
 

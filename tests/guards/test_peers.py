@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
-from raftcache.raft.membership import Remembered
 from raftcache.raft.messages import Payload
-from raftcache.raft.peers import ALIVE_S
+from raftcache.raft.transport.identity import Remembered
+from raftcache.raft.transport.peers import ALIVE_S
 from tests.support.raft.peers import LIMIT, Net, admitted
 from tests.support.raft.scenario import scenario
 

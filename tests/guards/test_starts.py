@@ -1,5 +1,5 @@
 """Data directories that are replaced by an older copy: other nodes know the starts that are missing
-in it (``raftcache.raft.membership``). Whole nodes, with disks."""
+in it (``raftcache.raft.transport.identity``). Whole nodes, with disks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 
 from jepsen_like.simulation.cluster import Cluster
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Set, Status
 from tests.support.raft.scenario import nothing_unsynced_survives, scenario
 

@@ -15,8 +15,8 @@ import redis
 from typer.testing import CliRunner
 
 from raftcache.cli import build, init
-from raftcache.cli.ports import free_ports
 from raftcache.config import load
+from raftcache.testing.ports import free_ports
 from tests.support.cli.runner import clean_environment, raftcache
 from tests.support.docs.pages import shell_lines
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan, is_ready
 from raftcache.cli.systemd import PATIENCE_S, Notifier
+from raftcache.testing.local_cluster import Cluster, Plan, is_ready
 from tests.support.waiting import LIMIT_S
 
 

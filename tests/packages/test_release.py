@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from raftcache import __version__
-from raftcache.runtime.levels import LEVEL, RELEASES
+from raftcache.runtime.cluster_version import LEVEL, RELEASES
 from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge

@@ -21,15 +21,15 @@ import msgspec
 import redis
 from msgspec import inspect
 
-from raftcache.cache.state_machine import Machine
-from raftcache.cli.local_cluster import Cluster, Plan, Process, cluster_status
+from raftcache.cache.engine.state_machine import Machine
 from raftcache.cluster import messages as payloads
 from raftcache.raft import messages as wire
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
+from raftcache.runtime.cluster_version import LEVEL
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.runtime.levels import LEVEL
 from raftcache.storage.data_directory import DataDirectory, Identity
+from raftcache.testing.local_cluster import Cluster, Plan, Process, cluster_status
 from tests.support.waiting import until
 
 DATA = Path(__file__).parent / "data"

@@ -12,13 +12,13 @@ from urllib.request import urlopen
 import aiohttp
 import pytest
 
-from raftcache.cli.ca import Directory
-from raftcache.cli.local_cluster import Cluster, Plan, Process, cluster_status, is_ready
 from raftcache.config import load
-from raftcache.raft.credentials import NodeCredentials
-from raftcache.raft.peers import PING_INTERVAL_S
+from raftcache.raft.transport.credentials import NodeCredentials
+from raftcache.raft.transport.peers import PING_INTERVAL_S
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.runtime.watched import UnusableFileError
+from raftcache.runtime.file_watcher import UnusableFileError
+from raftcache.testing.local_cluster import Cluster, Plan, Process, cluster_status, is_ready
+from raftcache.tools.ca import Directory
 from tests.support.cli.runner import raftcache
 from tests.support.processes.cluster import Writer, missing
 from tests.support.waiting import until

@@ -13,10 +13,10 @@ from zipfile import ZipFile
 import aiohttp
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, serve_command
 from raftcache.raft.member_list import Founding
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, serve_command
 
 
 @pytest.fixture

@@ -23,10 +23,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from raftcache.cache.databases import DATABASES
-from raftcache.cli import client
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready, why_not_ready
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import split_address
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready, why_not_ready
+from raftcache.tools import http_client
 from tests.support.processes.cluster import kill, missing, until_here, write
 from tests.support.waiting import until
 
@@ -62,7 +62,7 @@ def remove(url: str, what: str) -> None:
     """Have members leave. A leader of group 0 that has just been elected may not answer in time."""
 
     def accepted() -> bool:
-        answer = client.ask(url, "DELETE", f"/v1/cluster/members/{what}", timeout_s=20)
+        answer = http_client.ask(url, "DELETE", f"/v1/cluster/members/{what}", timeout_s=20)
         assert answer.status in (202, 504), answer.detail
         return answer.status == 202
 
@@ -87,9 +87,9 @@ class Clients:
 
     def http(
         self, node: int, method: str, key: str, headers: dict[str, str] | None = None
-    ) -> client.Answer:
+    ) -> http_client.Answer:
         url, body = self._cluster.urls[node], b"value" if method == "PUT" else None
-        return client.ask(url, method, f"/v1/keys/{key}", body, headers=headers, timeout_s=20)
+        return http_client.ask(url, method, f"/v1/keys/{key}", body, headers=headers, timeout_s=20)
 
 
 # -- spans
@@ -359,10 +359,14 @@ def test_a_cluster_of_three_groups_gets_a_node_and_loses_all_but_one(tmp_path: P
         for position in (N1, N2):
             kill(cluster, position)
         until(lambda: not any(x["leader"] for x in _status(url)["groups"]), "nobody leads")
-        refused = client.ask(url, "DELETE", "/v1/cluster/members/n1?timeout=100ms", timeout_s=20)
+        refused = http_client.ask(
+            url, "DELETE", "/v1/cluster/members/n1?timeout=100ms", timeout_s=20
+        )
         assert refused.status == 409
         assert refused.detail.startswith("group 0 has lost its majority (n1, n2): start one of")
-        forced = client.ask(url, "POST", "/v1/cluster/force-recovery?without=n1,n2", timeout_s=20)
+        forced = http_client.ask(
+            url, "POST", "/v1/cluster/force-recovery?without=n1,n2", timeout_s=20
+        )
         assert forced.json == {"groups": [0, 1, 2]}
         until(lambda: is_ready(url), "it goes on alone")
         remove(url, "n1,n2?fewer_copies=true&evict=true")
@@ -372,4 +376,4 @@ def test_a_cluster_of_three_groups_gets_a_node_and_loses_all_but_one(tmp_path: P
 
 
 def _status(url: str) -> Any:
-    return client.ask(url, "GET", "/v1/cluster", timeout_s=20).json
+    return http_client.ask(url, "GET", "/v1/cluster", timeout_s=20).json

@@ -8,7 +8,7 @@ import signal
 import aiohttp
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, is_ready
+from raftcache.testing.local_cluster import Cluster, is_ready
 from tests.support.processes.cluster import NODES, Writer, kill, leads_most, missing
 from tests.support.waiting import LIMIT_S
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
 from tests.support.processes.cluster import NODES, kill, missing
 
 SIZE_MIB = 24

@@ -9,8 +9,8 @@ from zipfile import ZipFile
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
-from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL
+from raftcache.runtime.cluster_version import LEVEL, LOWEST_LEVEL
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready
 from tests.processes import golden
 from tests.support.waiting import until
 

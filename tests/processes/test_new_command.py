@@ -8,7 +8,7 @@ from pathlib import Path
 import redis
 
 import raftcache
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.processes.cluster import kill, until_here
 
 FAMILY = '''

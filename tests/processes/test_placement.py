@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import aiohttp
 
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.processes.cluster import kill
 
 KEYS = 120

@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status, is_ready
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready
 from tests.support.processes.cluster import NODES, kill, missing, until_here, write
 from tests.support.waiting import until
 

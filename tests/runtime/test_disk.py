@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.simulation.disk import SimDisk, SimSystemCalls
-from jepsen_like.simulation.process import Process
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk, SimSystemCalls
+from jepsen_like.simulation.env.process import Process
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.runtime.disk import DataFile, Disk, OperatingSystem
 
 Operation = Callable[[Disk, str], Any]

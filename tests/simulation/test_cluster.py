@@ -12,13 +12,13 @@ import pytest
 
 from jepsen_like.__main__ import main
 from jepsen_like.faults.schedule import FAMILIES, expand, schedule
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.freshness import Freshness
-from jepsen_like.simulation.injector import ACTIONS
-from jepsen_like.simulation.load import Load
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.faults.injector import ACTIONS
+from jepsen_like.simulation.invariants.freshness import Freshness
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import Outcome, run
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.workloads.load import Load
 from raftcache import node
 from raftcache.cache.ops import Atomic, Once, Read, Write
 from raftcache.raft.follower_reads import FollowerReads

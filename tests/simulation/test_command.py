@@ -17,9 +17,9 @@ from benchmarks.measuring.machine import cpu_seconds
 from jepsen_like.__main__ import main
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.simulation import command
+from jepsen_like.simulation.env.scheduler import Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import Outcome
-from jepsen_like.simulation.scheduler import Violation
 from tests.support.jepsen.simulator import parsed
 
 

@@ -22,16 +22,16 @@ from jepsen_like.simulation.commands.redis_model import COMMANDS
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.commands.redis_world import Moment, World
 from jepsen_like.simulation.commands.resp import packed
+from jepsen_like.simulation.env.scheduler import Scheduler, Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import Run
-from jepsen_like.simulation.scheduler import Scheduler, Violation
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.config import Member
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached import connection, meta, parser
-from raftcache.server.memcached.classic import Kind
-from raftcache.server.resp.commands.command import TABLE, Plan, Session
+from raftcache.server.memcached.text import Kind
 from raftcache.server.resp.replies import integer
+from raftcache.server.resp.table import TABLE, Plan, Session
 
 
 def played(create: Callable[..., tester.Tester], seconds: float, python: bool = False) -> Cluster:

@@ -12,10 +12,10 @@ from jepsen_like.reference import Entry
 from jepsen_like.simulation.commands.redis_model import perform
 from jepsen_like.simulation.commands.redis_world import OK, Moment, World, fits
 from jepsen_like.simulation.commands.shared_keys import Call, SharedKeys
-from jepsen_like.simulation.commits import Change, Commits
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.commits import Change, Commits
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
-from jepsen_like.simulation.scheduler import Scheduler
 from raftcache.cache.ops import Atomic, Decide, Prepare
 
 UNKNOWN = object()

@@ -9,9 +9,9 @@ import pytest
 from jepsen_like.__main__ import main
 from jepsen_like.faults import schedule_files
 from jepsen_like.faults.schedule import FAMILIES, expand, schedule
+from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import drawn, run
-from jepsen_like.simulation.scheduler import Scheduler
 from jepsen_like.simulation.shrink import shrink
 
 CRASHES = Options(

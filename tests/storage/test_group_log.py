@@ -24,7 +24,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from jepsen_like.simulation.runtime import SimRuntime
+from jepsen_like.simulation.env.runtime import SimRuntime
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader
 from raftcache.raft.member_list import Founding

@@ -7,12 +7,12 @@ import random
 
 import pytest
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft.log_entries import CorruptJournalError
-from raftcache.raft.membership import Remembered
+from raftcache.raft.transport.identity import Remembered
 from raftcache.storage.member_file import HALF_BYTES, MemberFile
 
 

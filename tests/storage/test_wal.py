@@ -9,8 +9,8 @@ import random
 import pytest
 from structlog.testing import capture_logs
 
-from jepsen_like.simulation.disk import SECTOR
-from jepsen_like.simulation.runtime import SimRuntime
+from jepsen_like.simulation.env.disk import SECTOR
+from jepsen_like.simulation.env.runtime import SimRuntime
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CorruptJournalError, SnapshotHeader

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log_entries import SnapshotHeader
 from raftcache.raft.member_list import Founding

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.processes.tls import (
     GREETING,
     MOST_HANDSHAKES,

@@ -24,17 +24,17 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from raftcache.cli import build
-from raftcache.cli.ca import Directory
-from raftcache.cli.ports import HOST, free_ports
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED
 from raftcache.node import Node
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.runtime.watched import UnusableFileError, Watched, lines
-from raftcache.server.connection import ClientConnection
-from raftcache.server.front_ends import FrontEnds
+from raftcache.runtime.file_watcher import UnusableFileError, Watched, lines
+from raftcache.server.frontends import FrontEnds
+from raftcache.server.net.connection import ClientConnection
+from raftcache.testing.ports import HOST, free_ports
+from raftcache.tools.ca import Directory
 from tests.support.processes.tls import (
     GREETING,
     HELLO,

@@ -14,9 +14,9 @@ import stat
 import pytest
 import redis
 
-from raftcache.cli.ports import HOST
 from raftcache.config.settings import PROTOCOLS
 from raftcache.runtime.tls import why_failed
+from raftcache.testing.ports import HOST
 from tests.support.processes.tls import (
     GREETING,
     HELLO,

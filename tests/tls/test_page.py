@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.local_cluster import is_ready, serve_command
-from raftcache.cli.ports import HOST, free_ports
+from raftcache.testing.local_cluster import is_ready, serve_command
+from raftcache.testing.ports import HOST, free_ports
 from tests.support.docs.commands import quickly
 from tests.support.docs.pages import blocks, check, expected_end, shell_lines, showing_status
 from tests.support.paths import ROOT

@@ -16,8 +16,9 @@ import typer.main
 from pymemcache.client.base import Client as Memcached
 from typer.testing import CliRunner
 
-from raftcache.cli import build, client
-from raftcache.cli.ports import HOST, free_ports
+from raftcache.cli import build
+from raftcache.testing.ports import HOST, free_ports
+from raftcache.tools import http_client
 from tests.support.cli.runner import terminal
 from tests.support.clients import packages
 from tests.support.processes.tls import GREETING, PASSWORD, RAFTCACHE, Secured, changed, run
@@ -132,7 +133,7 @@ def test_prometheus(secured: Secured, tmp_path: Path) -> None:
 def environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     variables = {name: os.environ[name] for name in os.environ if not name.startswith("RAFTCACHE")}
     monkeypatch.setattr(os, "environ", variables)
-    monkeypatch.setattr(client, "NODE_SETTINGS", Path("/no/such/file"))
+    monkeypatch.setattr(http_client, "NODE_SETTINGS", Path("/no/such/file"))
     return variables
 
 
@@ -216,7 +217,7 @@ def test_a_refused_write_says_why_and_that_nothing_was_done(
         ((plain, *ca), "the node does not speak TLS at this port; use http://"),
     ):
         code, said = raftcache(environment, "set", "a", "b" * 1_000_000, "--url", *more)
-        assert code == client.EXIT_UNAVAILABLE and reason in said, said
+        assert code == http_client.EXIT_UNAVAILABLE and reason in said, said
         assert "is a cluster running" not in said
     assert "use https://" in raftcache(environment, "status", "--url", url.replace("ps:", "p:"))[1]
 

@@ -7,7 +7,7 @@ import argparse
 
 import pytest
 
-from raftcache.cli.local_cluster import Cluster, Plan
+from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.clients.runner import run
 from tests.works_with import page
 from tests.works_with.uses import uses

@@ -27,7 +27,7 @@ from typing import Final, cast
 
 from jepsen_like.faults.partitions import Cut
 from jepsen_like.live.system import ANYBODY, HEALTHY, FaultKind, Link, StartError
-from raftcache.cli.ports import HOST, PortsError, free_ports
+from raftcache.testing.ports import HOST, PortsError, free_ports
 
 HIGH_WATER_BYTES: Final = 1024 * 1024
 """Bytes on their way in one direction of a connection before the sender is held back."""

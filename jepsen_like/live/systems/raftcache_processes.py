@@ -32,15 +32,15 @@ from jepsen_like.live.systems.machine_faults import Machine
 from jepsen_like.live.systems.namespaces import Namespaces
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, names
 from jepsen_like.live.systems.proxy import ProxyNetwork
-from raftcache.cli.ca import Directory
-from raftcache.cli.local_cluster import serve_command, settings_toml, write_private
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.settings import ENV_PREFIX
 from raftcache.config.units import parse_duration_ms
 from raftcache.raft import messages as wire
 from raftcache.runtime import tls
-from raftcache.runtime.levels import LEVEL
+from raftcache.runtime.cluster_version import LEVEL
+from raftcache.testing.local_cluster import serve_command, settings_toml, write_private
+from raftcache.tools.ca import Directory
 
 ASK_TIMEOUT_S: Final = 0.5
 """Time limit of requests for the state of the cluster."""
@@ -305,10 +305,10 @@ def view_of(status: Mapping[str, Any], replication: int) -> View:
 
 def level_of(checkout: Path) -> int:
     """The level of the release in a checkout. ``StartError``."""
-    levels = checkout / "raftcache" / "runtime" / "levels.py"
+    levels = checkout / "raftcache" / "runtime" / "cluster_version.py"
     if not levels.is_file():
         raise StartError(f"--old: there is no {levels}; name a checkout of raftcache")
-    code = "from raftcache.runtime.levels import LEVEL; print(LEVEL)"
+    code = "from raftcache.runtime.cluster_version import LEVEL; print(LEVEL)"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=checkout, capture_output=True, text=True, check=False
     )

@@ -16,7 +16,7 @@ from jepsen_like.clients.keys import COLLECTIONS, Kind
 from jepsen_like.simulation.commands.redis_model import COMMANDS
 from raftcache.cache.commands import NAMED, Args
 from raftcache.cache.errors import RedisError
-from raftcache.server.resp.commands.command import TABLE, Command
+from raftcache.server.resp.table import TABLE, Command
 
 WORDS: Final = ("0", "1", "1", "2", "-1", "100", "2.5", "p", "q", "g", "-", "+", "[p", "1-1", "km")
 ATTEMPTS: Final = 40

@@ -17,7 +17,7 @@ from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_S, Cluster
 from jepsen_like.simulation.commands.http_model import LIST, Request, right
 from jepsen_like.simulation.commands.redis_world import UndecidedError, World
 from jepsen_like.simulation.commands.tester import Tester
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.server.http.endpoint import ENDPOINTS
 
 PATIENCE_S: Final = REQUEST_S + 1.0

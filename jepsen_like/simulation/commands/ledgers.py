@@ -21,7 +21,7 @@ from jepsen_like.simulation.cluster import RESP_PORT, Cluster
 from jepsen_like.simulation.commands.redis_tester import NOT_DONE, UNCERTAIN
 from jepsen_like.simulation.commands.resp import Error, packed
 from jepsen_like.simulation.commands.wire import CONNECT_S, Wire
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 
 CLIENTS: Final = 4
 ROUND_S: Final = 0.2

@@ -21,7 +21,7 @@ from jepsen_like.simulation.commands.memcached_model import (
 from jepsen_like.simulation.commands.memcached_syntax import META_FLAGS, MemcachedDrawer
 from jepsen_like.simulation.commands.redis_world import UndecidedError, World
 from jepsen_like.simulation.commands.wire import Wire, WireTester
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 
 KEYS: Final = (b"a", b"b", b"c")
 TOKENS: Final = 4

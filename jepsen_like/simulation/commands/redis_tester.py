@@ -17,8 +17,8 @@ from jepsen_like.simulation.commands.redis_world import OK, UndecidedError, Worl
 from jepsen_like.simulation.commands.resp import Error, Reader, packed
 from jepsen_like.simulation.commands.syntax import Drawer
 from jepsen_like.simulation.commands.wire import PATIENCE_S, WireTester
-from jepsen_like.simulation.target import SimTarget
-from raftcache.server.resp.commands.command import TABLE
+from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.server.resp.table import TABLE
 
 NOT_DONE: Final = (b"CLUSTERDOWN", b"MISCONF", b"TRYAGAIN", b"OOM", b"MOVED")
 """Codes of errors that say that a command was not done."""

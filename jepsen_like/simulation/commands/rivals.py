@@ -26,10 +26,10 @@ from jepsen_like.simulation.commands.resp import Error, packed
 from jepsen_like.simulation.commands.shared_keys import Call, SharedKeys
 from jepsen_like.simulation.commands.syntax import Drawer
 from jepsen_like.simulation.commands.wire import CONNECT_S, Wire
-from jepsen_like.simulation.commits import Change, Commits
-from jepsen_like.simulation.process import EPOCH
-from jepsen_like.simulation.target import SimTarget
-from raftcache.server.resp.commands.command import TABLE
+from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.invariants.commits import Change, Commits
+from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.server.resp.table import TABLE
 
 RIVALS: Final = (2, 3, 3)
 ROUND_S: Final = (0.05, 0.15)

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from jepsen_like.simulation.commands.redis_world import Entry, Expiry, Place, World
-from jepsen_like.simulation.commits import Change
-from jepsen_like.simulation.process import EPOCH
+from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.invariants.commits import Change
 from raftcache.cache.databases import database_of, name_of
 
 FAR_AWAY: Final = Expiry(EPOCH + 100_000, math.inf, EPOCH)

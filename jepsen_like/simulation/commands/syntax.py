@@ -24,7 +24,7 @@ from jepsen_like.simulation.commands.redis_model import (
     SCRIPTS,
     sha_of,
 )
-from raftcache.server.resp.commands.command import Command
+from raftcache.server.resp.table import Command
 
 EXPIRY: Final = "EX seconds|PX ms|EXAT date|PXAT date-ms"
 SYNTAX: Final = {

@@ -17,8 +17,8 @@ from typing import ClassVar, Final
 from jepsen_like.clients.target import Refused, Unknown
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.commands.redis_world import Moment, UndecidedError, World
-from jepsen_like.simulation.process import EPOCH
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.workloads.target import SimTarget
 
 THINK_S: Final = (0.03, 0.1, 0.3)
 """Mean pauses between two requests or pipelines."""

@@ -12,7 +12,7 @@ from jepsen_like.clients.target import NoAnswer, Unknown
 from jepsen_like.simulation.cluster import PORTS, REQUEST_S, Cluster
 from jepsen_like.simulation.commands import resp
 from jepsen_like.simulation.commands.tester import Tester
-from jepsen_like.simulation.target import SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 
 PATIENCE_S: Final = REQUEST_S + 2.0
 """Longest wait for the next reply."""

@@ -17,11 +17,12 @@ What the function gets first depends on the ``kind`` of the command:
 
 It returns the reply (``replies``). After a ``RedisError`` nothing has changed. Like everything in
 the log it must depend on nothing but its parameters: no clock, no random number, no order of a set.
-``execution`` calls the functions.
+``cache.engine.execute`` calls the functions.
 
-The families: ``strings``, ``hashes`` with ``field_expiry``, ``sets``, ``lists``, ``sorted_sets``,
-``streams``, ``geo``, ``hyperloglogs``, ``sort``, and ``blocking``, one attempt of each command that
-waits. ``picking`` has cursors and random members for several of them.
+Command families: ``strings``, ``hashes`` with ``field_expiry``, ``sets``, ``lists``,
+``sorted_sets``, ``streams``, ``geo``, ``hyperloglogs``, ``sort``, and ``blocking`` (one attempt of
+each blocking command). They share ``arguments`` (validation), ``context`` (what a function
+receives), ``replies`` (what it returns) and ``sampling`` (cursors and random members).
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from importlib import import_module
 from pkgutil import iter_modules
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftcache.cache.calls import Args as Args
-from raftcache.cache.calls import Keys as Keys
+from raftcache.cache.commands.context import Args as Args
+from raftcache.cache.commands.context import Keys as Keys
+from raftcache.cache.commands.replies import Reply as Reply
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.ops import Execute, ExecuteMany, Query
-from raftcache.cache.replies import Reply as Reply
 
 FindKeys = Callable[[Sequence[bytes]], Sequence[bytes]]
 """The keys among the words behind a command's name. May raise ``RedisError``."""
@@ -78,7 +79,7 @@ class DeclaredCommand(NamedTuple):
     """Stands in the log for ever, and is never given to another command. 0: a read of a string that
     the client's node does, on the value that it gets."""
     more: Mapping[str, Any]
-    """Other fields of the front end's declaration (``server.resp.commands.command.Command``)."""
+    """Other fields of the front end's declaration (``server.resp.table.Command``)."""
     kind: type[Any] = bytes
     """``bytes``, a type of ``Collection``, or ``Keys``."""
     keys: FindKeys | None = None

@@ -1,5 +1,6 @@
 """Pops that wait (``BLPOP`` and its like), as one attempt: so they are in the log, in ``MULTI`` and
-in scripts. And ``Awaited``: what a client that has found nothing waits for (``cluster.waits``)."""
+in scripts. And ``Awaited``: what a client that has found nothing waits for
+(``cluster.blocking.blocked_clients``)."""
 
 from __future__ import annotations
 
@@ -10,18 +11,18 @@ from typing import Final
 
 import msgspec
 
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import NUMBERED, Args, DeclaredCommand, Keys, command, lists
 from raftcache.cache.commands.lists import List
+from raftcache.cache.commands.replies import NULL_ARRAY, Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets import members
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.cache.commands.streams.ids import unpack_id
 from raftcache.cache.commands.streams.stream import Stream
 from raftcache.cache.errors import RedisError
-from raftcache.cache.floats import parse_double
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.replies import NULL_ARRAY, Reply
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.floats import parse_double
 
 MAX_TIMEOUT_MS: Final = INT64_MAX - 2**41
 """Redis refuses a time-out that would end beyond 64 bits of Unix time."""

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import EXPIRIES, SYNTAX, integer_argument
 from raftcache.cache.commands import Args
+from raftcache.cache.commands.arguments import EXPIRIES, SYNTAX, integer_argument
 from raftcache.cache.commands.hashes import Hash, command
+from raftcache.cache.commands.replies import Reply
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.replies import Reply
 
 _command = partial(command, kind=Hash)
 

@@ -1,5 +1,5 @@
 """Geographic indexes (https://redis.io/docs/latest/commands/?group=geo): sorted sets whose scores
-are places (``cache.geohash``)."""
+are places (``cache.types.geohash``)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raftcache.cache import commands, geohash
-from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.cache.commands.replies import NULL_ARRAY, Array, Double, Reply
 from raftcache.cache.commands.sorted_sets.members import Additions, zadd
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet, elements_in, store
 from raftcache.cache.errors import RedisError
-from raftcache.cache.geohash import MAX_LATITUDE, MAX_LONGITUDE, Area, Place
-from raftcache.cache.replies import NULL_ARRAY, Array, Double, Reply
+from raftcache.cache.types import geohash
+from raftcache.cache.types.geohash import MAX_LATITUDE, MAX_LONGITUDE, Area, Place
 
 command = partial(commands.command, "geo")
 

@@ -10,22 +10,22 @@ from itertools import chain
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import NOT_FLOAT, integer_argument
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args
-from raftcache.cache.commands.picking import (
+from raftcache.cache.commands.arguments import NOT_FLOAT, integer_argument
+from raftcache.cache.commands.replies import Array, Map, Pairs, Reply
+from raftcache.cache.commands.sampling import (
     cursor_argument,
     matching,
     random_count,
     random_ranks,
     scan_options,
 )
-from raftcache.cache.elements import Element, Elements
 from raftcache.cache.errors import RedisError
-from raftcache.cache.floats import FloatError, add_floats, is_float
-from raftcache.cache.members import MemberMap
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.replies import Array, Map, Pairs, Reply
+from raftcache.cache.types.btree import Element, Elements
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.floats import FloatError, add_floats, is_float
+from raftcache.cache.types.member_map import MemberMap
 
 command = partial(commands.command, "hash")
 
@@ -35,9 +35,9 @@ _TIME_BYTES: Final = 8
 class Hash(MemberMap, Collection, name="hash", number=1):
     """A hash. Times are Unix times in milliseconds, and 0 is never.
 
-    The log removes fields that have expired, some in each entry (``cache.expiring``). When very
-    many expire at once, commands meet some that are still there: the methods that are told the time
-    leave them out."""
+    The log removes fields that have expired, some in each entry (``cache.keyspace.field_expiry``).
+    When very many expire at once, commands meet some that are still there: the methods that are
+    told the time leave them out."""
 
     __slots__ = ("small", "large", "deadlines", "schedule")  # noqa: RUF023, the order in snapshots
     deadlines: Elements

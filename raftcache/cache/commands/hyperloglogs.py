@@ -1,15 +1,16 @@
 """HyperLogLogs (https://redis.io/docs/latest/commands/?group=hyperloglog): strings in the format
-of ``cache.hyperloglog``."""
+of ``cache.types.hyperloglog``."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import Final
 
-from raftcache.cache import commands, hyperloglog
-from raftcache.cache.calls import WRONG_TYPE
+from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.context import WRONG_TYPE
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types import hyperloglog
 
 command = partial(commands.command, "hyperloglog")
 

@@ -8,13 +8,13 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument, options
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args, Keys
-from raftcache.cache.elements import Elements, walk
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument, options
+from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.replies import NULL_ARRAY, Array, Reply
+from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.collection import Collection
 
 command = partial(commands.command, "list")
 

@@ -8,21 +8,21 @@ from itertools import chain, islice
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, options
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args, Keys
-from raftcache.cache.commands.picking import (
+from raftcache.cache.commands.arguments import SYNTAX, options
+from raftcache.cache.commands.replies import Array, Members, Reply
+from raftcache.cache.commands.sampling import (
     cursor_argument,
     matching,
     random_count,
     random_ranks,
     scan_options,
 )
-from raftcache.cache.elements import Element, Elements, walk
 from raftcache.cache.errors import RedisError
-from raftcache.cache.integers import parse_integer
-from raftcache.cache.members import MemberMap
-from raftcache.cache.replies import Array, Members, Reply
+from raftcache.cache.types.btree import Element, Elements, walk
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.integers import parse_integer
+from raftcache.cache.types.member_map import MemberMap
 
 command = partial(commands.command, "set")
 

@@ -2,7 +2,7 @@
 
 Patterns (``BY weight_*``, ``GET user:*->name``) name keys that the command does not declare, which
 may be in any group. A call that has some never comes here as an operation: the front end calls
-``Sorting.apply`` with a way to read them (``server.resp.commands.sort``).
+``Sorting.apply`` with a way to read them (``server.resp.commands.keyspace.sort``).
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument
-from raftcache.cache.calls import typed
-from raftcache.cache.collection import Value
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.context import typed
 from raftcache.cache.commands.lists import List
+from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet, elements_in
 from raftcache.cache.errors import RedisError
-from raftcache.cache.floats import parse_double
-from raftcache.cache.replies import Reply
+from raftcache.cache.types.collection import Value
+from raftcache.cache.types.floats import parse_double
 
 command = partial(commands.command, "generic")
 

@@ -6,8 +6,14 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import EXPIRIES, NOT_INTEGER, SYNTAX, expiry_of, integer_argument
 from raftcache.cache.commands import Args, Changed, Expiry, Reply
+from raftcache.cache.commands.arguments import (
+    EXPIRIES,
+    NOT_INTEGER,
+    SYNTAX,
+    expiry_of,
+    integer_argument,
+)
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
 

@@ -6,11 +6,11 @@ whatever a client sends, the answer is a documented one and never a 500.
 
 The way of a request:
 
-- ``front``: ``GET`` and ``PUT`` of one key, which the extension in C knows.
+- ``fastpath``: ``GET`` and ``PUT`` of one key, which the extension in C knows.
 - ``connection``: one client; ``parser``: a request from its bytes, by aiohttp's parser.
 - ``server``: which endpoint answers; ``login``: who asks.
 - ``endpoint``: how endpoints are declared, once for routes, rights, queries, metrics, ``openapi``.
-- ``keys``, ``batch`` with ``operations``, ``commands``, ``all_keys``, ``backups``, ``pages``
+- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``backups``, ``admin``
   with ``dashboard``: they.
 - ``request``, ``query``, ``conditions``: what endpoints ask of a request.
 - ``replies``, ``problems``: replies, and errors as problem documents.

@@ -1,5 +1,5 @@
 """``/v1/backups`` and ``/v1/restore``: all keys at one moment, and back, in pages of records
-(``cache.records``). Each request may go to another node, and may be repeated."""
+(``cache.engine.records``). Each request may go to another node, and may be repeated."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from msgspec import Meta
 
 from raftcache import __version__
 from raftcache.cache.databases import DATABASES
+from raftcache.cache.engine.records import Record, decode_page, encode_page
 from raftcache.cache.ops import (
     DIGEST_BYTES,
     Count,
@@ -26,11 +27,13 @@ from raftcache.cache.ops import (
     Status,
     Write,
 )
-from raftcache.cache.records import Record, decode_page, encode_page
-from raftcache.cluster import users
-from raftcache.cluster.backups import NotNowError, RefusedError
+from raftcache.cluster.backup.coordinator import NotNowError, RefusedError
 from raftcache.cluster.messages import BackupStep
+from raftcache.cluster.metadata import users
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
+from raftcache.server.acl import READ, WRITE, Access, Need, rules
+from raftcache.server.acl.categories import ADMIN, register
+from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
 from raftcache.server.http.endpoint import CACHE, Content, endpoint
 from raftcache.server.http.problems import (
     OF_BODIES,
@@ -45,9 +48,6 @@ from raftcache.server.http.query import Query, Timed
 from raftcache.server.http.replies import Reply, json_reply
 from raftcache.server.http.request import Request
 from raftcache.server.resp.scripting import libraries
-from raftcache.server.users import READ, WRITE, Access, Need, rules
-from raftcache.server.users.commands import ADMIN, register
-from raftcache.server.users.user import DEFAULT, DEFAULT_USER
 
 PAGE_TYPE: Final = "application/vnd.msgpack"
 _MAX_USERS_BYTES: Final = 4 * users.MAX_BYTES

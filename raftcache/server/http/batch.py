@@ -17,8 +17,8 @@ from msgspec import Meta
 from raftcache.cache.ops import REFUSED, TOLD, Result, Status
 from raftcache.cache.result_size import trimmed
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
-from raftcache.runtime.turn import Turn
-from raftcache.server.clients import SMALL_BYTES
+from raftcache.runtime.tick import Turn
+from raftcache.server.acl import Need
 from raftcache.server.http.endpoint import ITS_PARTS, Content, endpoint
 from raftcache.server.http.keys import IDEMPOTENCY_KEY
 from raftcache.server.http.operations import (
@@ -38,8 +38,8 @@ from raftcache.server.http.problems import OF_BODIES, Kind, ProblemError, code_o
 from raftcache.server.http.query import Timed
 from raftcache.server.http.replies import JSON, Reply
 from raftcache.server.http.request import Request
+from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.recaching import flags_of
-from raftcache.server.users import Need
 
 PIECE_OPERATIONS: Final = 1024
 """Operations that are converted, or given to the cache, before other requests have their turn."""

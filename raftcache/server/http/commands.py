@@ -1,7 +1,7 @@
 """``POST /v1/commands``: Redis's commands as JSON, which is how HTTP reaches all types.
 
-The words go to the Redis port of the same node (``resp.within``), and its replies become JSON. The
-shapes are those of Upstash's REST API (https://upstash.com/docs/redis/features/restapi).
+The words go to the Redis port of the same node (``resp.internal_client``), and its replies become
+JSON. The shapes are those of Upstash's REST API (https://upstash.com/docs/redis/features/restapi).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from raftcache.runtime.turn import Turn
+from raftcache.runtime.tick import Turn
 from raftcache.server.http.batch import TRANSACTION, require_json
 from raftcache.server.http.endpoint import ITS_PARTS, Content, endpoint
 from raftcache.server.http.operations import Base64
@@ -20,8 +20,8 @@ from raftcache.server.http.problems import OF_BODIES, OF_OPERATIONS, Kind, Probl
 from raftcache.server.http.query import Query, Timed
 from raftcache.server.http.replies import JSON, Reply
 from raftcache.server.http.request import Request
-from raftcache.server.resp.within import ClientWithin, is_offered
-from raftcache.server.resp.within import request as as_resp
+from raftcache.server.resp.internal_client import ClientWithin, is_offered
+from raftcache.server.resp.internal_client import request as as_resp
 
 MAX_WORDS: Final = 131_072
 """Commas in a request, which are counted before it is decoded in one turn of the event loop."""

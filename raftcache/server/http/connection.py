@@ -12,14 +12,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.runtime.buggify import buggify
-from raftcache.server.clients import CUT_OFF
-from raftcache.server.connection import ClientConnection, Refusal
-from raftcache.server.foreign import NEEDS_TLS
-from raftcache.server.front import HTTP
+from raftcache.server.acl import User
 from raftcache.server.http.parser import RequestParser
 from raftcache.server.http.problems import Kind, ProblemError, malformed
 from raftcache.server.http.request import Request
-from raftcache.server.users import User
+from raftcache.server.net.connection import ClientConnection, Refusal
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.fastpath import HTTP
+from raftcache.server.net.limits import CUT_OFF
 
 if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_type_hints
 
+from raftcache.server.acl import ALL_DATABASES, Need
+from raftcache.server.acl.categories import CATEGORIES_OF
 from raftcache.server.http.problems import Kind, ProblemError
 from raftcache.server.http.query import Query
 from raftcache.server.http.replies import Reply
-from raftcache.server.rights import needs_on
-from raftcache.server.users import ALL_DATABASES, Need
-from raftcache.server.users.commands import CATEGORIES_OF
+from raftcache.server.permissions import needs_on
 
 Json = dict[str, Any]
 Handler = Callable[..., Awaitable[Reply]]

@@ -11,9 +11,9 @@ from typing import Final
 
 from raftcache.cache.ops import Result, Status
 from raftcache.runtime.callbacks import set_result_if_pending
+from raftcache.server.acl import LoginFailure, User
 from raftcache.server.http.problems import Kind, ProblemError, failure
 from raftcache.server.http.request import Request
-from raftcache.server.users import LoginFailure, User
 
 _BASIC: Final = 'Basic realm="raftcache", charset="UTF-8"'
 _BEARER: Final = f'{_BASIC}, Bearer realm="raftcache", error="invalid_token"'

@@ -17,8 +17,8 @@ from aiohttp.http import HttpRequestParser, HttpVersion10, HttpVersion11, RawReq
 from aiohttp.http_exceptions import BadHttpMethod, HttpProcessingError, LineTooLong
 from aiohttp.streams import StreamReader
 
-from raftcache.server import foreign
 from raftcache.server.http.problems import Kind, ProblemError, malformed
+from raftcache.server.net import cross_protocol
 
 MAX_FIELDS: Final = 128
 MAX_FIELDS_BYTES: Final = 32_768
@@ -121,7 +121,7 @@ class RequestParser:
                 raise malformed("The request line is not that of HTTP/1.1 or HTTP/1.0.")
 
     def _refusal(self, error: HttpProcessingError, data: bytes) -> ProblemError:
-        reason = foreign.refusal(data) or error.message.partition("\n")[0]
+        reason = cross_protocol.refusal(data) or error.message.partition("\n")[0]
         if self.head is not None:
             return malformed(f"The body is malformed; nothing was done: {reason.strip(' .:')}.")
         if isinstance(error, BadHttpMethod) and _REQUEST.match(data):

@@ -11,13 +11,13 @@ from aiohttp.http import HttpVersion10, RawRequestMessage
 from aiohttp.streams import StreamReader
 
 from raftcache.cache.ops import Condition, Get, Result, Status, Write
+from raftcache.server.acl import Need, User
+from raftcache.server.acl.user import DEFAULT
 from raftcache.server.http.conditions import write_condition
 from raftcache.server.http.problems import Kind, ProblemError, bad_request, failure
 from raftcache.server.http.query import Timed, parse_key
-from raftcache.server.resp.commands.rights import explained
-from raftcache.server.rights import needs_on, refusal_of
-from raftcache.server.users import Need, User
-from raftcache.server.users.user import DEFAULT
+from raftcache.server.permissions import needs_on, refusal_of
+from raftcache.server.resp.permissions import explained
 
 if TYPE_CHECKING:
     from raftcache.server.http.connection import Connection

@@ -9,13 +9,10 @@ from typing import Any, Final
 import structlog
 
 from raftcache.runtime.counters import FrontEnd, Traffic
-from raftcache.server.clients import SHED_SHARE
-from raftcache.server.connection import Refusal
-from raftcache.server.context import ServerContext
-from raftcache.server.http import all_keys, backups, batch, commands, keys, pages  # noqa: F401
+from raftcache.server.http import admin, backups, batch, commands, keys, keyspace  # noqa: F401
 from raftcache.server.http.connection import Connection, problem_of
 from raftcache.server.http.endpoint import find
-from raftcache.server.http.front import HttpFront
+from raftcache.server.http.fastpath import HttpFront
 from raftcache.server.http.login import log_in, until_users_are_known
 from raftcache.server.http.origins import Hosts
 from raftcache.server.http.parser import RequestParser
@@ -23,7 +20,10 @@ from raftcache.server.http.problems import Kind, ProblemError
 from raftcache.server.http.query import Timed, parse_query, split_target
 from raftcache.server.http.replies import Reply
 from raftcache.server.http.request import Request
-from raftcache.server.listener import Server
+from raftcache.server.net.connection import Refusal
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.limits import SHED_SHARE
+from raftcache.server.net.listener import Server
 from raftcache.server.resp import RespServer
 
 IDLE_GRACE_S: Final = 1.0

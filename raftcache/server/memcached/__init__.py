@@ -2,12 +2,12 @@
 
 - ``server``: listens, and knows all connections.
 - ``connection``: one client: its commands to batches of operations, and the results to replies.
-- ``rights``: whether its user may do what a command does.
-- ``front``: the usual commands on their way in C.
+- ``permissions``: whether its user may do what a command does.
+- ``fastpath``: the usual commands on their way in C.
 - ``parser``: bytes to commands.
 - ``backend``: the node as commands see it.
 - ``operations``: what may be done to a key, for all families of commands.
-- ``classic``: ``get``, ``set`` and the like.
+- ``text``: ``get``, ``set`` and the like.
 - ``meta``: ``mg``, ``ms`` and the like.
 - ``binary``: the same for clients of the binary protocol.
 - ``statistics``: what ``stats`` says, of which ``counters`` counts what clients have asked.

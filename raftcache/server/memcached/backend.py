@@ -9,8 +9,8 @@ from raftcache.cache.ops import Clear, Read, Result, Write, with_doubt
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.service import ask_groups
 from raftcache.runtime.counters import FrontEnd
-from raftcache.server.context import ServerContext
 from raftcache.server.memcached.counters import MemcachedCounters
+from raftcache.server.net.context import ServerContext
 
 
 class Backend:

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from raftcache.cache.ops import Condition, Delete, Match, Status
 from raftcache.server.memcached.backend import Backend
-from raftcache.server.memcached.classic import clear
 from raftcache.server.memcached.operations import (
     BAD_LINE,
     EXISTS,
@@ -40,6 +39,7 @@ from raftcache.server.memcached.operations import (
 )
 from raftcache.server.memcached.parser import FRAME, TOO_LARGE, Command, Frame
 from raftcache.server.memcached.statistics import STATISTICS, VERSION
+from raftcache.server.memcached.text import clear
 from raftcache.server.recaching import MAX_FLAGS, flags_of
 
 _MAGIC: Final = 0x81

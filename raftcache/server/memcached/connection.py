@@ -18,13 +18,8 @@ import structlog
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.batches import SAME_DEADLINE_S
 from raftcache.native import core
-from raftcache.server import foreign
-from raftcache.server.clients import CUT_OFF
-from raftcache.server.connection import ClientConnection, Refusal
-from raftcache.server.foreign import NEEDS_TLS
-from raftcache.server.front import MEMCACHED
-from raftcache.server.listener import Server
-from raftcache.server.memcached import binary, classic, meta
+from raftcache.server.acl import LoginFailure, User
+from raftcache.server.memcached import binary, meta, text
 from raftcache.server.memcached.backend import Backend
 from raftcache.server.memcached.operations import (
     FORBIDDEN,
@@ -44,11 +39,16 @@ from raftcache.server.memcached.parser import (
     Parser,
     ProtocolError,
 )
-from raftcache.server.memcached.rights import Rights
-from raftcache.server.users import LoginFailure, User
-from raftcache.server.writer import Rendered, joined
+from raftcache.server.memcached.permissions import Rights
+from raftcache.server.net import cross_protocol
+from raftcache.server.net.connection import ClientConnection, Refusal
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.fastpath import MEMCACHED
+from raftcache.server.net.limits import CUT_OFF
+from raftcache.server.net.listener import Server
+from raftcache.server.net.output_buffer import Rendered, joined
 
-COMMANDS: Final = classic.COMMANDS | meta.COMMANDS
+COMMANDS: Final = text.COMMANDS | meta.COMMANDS
 ADMINISTRATIVE: Final = ([b"stats"], [b"version"])
 """Commands of a client in a reserved place."""
 MAX_BATCH_COMMANDS: Final = 1024
@@ -291,7 +291,7 @@ class Connection(ClientConnection):
         words = command.words
         # A web page can make any browser send HTTP, whose body must not run.
         is_http = len(words) == 3 and words[2].startswith(b"HTTP/")
-        is_http = (is_http and words[0] not in COMMANDS) or foreign.is_http(words)
+        is_http = (is_http and words[0] not in COMMANDS) or cross_protocol.is_http(words)
         if words[:1] == [b"quit"] or is_http:
             self.take_no_more()
             return command if command.frame is not None else None

@@ -25,7 +25,6 @@ from raftcache.cache.ops import (
     with_doubt,
 )
 from raftcache.server.memcached.backend import Backend
-from raftcache.server.memcached.classic import Kind
 from raftcache.server.memcached.operations import (
     ABSENT,
     ALONE,
@@ -53,6 +52,7 @@ from raftcache.server.memcached.operations import (
     store,
 )
 from raftcache.server.memcached.parser import TOO_LARGE, Command
+from raftcache.server.memcached.text import Kind
 from raftcache.server.recaching import MAX_FLAGS, PLACEHOLDER, flags_of, is_stale
 
 _Parsed = TypeVar("_Parsed")

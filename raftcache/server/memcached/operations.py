@@ -1,4 +1,4 @@
-"""Operations on a key, for ``classic`` and ``meta``: from arguments to operations of the cache.
+"""Operations on a key, for ``text`` and ``meta``: from arguments to operations of the cache.
 
 A command is a generator (``Steps``): it yields operations, gets their results, and returns the
 reply. The first operations of all commands in a pipeline go together.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from raftcache.server import foreign
+from raftcache.server.net import cross_protocol
 
 MAX_LINE_BYTES: Final = 1024 * 1024
 """A ``get`` may name many keys."""
@@ -99,7 +99,7 @@ class Parser:
         if self._words is None and self._data[:1] == _REQUEST:
             return self._next_frame()
         if self._words is None:
-            if self._data and (why := foreign.refusal(self._data)):
+            if self._data and (why := cross_protocol.refusal(self._data)):
                 raise ProtocolError(why)
             end = self._data.find(b"\n", self._searched)
             if max(end, len(self._data) if end < 0 else 0) > self.max_line_bytes:

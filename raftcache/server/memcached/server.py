@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftcache.runtime.counters import FrontEnd
-from raftcache.server.context import ServerContext
-from raftcache.server.listener import Server
 from raftcache.server.memcached.backend import Backend
 from raftcache.server.memcached.connection import Connection
-from raftcache.server.memcached.front import MemcachedFront
+from raftcache.server.memcached.fastpath import MemcachedFront
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.listener import Server
 
 
 class MemcachedServer(Server[Connection]):

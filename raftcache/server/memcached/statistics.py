@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
-from raftcache.server.connection import ClientConnection
 from raftcache.server.memcached.backend import Backend
+from raftcache.server.net.connection import ClientConnection
 
 VERSION: Final = "1.6.18"
 """The version of memcached whose replies these are."""

@@ -1,18 +1,19 @@
-"""The Redis protocol: an unmodified Redis client against any node, consistently.
+"""The Redis protocol (RESP2 and RESP3).
 
-All commands that a client has sent go together: a pipeline costs one batch for each group, not one
-for each command.
+The commands of a pipeline are submitted together, as one batch for each group.
 
-- ``server``: listens, and knows all connections.
-- ``connection``: one client: its commands to batches, and the results to replies.
-- ``parser``: bytes to commands.
-- ``front``: the usual commands, which the extension in C knows.
-- ``backend``: the node as commands see it.
-- ``replies``: RESP2 and RESP3, and Redis's errors.
-- ``commands``: what each command does.
-- ``within``: a client without a socket, for commands that come by HTTP.
-- ``rdb``: the format of ``DUMP``.
-- ``scripting``: Lua scripts.
+- ``server``: the listener and its connections.
+- ``connection``: turns one client's commands into batches, and results into replies.
+- ``parser``, ``replies``: decoding of commands, and encoding of replies and errors.
+- ``fastpath``: the commands that the C extension handles.
+- ``dispatch``: validates one command and returns its plan.
+- ``table``: command declarations, client sessions and plans.
+- ``permissions``: the permissions that a command requires.
+- ``backend``: the interface of the node for commands.
+- ``internal_client``: a client without a socket, for commands that arrive over HTTP.
+- ``commands``: the command handlers.
+- ``rdb``: the serialization format of ``DUMP``.
+- ``scripting``: Lua scripts and functions.
 """
 
 from raftcache.server.resp.server import RespServer

@@ -7,17 +7,17 @@ import hashlib
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from raftcache.cache.hash_slots import slot_of
+from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.service import ask_groups
+from raftcache.runtime.cluster_version import RELEASES
 from raftcache.runtime.counters import RespCounters
-from raftcache.runtime.levels import RELEASES
-from raftcache.server.context import ServerContext
+from raftcache.server.net.context import ServerContext
 from raftcache.server.resp.replies import RedisError
 
 if TYPE_CHECKING:
-    from raftcache.server.resp.commands.command import Session
+    from raftcache.server.resp.table import Session
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 _COMMAND_OVERHEAD_BYTES: Final = 64 * 1024
@@ -78,7 +78,8 @@ class Backend:
 
     @property
     def level(self) -> int:
-        """The level that all nodes speak (``runtime.levels``); 0: this node has not heard yet."""
+        """The level that all nodes speak (``runtime.cluster_version``); 0: this node has not heard
+        yet."""
         members = self.topology.member_list
         return members.level if members.revision else 0
 

@@ -4,7 +4,7 @@ All commands that are there when the connection is free go together, up to one t
 their operations are submitted as one batch, and their replies are written as one. So a connection
 sees its own writes, and commands for one group take effect in order; those of one batch for
 different groups are done at the same time. What takes long is done in several turns of the event
-loop (``runtime.turn``), so that other clients are served between them.
+loop (``runtime.tick``), so that other clients are served between them.
 """
 
 from __future__ import annotations
@@ -22,13 +22,31 @@ from raftcache.cluster.batches import SAME_DEADLINE_S
 from raftcache.cluster.messages import Publication
 from raftcache.native import core
 from raftcache.runtime.counters import RespCounters
-from raftcache.server.clients import CUT_OFF
-from raftcache.server.connection import ClientConnection, Refusal
-from raftcache.server.foreign import NEEDS_TLS
-from raftcache.server.listener import Server
+from raftcache.server.acl import Need
+from raftcache.server.acl.user import Selector
+from raftcache.server.net.connection import ClientConnection, Refusal
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.limits import CUT_OFF
+from raftcache.server.net.listener import Server
+from raftcache.server.resp import permissions as rights
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands import rights
-from raftcache.server.resp.commands.command import (
+from raftcache.server.resp.commands.admin.pause import Pause
+from raftcache.server.resp.commands.admin.slowlog import SlowLog
+from raftcache.server.resp.commands.pubsub import PUBLISHING, after_commit, may_stay, publishing
+from raftcache.server.resp.dispatch import late
+from raftcache.server.resp.dispatch import plan as plan_of
+from raftcache.server.resp.parser import Parser
+from raftcache.server.resp.replies import (
+    BUG,
+    TOO_MANY,
+    LateError,
+    ProtocolError,
+    RedisError,
+    Rendered,
+    error,
+)
+from raftcache.server.resp.scripting.optimistic import Jobs
+from raftcache.server.resp.table import (
     TABLE,
     AcrossGroups,
     Ask,
@@ -41,24 +59,6 @@ from raftcache.server.resp.commands.command import (
     Steps,
     Then,
 )
-from raftcache.server.resp.commands.dispatch import late
-from raftcache.server.resp.commands.dispatch import plan as plan_of
-from raftcache.server.resp.commands.pause import Pause
-from raftcache.server.resp.commands.pubsub import PUBLISHING, after_commit, may_stay, publishing
-from raftcache.server.resp.commands.slowlog import SlowLog
-from raftcache.server.resp.parser import Parser
-from raftcache.server.resp.replies import (
-    BUG,
-    TOO_MANY,
-    LateError,
-    ProtocolError,
-    RedisError,
-    Rendered,
-    error,
-)
-from raftcache.server.resp.scripting.optimistic import Jobs
-from raftcache.server.users import Need
-from raftcache.server.users.user import Selector
 
 MAX_BATCH_OPERATIONS: Final = 4096
 """A batch takes no more commands once it has so many operations."""

@@ -11,8 +11,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftcache.cache.integers import parse_integer
-from raftcache.server import foreign
+from raftcache.cache.types.integers import parse_integer
+from raftcache.server.net import cross_protocol
 from raftcache.server.resp.replies import ProtocolError, RedisError
 
 MAX_ARGUMENTS: Final = 1024 * 1024
@@ -282,7 +282,7 @@ class Parser:
     def _read_typed(self, found: list[list[bytes]]) -> bool:
         """Read an inline command, as people type it; false when its line has not come whole."""
         data, at = self._data, self._at
-        if why := foreign.refusal(data, at):
+        if why := cross_protocol.refusal(data, at):
             raise ProtocolError(why)
         end = data.find(b"\n", at, at + MAX_LINE_BYTES + 1)
         if end < 0:
@@ -292,7 +292,7 @@ class Parser:
         self._at = end + 1
         line = data[at:end]
         words = split_inline(line)
-        if foreign.is_http(words):
+        if cross_protocol.is_http(words):
             words = [b"POST"]  # no command, and the end of the connection, whatever its method is
         self._budget -= len(words)
         if words:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from raftcache.cache.calls import WRONG_TYPE
+from raftcache.cache.commands.context import WRONG_TYPE
 from raftcache.cache.errors import RedisError as RedisError
 from raftcache.cache.ops import Result, Status
 

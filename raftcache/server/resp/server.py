@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from raftcache.runtime.counters import RespCounters
-from raftcache.server.context import ServerContext
-from raftcache.server.listener import Server
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.listener import Server
 from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.commands.admin.info import Rates
 from raftcache.server.resp.commands.connection import describe
-from raftcache.server.resp.commands.server import Rates
 from raftcache.server.resp.connection import Connection
-from raftcache.server.resp.front import RedisFront
+from raftcache.server.resp.fastpath import RedisFront
 from raftcache.server.resp.scripting.optimistic import Jobs
 
 

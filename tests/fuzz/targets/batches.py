@@ -4,8 +4,8 @@ a problem that says what is wrong."""
 from __future__ import annotations
 
 from raftcache.cache import Machine
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import LogCommand, decode_command, encode_command
-from raftcache.cache.table import rows
 from raftcache.config.limits import Limits
 from raftcache.server.http.operations import convert, once, parse
 from raftcache.server.http.problems import ProblemError

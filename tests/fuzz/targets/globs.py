@@ -3,7 +3,7 @@ before the first zero byte, the key behind it."""
 
 from __future__ import annotations
 
-from raftcache.cache.glob import matches
+from raftcache.cache.keyspace.glob import matches
 
 
 def run(data: bytes) -> None:

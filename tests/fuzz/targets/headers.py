@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 import re
 
+from raftcache.server.acl import Access
 from raftcache.server.http.origins import Hosts
-from raftcache.server.users import Access
 
 PASSWORD = "open:sesame"
 RIGHT = (b"default:" + PASSWORD.encode(), b":" + PASSWORD.encode())

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from raftcache.raft import messages as wire
-from raftcache.raft.secure_stream import SecureStream
+from raftcache.raft.transport.secure_stream import SecureStream
 from tests.fuzz.targets.peers import SECRET, dialed, node
 
 

@@ -9,12 +9,12 @@ import time
 from dataclasses import replace
 from typing import cast
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
-from raftcache.raft.peers import Link, PeerOptions, Peers
+from raftcache.raft.transport.peers import Link, PeerOptions, Peers
 from raftcache.runtime import certificates
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls
 

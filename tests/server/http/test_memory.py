@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.clients import Clients, Memory
 from raftcache.server.http.operations import parse
 from raftcache.server.http.problems import ProblemError
+from raftcache.server.net.limits import Clients, Memory
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import Running, http_server, listening
 from tests.support.http.wire import request

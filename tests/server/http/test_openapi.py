@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.config.limits import Limits
+from raftcache.server.http.admin import health
 from raftcache.server.http.openapi import document
-from raftcache.server.http.pages import health
 from raftcache.server.http.problems import Kind
 from raftcache.server.http.replies import Reply
 from tests.support.http.fake_service import FakeService

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.server.auth import FREE_GUESSES
-from raftcache.server.users import Access
+from raftcache.server.acl import Access
+from raftcache.server.acl.throttle import FREE_GUESSES
 from tests.support.http.fake_service import FakeService
 from tests.support.http.openapi import fuzz
 from tests.support.http.server import SMALL, Observed, Running, http_server, listening

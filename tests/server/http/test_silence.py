@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftcache.server.clients import Clients
 from raftcache.server.http import HttpServer
+from raftcache.server.net.limits import Clients
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, Observed, Running, http_server, listening
 from tests.support.http.wire import request

@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cache.ops import Set, Status
 from raftcache.config.limits import Limits
-from raftcache.runtime import turn
+from raftcache.runtime import tick
 from raftcache.server.http.parser import RequestParser
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, Running, http_server, listening
@@ -52,7 +52,7 @@ async def test_a_long_chunked_value_is_read_to_its_end(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though more comes than may wait, since turns have little time."""
-    monkeypatch.setattr(turn, "TURN_S", 1e-6)
+    monkeypatch.setattr(tick, "TURN_S", 1e-6)
     value = bytes(range(256)) * 30_000
     async with listening(http_server(service, Limits())) as port:
         wire = await Running(service, port).connect()

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftcache.cli.ports import free_ports
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.server.clients import Clients
-from raftcache.server.context import ServerContext
+from raftcache.server.acl import Access
 from raftcache.server.memcached import MemcachedServer
-from raftcache.server.users import Access
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.limits import Clients
+from raftcache.testing.ports import free_ports
 from tests.support.memcached.server import LIMITS, Served
 
 

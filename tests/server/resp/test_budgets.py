@@ -20,15 +20,15 @@ from typing import Final, NamedTuple
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.clients import Clients
-from raftcache.server.context import ServerContext
 from raftcache.server.http import HttpServer
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached import MemcachedServer
 from raftcache.server.memcached.connection import COMMANDS
 from raftcache.server.memcached.parser import length_of_value
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.limits import Clients
 from raftcache.server.resp import RespServer
-from raftcache.server.resp.commands.command import MAX_OPTION_BYTES, TABLE, Command
+from raftcache.server.resp.table import MAX_OPTION_BYTES, TABLE, Command
 from tests.support.event_loop import Turns, quiet_ms
 from tests.support.http.wire import request
 from tests.support.resp.dumps import bomb

@@ -13,7 +13,7 @@ import redis
 import redis.asyncio
 from redis.cluster import RedisCluster
 
-from raftcache.cli.local_cluster import Cluster, Plan, cluster_status
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
 from tests.support.programs import program
 
 

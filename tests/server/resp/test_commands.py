@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.server.resp.commands.command import TABLE
+from raftcache.server.resp.table import TABLE
 from tests.support.docs.command_table import PAGE, written
 from tests.support.docs.pages import read
 from tests.support.resp.server import Served

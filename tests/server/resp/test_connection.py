@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import redis
 
-from raftcache.server.context import ServerContext
+from raftcache.server.net.context import ServerContext
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.parser import MAX_BATCH_COMMANDS, split_inline
 from raftcache.server.resp.replies import RedisError

@@ -1,6 +1,6 @@
 """What waits in a pause has its time, too. Its client may have given up, and tried again.
 
-(``tests.server.test_deadlines`` is about other ways to wait, at all ports.)"""
+(``tests.server.net.test_deadlines`` is about other ways to wait, at all ports.)"""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.resp.commands.command import Job
-from raftcache.server.resp.commands.dispatch import plan
+from raftcache.server.resp.dispatch import plan
 from raftcache.server.resp.scripting.optimistic import Jobs
+from raftcache.server.resp.table import Job
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from raftcache.server.clients import Memory
-from raftcache.server.connection import ClientConnection
-from raftcache.server.resp.commands.command import Session
+from raftcache.server.net.connection import ClientConnection
+from raftcache.server.net.limits import Memory
+from raftcache.server.resp.table import Session
 from tests.support.resp.server import Served
 from tests.support.resp.wire import command
 

@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from raftcache.server.auth import FREE_GUESSES, GUESS_S
-from raftcache.server.resp.commands.slowlog import SlowLog
+from raftcache.server.acl import Access
+from raftcache.server.acl.throttle import FREE_GUESSES, GUESS_S
+from raftcache.server.resp.commands.admin.slowlog import SlowLog
 from raftcache.server.resp.parser import split_inline
-from raftcache.server.users import Access
 from tests.support.resp.comparison import same
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire, command

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftcache.server.users import Access
+from raftcache.server.acl import Access
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.wire import Wire, command
 

@@ -18,7 +18,7 @@ from jepsen_like.simulation.commands.redis_model import (
 from jepsen_like.simulation.commands.redis_world import Moment, World, fits
 from jepsen_like.simulation.commands.resp import Reader
 from jepsen_like.simulation.commands.syntax import Drawer
-from raftcache.server.resp.commands.command import TABLE
+from raftcache.server.resp.table import TABLE
 from tests.support.resp.wire import Wire
 
 NEWER = ("delifeq", "delex", "increx", "ifeq")

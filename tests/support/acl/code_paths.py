@@ -19,7 +19,7 @@ from urllib.parse import quote
 import raftcache
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached.parser import FRAME, VERBS
-from raftcache.server.resp.commands.command import TABLE
+from raftcache.server.resp.table import TABLE
 from tests.support.acl import calls
 from tests.support.acl.world import ADMIN_PASSWORD, AREAS, PASSWORD, Key, Visitor, World
 from tests.support.resp.wire import command
@@ -293,7 +293,7 @@ AS_ADMIN: Final = basic("default", ADMIN_PASSWORD)
 def _fields() -> list[str]:
     """Header fields: those that endpoints declare, those that C knows, and those by which other
     servers have been fooled."""
-    source = (Path(raftcache.__file__).parent / "native" / "http.h").read_text()
+    source = (Path(raftcache.__file__).parent / "native" / "protocol/http.h").read_text()
     lists = "".join(re.findall(r"(?:MEANINGFUL|ONCE)\[\] = \{(.*?)\}", source, re.DOTALL))
     names = {*re.findall(r'"([\w-]+)"', lists), *re.findall(r'\(name, "([\w-]+)"', source)}
     names |= {field["name"].lower() for each in ENDPOINTS for field in each.fields}

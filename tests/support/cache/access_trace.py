@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure, Get, LogCommand, Op, Set, Status
-from raftcache.cache.store import ENTRY_BYTES
-from raftcache.cluster.touches import Recency, TokenBucket
+from raftcache.cluster.replica.touches import Recency, TokenBucket
 from tests.support.paths import ROOT
 
 CLIENTS = 8

@@ -5,11 +5,11 @@ from __future__ import annotations
 from itertools import count
 
 from raftcache.cache import Machine
-from raftcache.cache.calls import WRONG_TYPE
 from raftcache.cache.commands import NAMED, Args, DeclaredCommand, operation_for
+from raftcache.cache.commands.context import WRONG_TYPE
+from raftcache.cache.commands.replies import encoded, with_replies
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Get, LogCommand, Op, Result, Status
-from raftcache.cache.replies import encoded, with_replies
 
 EPOCH_MS = 1_800_000_000_000
 

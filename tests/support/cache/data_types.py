@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.cache.collection import TYPES
+from raftcache.cache.types.collection import TYPES
 
 ADD = {
     "hash": "HSET k {} v",

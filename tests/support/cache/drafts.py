@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftcache.cache import Machine
-from raftcache.cache.draft import Copy, Draft
+from raftcache.cache.engine.draft import Copy, Draft
 
 
 class Entries:

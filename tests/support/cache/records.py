@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from raftcache.cache.engine.records import pages
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Set
-from raftcache.cache.records import pages
-from raftcache.cache.table import rows
 from tests.support.cache.commands import EPOCH_MS, Server
 
 

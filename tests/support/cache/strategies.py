@@ -9,9 +9,13 @@ from unittest.mock import patch
 
 from hypothesis import strategies as st
 
-from raftcache.cache import Machine, state_machine, store
+from raftcache.cache import Machine
 from raftcache.cache.commands import NUMBERED
-from raftcache.cache.eviction import RULES
+from raftcache.cache.engine import state_machine
+from raftcache.cache.keyspace import store
+from raftcache.cache.keyspace.eviction import RULES
+from raftcache.cache.keyspace.store import PURGES_PER_BATCH
+from raftcache.cache.keyspace.table import Entry, rows
 from raftcache.cache.ops import (
     Adjust,
     Append,
@@ -39,9 +43,7 @@ from raftcache.cache.ops import (
     SetRange,
     TakeRefreshLease,
 )
-from raftcache.cache.store import PURGES_PER_BATCH
-from raftcache.cache.table import Entry, rows
-from raftcache.runtime.levels import LEVEL
+from raftcache.runtime.cluster_version import LEVEL
 
 Strategy = st.SearchStrategy[Any]
 

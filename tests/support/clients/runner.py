@@ -15,7 +15,7 @@ from typing import Final
 
 import redis
 
-from raftcache.cli.local_cluster import Cluster
+from raftcache.testing.local_cluster import Cluster
 from tests.support.clients import packages, thousand_jobs
 from tests.support.clients.errors import Errors
 from tests.support.docs.commands import on

@@ -18,8 +18,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from raftcache.cli import client
-from raftcache.cli.local_cluster import Cluster, cluster_status
+from raftcache.testing.local_cluster import Cluster, cluster_status
+from raftcache.tools import http_client
 
 JOBS: Final = 1000
 WORKERS: Final = 2
@@ -76,8 +76,8 @@ def _kill_and_restart(cluster: Cluster, position: int) -> None:
     assert status is not None
     for group in status["groups"]:
         path = f"/v1/cluster/groups/{group['id']}/transfer?to={node.id}"
-        with suppress(client.UnavailableError):
-            client.request([node.url], "POST", path)
+        with suppress(http_client.UnavailableError):
+            http_client.request([node.url], "POST", path)
     node.process.kill()
     node.process.wait()
     cluster.restart(position)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftcache.cluster.control.planner import NodeState, Situation
 from raftcache.cluster.placement import place_groups
-from raftcache.cluster.planner import NodeState, Situation
 
 MB = 2**20
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Get, Read, Result, Scan, Set, Write, decode_keys
 from raftcache.cluster.batches import LARGE_BYTES
 from raftcache.cluster.service import Consistency

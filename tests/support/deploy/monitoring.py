@@ -14,8 +14,8 @@ from typing import Any
 
 import yaml
 
-from raftcache.cli.local_cluster import Cluster
-from raftcache.cli.ports import free_ports
+from raftcache.testing.local_cluster import Cluster
+from raftcache.testing.ports import free_ports
 from tests.support.paths import ROOT
 from tests.support.programs import program
 from tests.support.waiting import until

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from typing import Final
 
-from raftcache.server.resp.commands.dispatch import TABLE
+from raftcache.server.resp.dispatch import TABLE
 
 PAGE: Final = "docs/redis.md"
 PLACE: Final = re.compile(

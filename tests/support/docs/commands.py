@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from raftcache.cli.local_cluster import Cluster
+from raftcache.testing.local_cluster import Cluster
 from tests.support.docs.pages import check, expected_end, showing_status
 from tests.support.paths import ROOT
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from raftcache.cache import Machine
+from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import (
     Atomic,
     Delete,
@@ -25,9 +26,8 @@ from raftcache.cache.ops import (
     Write,
     encode_keys,
 )
-from raftcache.cache.scan import matcher
+from raftcache.cluster.control.decommission import unknown
 from raftcache.cluster.messages import Remove, RemoveReply
-from raftcache.cluster.removals import unknown
 from raftcache.cluster.service import (
     ClusterStatus,
     Consistency,

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from raftcache.config.limits import Limits
-from raftcache.server.clients import Clients
-from raftcache.server.context import ServerContext
+from raftcache.server.acl import Access
 from raftcache.server.http import Hosts, HttpServer
-from raftcache.server.users import Access
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.limits import Clients
 from tests.support.http.fake_service import FakeService
 from tests.support.http.wire import Answer, Wire, exchange
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 
 
 class World:

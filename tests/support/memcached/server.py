@@ -11,11 +11,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.cli.ports import free_ports
 from raftcache.config.limits import Limits
 from raftcache.node import Node
-from raftcache.server.clients import Clients
 from raftcache.server.memcached import MemcachedServer
+from raftcache.server.net.limits import Clients
+from raftcache.testing.ports import free_ports
 from tests.support.programs import program
 
 

@@ -8,8 +8,8 @@ from functools import cache
 from typing import cast
 
 from raftcache.config.limits import Limits
-from raftcache.server.context import ServerContext
 from raftcache.server.http import HttpServer
+from raftcache.server.net.context import ServerContext
 from tests.support.cluster.stage import Stage
 from tests.support.server.transport import Transport
 

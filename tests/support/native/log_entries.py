@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import decode_entry
-from raftcache.cache.table import Table
+from raftcache.cache.keyspace.table import Table
 from tests.support.cache.strategies import image
 
 

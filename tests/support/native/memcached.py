@@ -10,8 +10,8 @@ from typing import Any, cast
 
 from raftcache.config.limits import Limits
 from raftcache.runtime.counters import FrontEnd
-from raftcache.server.context import ServerContext
 from raftcache.server.memcached import MemcachedServer
+from raftcache.server.net.context import ServerContext
 from tests.support.cluster.stage import Stage
 from tests.support.server.transport import Transport
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftcache.cache.elements import free_dropped
+from raftcache.cache.types.btree import free_dropped
 from raftcache.native import core
 
 

@@ -11,7 +11,7 @@ from urllib.request import Request, urlopen
 
 import aiohttp
 
-from raftcache.cli.local_cluster import Cluster, cluster_status
+from raftcache.testing.local_cluster import Cluster, cluster_status
 from tests.support.waiting import until
 
 NODES = 3

@@ -19,8 +19,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from raftcache.cli.local_cluster import Cluster
-from raftcache.cli.ports import free_ports
+from raftcache.testing.local_cluster import Cluster
+from raftcache.testing.ports import free_ports
 from tests.support.cli.runner import clean_environment
 from tests.support.programs import program
 from tests.support.waiting import LIMIT_S, until

@@ -17,11 +17,11 @@ from typing import Any, Final
 
 import redis
 
-from raftcache.cli.ca import Directory
-from raftcache.cli.local_cluster import Cluster
-from raftcache.cli.ports import HOST, free_ports
 from raftcache.config.settings import PROTOCOLS
 from raftcache.runtime import certificates, tls
+from raftcache.testing.local_cluster import Cluster
+from raftcache.testing.ports import HOST, free_ports
+from raftcache.tools.ca import Directory
 from tests.support.waiting import LIMIT_S, until
 
 PASSWORD: Final = "the password in the file"

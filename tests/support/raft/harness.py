@@ -18,10 +18,10 @@ from typing import Any
 
 import msgspec
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network as SimNetwork
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network as SimNetwork
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
 from raftcache.raft.batching import Batching
 from raftcache.raft.clock import GroupClock

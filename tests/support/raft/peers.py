@@ -10,18 +10,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jepsen_like.simulation.disk import SimDisk
-from jepsen_like.simulation.network import Network
-from jepsen_like.simulation.runtime import SimRuntime
-from jepsen_like.simulation.scheduler import Scheduler
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
 from raftcache.raft.member_list import MemberList
-from raftcache.raft.membership import Remembered
 from raftcache.raft.messages import Message, WireError, frame
-from raftcache.raft.peers import PeerOptions, Peers
-from raftcache.raft.secure_stream import SecureStream
+from raftcache.raft.transport.identity import Remembered
+from raftcache.raft.transport.peers import PeerOptions, Peers
+from raftcache.raft.transport.secure_stream import SecureStream
+from raftcache.runtime.cluster_version import LEVEL, LOWEST_LEVEL, ReleaseError
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.levels import LEVEL, LOWEST_LEVEL, ReleaseError
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls, Way
 
 PORT = 7000

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftcache.cli.ports import free_ports
 from raftcache.config import Member, Settings
 from raftcache.config.limits import Limits
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.server.clients import Clients
-from raftcache.server.context import ServerContext
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.limits import Clients
 from raftcache.server.resp import RespServer
+from raftcache.testing.ports import free_ports
 from tests.support.resp.wire import Wire
 
 GROUPS = 4

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 from raftcache.config.limits import Limits
-from raftcache.server.context import ServerContext
+from raftcache.server.net.context import ServerContext
 from raftcache.server.resp import RespServer
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command, end_of_reply

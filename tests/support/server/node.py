@@ -18,7 +18,7 @@ from jepsen_like.simulation.cluster import (
 )
 from raftcache.cache.ops import Set
 from raftcache.cluster.batches import Batch
-from raftcache.server.auth import LONGEST_WAIT_S
+from raftcache.server.acl.throttle import LONGEST_WAIT_S
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
 from tests.support.server.transport import Transport

@@ -14,8 +14,9 @@ from math import isnan
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import (
     Decorator,
@@ -27,7 +28,6 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     store,
 )
 from raftcache.cache.errors import RedisError
-from raftcache.cache.replies import Reply
 
 Aggregate = Callable[[float, float], float]
 

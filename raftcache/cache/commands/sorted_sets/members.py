@@ -8,8 +8,9 @@ from itertools import takewhile
 from math import isnan
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, double_argument, integer_argument
-from raftcache.cache.commands import Args, Keys, picking
+from raftcache.cache.commands import Args, Keys, sampling
+from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.cache.commands.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
 from raftcache.cache.commands.sorted_sets.sorted_set import (
     SCORE_BYTES,
     Scored,
@@ -20,8 +21,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     unpack_score,
 )
 from raftcache.cache.errors import RedisError
-from raftcache.cache.members import page
-from raftcache.cache.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
+from raftcache.cache.types.member_map import page
 
 ADD_OPTIONS: Final = frozenset(b"NX XX GT LT CH INCR".split())
 
@@ -230,7 +230,7 @@ def zmpop(keys: Keys, args: Args) -> Reply:
     "readonly",
     SortedSet,
     number=261,
-    parse=partial(picking.random_count, option=b"WITHSCORES"),
+    parse=partial(sampling.random_count, option=b"WITHSCORES"),
     random=True,
     options="WITHSCORES",
 )
@@ -238,7 +238,7 @@ def zrandmember(zset: SortedSet, args: Args, given: tuple[int | None, bool]) -> 
     count, with_scores = given
     if count is None:
         return zset.at(args.random.below(len(zset)))[0] if zset else None
-    drawn, ranks = picking.random_ranks(len(zset), count, args)
+    drawn, ranks = sampling.random_ranks(len(zset), count, args)
     return listed(drawn, map(zset.at, ranks), with_scores)
 
 
@@ -248,17 +248,17 @@ def zrandmember(zset: SortedSet, args: Args, given: tuple[int | None, bool]) -> 
     "readonly",
     SortedSet,
     number=262,
-    parse=lambda args: picking.cursor_argument(args[0]),
+    parse=lambda args: sampling.cursor_argument(args[0]),
     options="MATCH COUNT NOSCORES",
 )
 def zscan(zset: SortedSet, args: Args, cursor: int) -> Reply:
     """A small sorted set comes whole, and in its order."""
-    given = picking.scan_options(args)
+    given = sampling.scan_options(args)
     if zset.is_small:
         found, cursor = [(key[SCORE_BYTES:], key) for key in zset.order.keys(0, len(zset))], 0
     else:
         found, cursor = page(zset.scores, cursor, given.most)
     texts = []
-    for member, packed in picking.matching(found, given.pattern, args):
+    for member, packed in sampling.matching(found, given.pattern, args):
         texts += [member] if given.bare else [member, format_double(unpack_score(packed))]
     return [b"%d" % cursor, texts]

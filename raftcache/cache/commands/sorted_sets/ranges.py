@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.replies import Array, Pairs, Reply
 from raftcache.cache.commands.sorted_sets.sorted_set import (
     Decorator,
     SortedSet,
@@ -16,8 +17,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
     store,
 )
 from raftcache.cache.errors import RedisError
-from raftcache.cache.floats import parse_bound
-from raftcache.cache.replies import Array, Pairs, Reply
+from raftcache.cache.types.floats import parse_bound
 
 Range = Callable[[SortedSet], range]
 """Finds the ranks of a range, ascending. An empty one may start anywhere."""

@@ -9,11 +9,11 @@ from struct import Struct
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args, Keys
-from raftcache.cache.elements import Elements, walk
-from raftcache.cache.members import SMALL_BYTES, placed
-from raftcache.cache.replies import Array, Pairs, Reply
+from raftcache.cache.commands.replies import Array, Pairs, Reply
+from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.member_map import SMALL_BYTES, placed
 
 command = partial(commands.command, "sorted-set")
 

@@ -8,8 +8,9 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.commands import Args
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument, options
+from raftcache.cache.commands.replies import NULL_ARRAY, Reply
 from raftcache.cache.commands.streams.ids import (
     INVALID,
     MAX_ID,
@@ -21,7 +22,6 @@ from raftcache.cache.commands.streams.ids import (
 )
 from raftcache.cache.commands.streams.stream import ID_WORK, NODE_ENTRIES, Header, Stream
 from raftcache.cache.errors import RedisError
-from raftcache.cache.replies import NULL_ARRAY, Reply
 
 command = partial(commands.command, "stream")
 

@@ -8,8 +8,9 @@ from itertools import takewhile
 from typing import Final
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.streams.ids import (
     format_id,
     id_or_none,
@@ -31,7 +32,6 @@ from raftcache.cache.commands.streams.stream import (
 )
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.replies import Reply
 
 command = partial(commands.command, "stream")
 

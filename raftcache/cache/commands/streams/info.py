@@ -6,8 +6,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.cache.commands.streams.groups import named_group, subcommand_error
 from raftcache.cache.commands.streams.ids import format_id, parse_end, parse_start
 from raftcache.cache.commands.streams.stream import (
@@ -19,7 +20,6 @@ from raftcache.cache.commands.streams.stream import (
     existing_group,
 )
 from raftcache.cache.errors import RedisError
-from raftcache.cache.replies import NULL_ARRAY, Array, Reply
 
 command = partial(commands.command, "stream")
 

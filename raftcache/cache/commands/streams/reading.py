@@ -7,8 +7,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache import commands
-from raftcache.cache.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.replies import NULL_ARRAY, Map, Reply
 from raftcache.cache.commands.streams.ids import MAX_ID, parse_id, unpack_id
 from raftcache.cache.commands.streams.stream import (
     DELIVERY_WORK,
@@ -18,9 +19,8 @@ from raftcache.cache.commands.streams.stream import (
     entry_reply,
     existing_group,
 )
-from raftcache.cache.elements import walk
 from raftcache.cache.errors import RedisError
-from raftcache.cache.replies import NULL_ARRAY, Map, Reply
+from raftcache.cache.types.btree import walk
 
 command = partial(commands.command, "stream")
 

@@ -23,13 +23,13 @@ from typing import Final, NamedTuple
 
 from msgspec import msgpack
 
-from raftcache.cache.collection import Collection
 from raftcache.cache.commands import Args
+from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.cache.commands.streams.ids import MAX_ID, format_id, pack_id, unpack_id
-from raftcache.cache.elements import Elements, walk
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.replies import NULL_ARRAY, Array, Reply
+from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.collection import Collection
 
 MAX_NAME_BYTES: Final = 1024
 """Longest name of a group or a consumer. Each pending entry repeats both."""

@@ -8,20 +8,12 @@ from functools import partial, reduce
 from operator import and_, or_, xor
 from typing import Final
 
-from raftcache.cache.arguments import SYNTAX
-from raftcache.cache.draft import Draft
+from raftcache.cache.commands.arguments import SYNTAX
+from raftcache.cache.engine.draft import Draft
 from raftcache.cache.ops import Delete, Get, Set, Simple
 from raftcache.native import ENABLED, core
-from raftcache.server.resp.commands.command import (
-    MAX_NAMES,
-    WRITE,
-    Budget,
-    Job,
-    Plan,
-    Session,
-    declare,
-)
 from raftcache.server.resp.replies import RedisError, checked, error, integer
+from raftcache.server.resp.table import MAX_NAMES, WRITE, Budget, Job, Plan, Session, declare
 
 _command = partial(declare, "bitmap")
 

@@ -9,20 +9,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.cache.arguments import SYNTAX, integer_argument
-from raftcache.cache.bits import read_integer
-from raftcache.cache.integers import parse_integer
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.ops import BitField, Bits, Change, Excess, Get, Result, Status
+from raftcache.cache.types.bitfield import read_integer
+from raftcache.cache.types.integers import parse_integer
 from raftcache.native import ENABLED, core
-from raftcache.server.resp.commands.command import (
-    ONE_KEY,
-    READ,
-    WRITE,
-    Ask,
-    Plan,
-    Session,
-    declare,
-)
 from raftcache.server.resp.replies import (
     NULL,
     TOO_LONG,
@@ -31,6 +22,7 @@ from raftcache.server.resp.replies import (
     checked,
     integer,
 )
+from raftcache.server.resp.table import ONE_KEY, READ, WRITE, Ask, Plan, Session, declare
 
 _command = partial(declare, "bitmap")
 MAX_BITS: Final = 2**32

@@ -7,29 +7,15 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from raftcache.cache.arguments import (
-    SYNTAX,
-    database_argument,
-    integer_argument,
-    options,
-)
-from raftcache.cache.integers import parse_integer
+from raftcache.cache.commands.arguments import SYNTAX, database_argument, integer_argument, options
+from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.cluster.messages import Topic
-from raftcache.server.resp.commands.command import (
-    CONNECTION,
-    MAX_NAMES,
-    MAX_OPTION_BYTES,
-    SERVER,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
-from raftcache.server.resp.commands.monitor import Monitors
-from raftcache.server.resp.commands.pause import LONGEST_PAUSE_MS, Pause
-from raftcache.server.resp.commands.sentinel import role
+from raftcache.server.acl import LoginFailure, User
+from raftcache.server.acl.user import DEFAULT
+from raftcache.server.resp.commands.admin.monitor import Monitors
+from raftcache.server.resp.commands.admin.pause import LONGEST_PAUSE_MS, Pause
+from raftcache.server.resp.commands.admin.sentinel import role
 from raftcache.server.resp.commands.tracking import caching, redirect_of, tracking, tracking_info
 from raftcache.server.resp.replies import (
     NULL,
@@ -45,8 +31,17 @@ from raftcache.server.resp.replies import (
     simple,
     verbatim,
 )
-from raftcache.server.users import LoginFailure, User
-from raftcache.server.users.user import DEFAULT
+from raftcache.server.resp.table import (
+    CONNECTION,
+    MAX_NAMES,
+    MAX_OPTION_BYTES,
+    SERVER,
+    Later,
+    Plan,
+    Session,
+    Steps,
+    declare,
+)
 
 _command = partial(declare, "connection")
 

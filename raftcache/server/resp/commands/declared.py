@@ -5,18 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from raftcache.cache.calls import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands import COMMANDS, Args, DeclaredCommand, operation_for
+from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
+from raftcache.cache.commands.replies import encoded
 from raftcache.cache.ops import Get, Result, Status
-from raftcache.cache.replies import encoded
-from raftcache.server.resp.commands.command import (
-    ONE_KEY,
-    Ask,
-    Plan,
-    Session,
-    declare,
-    stored_key,
-)
 from raftcache.server.resp.replies import (
     UNCOPIED_BYTES,
     RedisError,
@@ -24,6 +16,7 @@ from raftcache.server.resp.replies import (
     checked,
     value_or_null,
 )
+from raftcache.server.resp.table import ONE_KEY, Ask, Plan, Session, declare, stored_key
 
 
 def plan_of_call(known: DeclaredCommand, session: Session, args: list[bytes]) -> Ask:

@@ -1,5 +1,5 @@
-"""Publish and subscribe (https://redis.io/docs/latest/develop/pubsub/). ``cluster.channels`` takes
-messages to all nodes.
+"""Publish and subscribe (https://redis.io/docs/latest/develop/pubsub/). ``cluster.pubsub.channels``
+takes messages to all nodes.
 
 A message leaves when the commands before it have ended, and in a transaction or a script when that
 is committed: who hears it can read what was written before.
@@ -12,25 +12,16 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftcache.cache.events import is_on
-from raftcache.cache.glob import MAX_PATTERN_BYTES, glob
+from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, glob
+from raftcache.cache.keyspace.notifications import is_on
 from raftcache.cache.ops import Result, Status, decode_keys
-from raftcache.cluster.channels import MAX_LISTED_BYTES
 from raftcache.cluster.messages import Interest, Publication, Topic
-from raftcache.cluster.subscriptions import MESSAGE_BYTES, Delivery, is_about_keys
+from raftcache.cluster.pubsub.channels import MAX_LISTED_BYTES
+from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES, Delivery, is_about_keys
+from raftcache.server.acl import Need, User
+from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands import rights
-from raftcache.server.resp.commands.command import (
-    MAX_NAMES,
-    SERVER,
-    TABLE,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
-from raftcache.server.resp.commands.sentinel import SWITCH_MASTER, Announcements
+from raftcache.server.resp.commands.admin.sentinel import SWITCH_MASTER, Announcements
 from raftcache.server.resp.replies import (
     EMPTY,
     FAILURES,
@@ -43,7 +34,16 @@ from raftcache.server.resp.replies import (
     integer,
     pushed,
 )
-from raftcache.server.users import Need, User
+from raftcache.server.resp.table import (
+    MAX_NAMES,
+    SERVER,
+    TABLE,
+    Later,
+    Plan,
+    Session,
+    Steps,
+    declare,
+)
 
 _command = partial(declare, "pubsub")
 
@@ -167,7 +167,7 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     if session.connection is None or session.connection.transport is None:
         return b""
     if not session.user.unrestricted:  # the rights may have changed meanwhile
-        rights.check(session, TABLE[args[0].upper()], args)
+        permissions.check(session, TABLE[args[0].upper()], args)
     subscriber = session.subscriber or Subscriber(session)
     if len(subscriber) + len({*names} - subscriber.names[topic].keys()) > MAX_SUBSCRIPTIONS:
         raise RedisError(f"ERR a client has at most {MAX_SUBSCRIPTIONS} subscriptions")

@@ -6,8 +6,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.cache.arguments import EXPIRIES, NOT_FLOAT, SYNTAX, expiry_of, integer_argument
-from raftcache.cache.floats import is_float
+from raftcache.cache.commands.arguments import (
+    EXPIRIES,
+    NOT_FLOAT,
+    SYNTAX,
+    expiry_of,
+    integer_argument,
+)
 from raftcache.cache.ops import (
     Append,
     Condition,
@@ -24,20 +29,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.result_size import trimmed
-from raftcache.server.resp.commands.command import (
-    ALL_KEYS,
-    FAST_WRITE,
-    MAX_KEYS,
-    ONE_KEY,
-    PAIRS,
-    READ,
-    WRITE,
-    Ask,
-    Plan,
-    Render,
-    Session,
-    declare,
-)
+from raftcache.cache.types.floats import is_float
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -51,6 +43,20 @@ from raftcache.server.resp.replies import (
     checked,
     integer,
     value_or_null,
+)
+from raftcache.server.resp.table import (
+    ALL_KEYS,
+    FAST_WRITE,
+    MAX_KEYS,
+    ONE_KEY,
+    PAIRS,
+    READ,
+    WRITE,
+    Ask,
+    Plan,
+    Render,
+    Session,
+    declare,
 )
 
 _command = partial(declare, "string")

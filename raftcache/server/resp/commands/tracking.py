@@ -1,8 +1,8 @@
 """``CLIENT TRACKING``: clients that keep values in their own memory are told when these change
 (https://redis.io/docs/latest/develop/reference/client-side-caching/).
 
-Changes come from ``cluster.feeds``, and reads are answered by any replica, so either may be first.
-Two rules keep a client from holding an old value for ever:
+Changes come from ``cluster.pubsub.changefeed``, and reads are answered by any replica, so either
+may be first. Two rules keep a client from holding an old value for ever:
 
 - *Listen first, then read*: a key is noted before its read is submitted.
 - *Answer first, then tell*: a change of a key that is being read is told behind the reply.
@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftcache.cache.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import (
     Append,
@@ -34,14 +34,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.messages import Interest
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.command import (
-    MAX_KEYS_AT_ONCE,
-    Command,
-    Later,
-    Plan,
-    Session,
-    Steps,
-)
 from raftcache.server.resp.commands.pubsub import NOT_FOLLOWED
 from raftcache.server.resp.replies import (
     NULL,
@@ -55,6 +47,7 @@ from raftcache.server.resp.replies import (
     mapping,
     pushed,
 )
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, Command, Later, Plan, Session, Steps
 
 MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
 """Memory for the keys that all clients of a node track. Beyond that they are told to forget those
@@ -79,7 +72,7 @@ _SWITCH: Final = (
 
 
 class Tracking:
-    """The keys and prefixes that the clients of a node track (``feeds.KeyListener``)."""
+    """The keys and prefixes that the clients of a node track (``changefeed.KeyListener``)."""
 
     def __init__(self, backend: Backend) -> None:
         self._feeds = backend.service.feeds

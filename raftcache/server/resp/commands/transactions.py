@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.cache.declaration import keys_used
-from raftcache.cache.draft import Draft
+from raftcache.cache.engine.draft import Draft
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.ops import (
     Atomic,
     Call,
@@ -25,16 +26,30 @@ from raftcache.cache.ops import (
     Status,
     mark_of,
 )
-from raftcache.cache.participant import all_keys
 from raftcache.cache.result_size import trimmed
 from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.messages import Publication
-from raftcache.cluster.slices import can_be_cut
-from raftcache.cluster.transactions import each_of
+from raftcache.cluster.txn.coordinator import each_of
+from raftcache.cluster.txn.slices import can_be_cut
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands import rights
-from raftcache.server.resp.commands.command import (
+from raftcache.server.resp.commands.pubsub import PUBLISHING, QueuedMessages
+from raftcache.server.resp.replies import (
+    EMPTY,
+    NULL_ARRAY,
+    OK,
+    OUT_OF_MEMORY,
+    LateError,
+    RedisError,
+    Rendered,
+    array,
+    array_of,
+    checked,
+    error,
+    whole,
+)
+from raftcache.server.resp.table import (
     ALL_KEYS,
     CONNECTION,
     MAX_KEYS_AT_ONCE,
@@ -51,21 +66,6 @@ from raftcache.server.resp.commands.command import (
     Then,
     Words,
     declare,
-)
-from raftcache.server.resp.commands.pubsub import PUBLISHING, QueuedMessages
-from raftcache.server.resp.replies import (
-    EMPTY,
-    NULL_ARRAY,
-    OK,
-    OUT_OF_MEMORY,
-    LateError,
-    RedisError,
-    Rendered,
-    array,
-    array_of,
-    checked,
-    error,
-    whole,
 )
 
 _command = partial(declare, "transactions")
@@ -157,11 +157,11 @@ def _still_allowed(
     longer allowed get an error in their place, as in Redis."""
     database = session.database
     for command, args in queue:
-        if (denial := rights.denial_of(session.user, command, args, database)) is None:
-            database = rights.database_after(command, args, database)
+        if (denial := permissions.denial_of(session.user, command, args, database)) is None:
+            database = permissions.database_after(command, args, database)
             yield command, args
         else:
-            rights.note(session, denial, "multi")
+            permissions.note(session, denial, "multi")
             yield _REFUSAL, [b"", (_WITHDRAWN + _LACKS[denial.reason]).encode()]
 
 

@@ -6,9 +6,9 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftcache.cache.calls import MAX_COMMAND_ELEMENTS, too_many_elements
+from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS, too_many_elements
 from raftcache.cache.errors import RedisError
-from raftcache.cache.integers import parse_integer
+from raftcache.cache.types.integers import parse_integer
 from raftcache.native import ENABLED, core
 
 FOOTER_BYTES: Final = 10

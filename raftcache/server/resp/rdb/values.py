@@ -9,8 +9,7 @@ from itertools import chain
 from math import isnan
 from typing import Final
 
-from raftcache.cache.calls import MAX_COMMAND_ELEMENTS, too_many_elements
-from raftcache.cache.collection import Collection
+from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS, too_many_elements
 from raftcache.cache.commands.hashes import Hash
 from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.sets import Set
@@ -18,6 +17,7 @@ from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.streams.stream import Stream
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.collection import Collection
 from raftcache.server.resp.rdb import streams
 from raftcache.server.resp.rdb.packed import read_intset, read_listpack, read_ziplist
 from raftcache.server.resp.rdb.payload import BAD, Reader, footer, length, require, string

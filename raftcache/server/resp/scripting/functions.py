@@ -13,23 +13,14 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcache.cache.arguments import check_flush
-from raftcache.cache.draft import Draft
-from raftcache.cache.glob import MAX_PATTERN_BYTES, matches
-from raftcache.cache.integers import parse_integer
+from raftcache.cache.commands.arguments import check_flush
+from raftcache.cache.commands.replies import Members, encoded
+from raftcache.cache.engine.draft import Draft
+from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, matches
 from raftcache.cache.ops import Result, Status
-from raftcache.cache.replies import Members, encoded
+from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.command import (
-    MAX_KEYS_AT_ONCE,
-    Budget,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
 from raftcache.server.resp.rdb.payload import Reader, check_footer, footer, string
 from raftcache.server.resp.replies import OK, RedisError, bulk, checked
 from raftcache.server.resp.scripting.libraries import (
@@ -46,6 +37,15 @@ from raftcache.server.resp.scripting.scripts import (
     Script,
     Scripts,
     number_of_keys,
+)
+from raftcache.server.resp.table import (
+    MAX_KEYS_AT_ONCE,
+    Budget,
+    Later,
+    Plan,
+    Session,
+    Steps,
+    declare,
 )
 
 _command = partial(declare, "scripting")

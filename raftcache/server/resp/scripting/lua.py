@@ -3,8 +3,8 @@ nothing else.
 
 Lua has had holes through which a script ran machine code of its own (CVE-2025-49844 and others). So
 a node does not run it, but starts this file as a process, and talks to it over one socket
-(``runtime.worker``). There is nothing else in its reach: before the first script comes the kernel
-takes all other system calls from it.
+(``runtime.subprocess_worker``). There is nothing else in its reach: before the first script comes
+the kernel takes all other system calls from it.
 
 Scripts find what Redis offers, by the same names and with the same errors
 (https://redis.io/docs/latest/develop/interact/programmability/lua-api/), but for ``coroutine`` and

@@ -2,13 +2,13 @@
 (Kung and Robinson, ACM TODS 1981), as with ``WATCH``.
 
 A job with scripts goes to the leader of its keys (``shipping``), and runs there on the replica's
-own entries (``cache.draft``). Its changes are one operation, which is applied only if everything
-that was read still holds. So the log has what jobs did, not the jobs, and a long one takes the time
-of a single node.
+own entries (``cache.engine.draft``). Its changes are one operation, which is applied only if
+everything that was read still holds. So the log has what jobs did, not the jobs, and a long one
+takes the time of a single node.
 
 Jobs of one group run in rounds, each on what the one before has left, and the changes of a round
 are written together: so scripts never make each other run again. When another write does, the
-round's keys are held (``cluster.lock_table``) until it has got through.
+round's keys are held (``cluster.replica.lock_table``) until it has got through.
 
 Keys that another node leads are read first. They come from the replica here if there is one, and
 otherwise whole.
@@ -23,17 +23,17 @@ from typing import Any, Final
 
 import structlog
 
-from raftcache.cache.draft import Copy, Draft, Pattern
+from raftcache.cache.engine.draft import Copy, Draft, Pattern
 from raftcache.cache.ops import Atomic, Export, Get, Result, Scan, Status, decode_keys
-from raftcache.cluster.lock_table import Hold
 from raftcache.cluster.messages import Publication
+from raftcache.cluster.replica.lock_table import Hold
 from raftcache.runtime.buggify import mark
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.command import MAX_KEYS_AT_ONCE, Budget, Job
-from raftcache.server.resp.commands.scan import PAGE
+from raftcache.server.resp.commands.keyspace.scan import PAGE
 from raftcache.server.resp.replies import BUG, UNAVAILABLE, RedisError, checked, error
 from raftcache.server.resp.scripting.libraries import Libraries
 from raftcache.server.resp.scripting.shipping import Shipping
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, Budget, Job
 
 MAX_READS: Final = 32
 """Times that a job runs again because it has used keys that this node has no replica of."""

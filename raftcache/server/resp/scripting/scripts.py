@@ -15,15 +15,26 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 
-from raftcache.cache.arguments import check_flush, integer_argument
-from raftcache.cache.draft import Draft
+from raftcache.cache.commands.arguments import check_flush, integer_argument
+from raftcache.cache.engine.draft import Draft
 from raftcache.cache.ops import Get, Status
 from raftcache.cluster.messages import Publication
-from raftcache.cluster.subscriptions import MESSAGE_BYTES
-from raftcache.runtime.worker import Answer, WorkerError
+from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
+from raftcache.runtime.subprocess_worker import Answer, WorkerError
+from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands import rights
-from raftcache.server.resp.commands.command import (
+from raftcache.server.resp.commands.admin.unsupported import why_not
+from raftcache.server.resp.commands.keyspace.scan import scan_options
+from raftcache.server.resp.replies import (
+    OK,
+    REDIS_VERSION,
+    RedisError,
+    array,
+    bulk,
+    error,
+    integer,
+)
+from raftcache.server.resp.table import (
     MAX_KEYS_AT_ONCE,
     MAX_NAMES,
     TABLE,
@@ -36,17 +47,6 @@ from raftcache.server.resp.commands.command import (
     Words,
     declare,
     stored_key,
-)
-from raftcache.server.resp.commands.scan import scan_options
-from raftcache.server.resp.commands.unsupported import why_not
-from raftcache.server.resp.replies import (
-    OK,
-    REDIS_VERSION,
-    RedisError,
-    array,
-    bulk,
-    error,
-    integer,
 )
 
 _command = partial(declare, "scripting")
@@ -235,7 +235,7 @@ class Scripts:
         values: dict[bytes, bytes | None] = {}
         sent = call.declared[:MAX_VALUES] if len(script.code) <= SHORT_BYTES else ()
         for name, key in zip(call.names, sent, strict=False):
-            if rights.denial_of(call.user, TABLE[b"GET"], [b"GET", name], call.database):
+            if permissions.denial_of(call.user, TABLE[b"GET"], [b"GET", name], call.database):
                 continue
             if state.size([Get(key)]) <= MAX_VALUE_BYTES:
                 (found,) = state.run([Get(key)])
@@ -338,7 +338,7 @@ class Commands:
             raise RedisError("ERR Invalid command passed to redis.acl_check_cmd()")
         known.check_subcommand(args)
         known.check_lengths(session, args)
-        return integer(rights.denial_of(session.user, known, args, session.database) is None)
+        return integer(permissions.denial_of(session.user, known, args, session.database) is None)
 
     def _command(self, args: list[bytes]) -> bytes:
         known = TABLE.get(args[0].upper())
@@ -357,10 +357,10 @@ class Commands:
             raise RedisError(text) from None
         known.check(self._session, args)
         user = self._session.user
-        if denial := rights.denial_of(user, known, args, self._session.database):
+        if denial := permissions.denial_of(user, known, args, self._session.database):
             if len(self._denials) < MAX_DENIALS:
                 self._denials.append(denial)
-            raise RedisError(f"ERR ACL failure in script: {rights.explained(user, denial)}")
+            raise RedisError(f"ERR ACL failure in script: {permissions.explained(user, denial)}")
         if known.name == "keys":
             return self._matching(args[1])
         if known.name == "scan":

@@ -19,14 +19,14 @@ from raftcache.cache.ops import Result, Run, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import Publication
 from raftcache.raft.proposals import Outcome
+from raftcache.server.acl import Denial, User
+from raftcache.server.acl.rules import pack, unpack
+from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.command import TABLE, Ask, Job, Session, Words
 from raftcache.server.resp.commands.transactions import TransactionOnCopies, planned
 from raftcache.server.resp.replies import FAILURES, RedisError, checked, error
 from raftcache.server.resp.scripting.scripts import Scripts
-from raftcache.server.users import Denial, User
-from raftcache.server.users.rules import pack, unpack
-from raftcache.server.users.user import DEFAULT_USER
+from raftcache.server.resp.table import TABLE, Ask, Job, Session, Words
 
 
 class Shipment(msgspec.Struct, array_like=True, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftcache.cache.integers import parse_integer
+from raftcache.cache.types.integers import parse_integer
 from tests.cache.same_as_valkey.families.hashes import pairs
 from tests.cache.same_as_valkey.family import Draw, Family, Words, within
 from tests.support.valkey import Word

@@ -6,7 +6,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from raftcache.cache.errors import RedisError
-from raftcache.server.resp.commands.dispatch import TABLE
+from raftcache.server.resp.dispatch import TABLE
 from tests.cache.same_as_valkey.family import Draw, Exchange, Family, Words
 from tests.support.valkey import Reply, Word
 

@@ -1,0 +1,11 @@
+"""The simulated environment of a node.
+
+- ``scheduler``: virtual time, the callback queue, and the recorded violations.
+- ``process``: one incarnation of a node, with its clocks, event loop, crashes and pauses.
+- ``links``: reachability, latency and packet loss between hosts.
+- ``connection``: TCP connections over those links.
+- ``network``: listeners, connection establishment, and network faults.
+- ``tls``: a substitute for OpenSSL.
+- ``disk``: file system calls, and the data that a crash keeps, tears or loses.
+- ``runtime``: the ``Runtime`` of one simulated process.
+"""

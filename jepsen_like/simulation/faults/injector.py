@@ -1,0 +1,72 @@
+"""The injector: begins each fault when it is due, and repairs everything at the end."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from jepsen_like.faults.schedule import Fault
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.faults import (
+    config,
+    disk,
+    force_recovery,
+    membership,
+    network,
+    raft,
+    triggered,
+)
+from jepsen_like.simulation.faults import process as process_faults
+from jepsen_like.simulation.faults.context import Action, FaultContext
+from jepsen_like.simulation.marks import Marks
+
+ACTIONS: Final[dict[str, Action]] = {
+    **network.ACTIONS,
+    **process_faults.ACTIONS,
+    **raft.ACTIONS,
+    **disk.ACTIONS,
+    **triggered.ACTIONS,
+    **config.ACTIONS,
+    **force_recovery.ACTIONS,
+    **membership.ACTIONS,
+}
+"""Family of faults -> the function that carries it out."""
+
+
+class Injector:
+    """Schedules the faults of a run; ``end`` repairs everything."""
+
+    def __init__(self, cluster: Cluster, faults: Sequence[Fault], marks: Marks) -> None:
+        self._context = FaultContext(cluster, marks)
+        self.begun = False
+        """Whether there was a fault already."""
+        for fault in faults:
+            cluster.scheduler.call_at(fault.start, self._begin, fault)
+
+    def _begin(self, fault: Fault) -> None:
+        if self._context.over:
+            return  # the cluster took that long to start
+        self.begun = True
+        self._context.cluster.counts[f"fault {fault.family}"] += 1
+        ACTIONS[fault.family](self._context, random.Random(fault.seed), fault.seconds)
+
+    def end(self) -> None:
+        """End all faults: heal the network, repair the disks, and start every node that is down,
+        but not for good."""
+        context, cluster = self._context, self._context.cluster
+        context.over = True
+        context.log("all faults end")
+        cluster.network.heal()
+        cluster.duplication, cluster.on_snapshot_chunk = 0.0, None
+        cluster.replaces_disks = True
+        for name in cluster.names:
+            cluster.disks[name].heal()
+            cluster.replace_disk(name)
+            cluster.slow(name, 0.0)
+            process = cluster.process(name)
+            if process is None:
+                cluster.start(name)
+            else:
+                process.resume()
+                process.crash_after(-1, lambda: None)

@@ -1,0 +1,14 @@
+"""Application of log entries and evaluation of reads.
+
+- ``state_machine``: ``Machine``, which applies log entries and serves reads.
+- ``registry``: the declared properties of each operation.
+- ``cost``: the work that an operation takes, which limits the size of a log entry.
+- ``sessions``: stored results of earlier writes, for idempotent retries.
+- ``apply``: operations on one key.
+- ``execute``: runs the functions of ``cache.commands``.
+- ``transaction``: atomic operations within one group.
+- ``participant``: a group's role in two-phase commit.
+- ``draft``: the private copies that a script modifies, and the resulting log operations.
+- ``snapshot``: encoding and decoding of the whole state.
+- ``records``: keys with complete values of any size, for backups.
+"""

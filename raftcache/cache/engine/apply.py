@@ -1,0 +1,354 @@
+"""Operations on one key: the function of each gives its result, and the new entry.
+
+These functions change nothing themselves. The state machine applies their effect at once; a
+transaction (``transaction``) collects effects and applies all or none.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftcache.cache.engine.cost import ENTRY_WORK
+from raftcache.cache.engine.registry import operation
+from raftcache.cache.keyspace.notifications import Event, of_operation
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import Edit, Entry, overwrite
+from raftcache.cache.ops import (
+    INT64_MAX,
+    INT64_MIN,
+    MAX_TTL_MS,
+    Append,
+    BitField,
+    Condition,
+    Delete,
+    Expire,
+    Get,
+    Incr,
+    IncrFloat,
+    Match,
+    Result,
+    Set,
+    SetRange,
+    Status,
+)
+from raftcache.cache.types.bitfield import change_integer, windows_of
+from raftcache.cache.types.collection import length_of
+from raftcache.cache.types.floats import MAX_TEXT_BYTES, FloatError, add_floats
+from raftcache.cache.types.integers import parse_integer
+
+MAX_FLAGS: Final = 2**32 - 1
+DIGIT_WORK: Final = 256
+"""Measured: 0.05 us for each byte of the numbers that ``IncrFloat`` adds."""
+
+
+class Effect(enum.Enum):
+    """A change of an entry that is not replaced."""
+
+    NONE = enum.auto()
+    READ = enum.auto()
+    """The entry counts as used, for eviction."""
+    REMOVE = enum.auto()
+    MISS = enum.auto()
+    """The key to be removed is missing. A value that a client computes for it is outdated
+    (``refresh_leases``)."""
+
+
+_OK: Final = Status.OK  # an enum's members take ten times as long to look up
+Evaluated = tuple[Result, Entry | Edit | Effect]
+"""The result, and either the new entry, what changes in the old one, or an ``Effect``."""
+Evaluate = Callable[[Cache, Any, Entry | None, int], Evaluated]
+"""(cache, operation, entry of the key unless it has expired, version for a new entry). Only the
+time and the byte budget of the cache are used."""
+
+
+@operation(Get, reads=True, may_miss=True)
+def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
+    if entry is None:
+        return Result(Status.NOT_FOUND), Effect.NONE
+    return read_entry(cache, entry, cache.time_ms), Effect.READ
+
+
+def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
+    """The answer to a ``Get`` at ``now_ms`` in machine time, which is before the deadline."""
+    value, version, deadline, flags, date = entry
+    status = _OK
+    if type(value) is not bytes:
+        status, flags = Status.WRONG_TYPE, value.number
+        value = b"%b %d" % (value.encoding().encode(), value.size)
+    if not deadline:
+        return Result(status, version, value, -1, flags)
+    expires_ms = date or deadline + cache.epoch_ms
+    return Result(status, version, value, deadline - now_ms, flags, expires_ms)
+
+
+def _is_collection(entry: Entry | None) -> bool:
+    return entry is not None and type(entry.value) is not bytes
+
+
+def _needs_string(op: Set | Delete | Expire, entry: Entry | None) -> bool:
+    """Whether the operation returns or compares the value, which is no string."""
+    compares = op.condition is not None and op.condition.match is Match.VALUE
+    return (op.get or compares) and _is_collection(entry)
+
+
+@operation(Set, needs_memory=True)
+def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
+    deadline, date = _deadline(cache, op.ttl_ms, op.at_ms), op.at_ms
+    if deadline is None or not 0 <= op.flags <= MAX_FLAGS:
+        return failed(Status.INVALID)
+    if op.keep_ttl and (op.ttl_ms or date):
+        return failed(Status.INVALID)
+    if _needs_string(op, entry):
+        return failed(Status.WRONG_TYPE)
+    if op.condition is not None and not holds(op.condition, entry, deadline, date):
+        return _refused(entry, op.get)
+    before = entry.value if op.get and entry is not None else None
+    if date and deadline <= cache.time_ms:
+        return _expired(entry, before)
+    if op.keep_ttl and entry is not None:
+        deadline, date = entry.deadline, entry.date
+    changed = Entry(op.value, version, deadline, op.flags, date)
+    return _stored(cache, op.key, entry, changed, value=before)
+
+
+@operation(Delete, may_miss=True)
+def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Evaluated:
+    if _needs_string(op, entry):
+        return failed(Status.WRONG_TYPE)
+    if op.condition is not None and not holds(op.condition, entry):
+        return _refused(entry, op.get)
+    if entry is None:
+        return Result(Status.NOT_FOUND), Effect.MISS
+    return Result(Status.OK, value=entry.value if op.get else None), Effect.REMOVE
+
+
+@operation(Expire, may_miss=True)
+def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Evaluated:
+    if _needs_string(op, entry):
+        return failed(Status.WRONG_TYPE)
+    deadline, date = _deadline(cache, op.ttl_ms, op.at_ms), op.at_ms
+    if deadline is None:
+        return failed(Status.INVALID)
+    if op.condition is not None and not holds(op.condition, entry, deadline, date):
+        return _refused(entry, op.get)
+    if entry is None:
+        return failed(Status.NOT_FOUND)
+    value = entry.value
+    shown = value if op.get else None
+    if date and deadline <= cache.time_ms:
+        return _expired(entry, shown)
+    changed = Entry(value, version, deadline, entry.flags, date)
+    return _stored(cache, op.key, entry, changed, value=shown)
+
+
+@operation(Incr, needs_memory=True)
+def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    if not INT64_MIN <= op.by <= INT64_MAX:
+        return failed(Status.INVALID)
+    if op.condition is not None and not holds(op.condition, entry):
+        return _refused(entry)
+    number = 0 if entry is None else parse_integer(entry.value)
+    if number is None:
+        return failed(Status.NOT_AN_INTEGER)
+    number += op.by
+    if not INT64_MIN <= number <= INT64_MAX:
+        return failed(Status.OVERFLOW)
+    return _edited(cache, op.key, entry, b"%d" % number, version, number)
+
+
+def _digit_work(op: IncrFloat, length: Callable[[bytes], int]) -> int:
+    return ENTRY_WORK + DIGIT_WORK * (len(op.by) + min(MAX_TEXT_BYTES, length(op.key)))
+
+
+@operation(IncrFloat, needs_memory=True, work=_digit_work)
+def _incr_float(cache: Cache, op: IncrFloat, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    try:
+        text = add_floats(b"0" if entry is None else entry.value, op.by)
+    except FloatError as error:
+        return failed(Status.OVERFLOW if error.overflow else Status.NOT_AN_INTEGER)
+    return _edited(cache, op.key, entry, text, version, value=text)
+
+
+@operation(Append, needs_memory=True, edits=True)
+def _append(cache: Cache, op: Append, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    start = 0 if entry is None else len(entry.value)
+    size = op.size_after(start)
+    if size > op.max_bytes:
+        return failed(Status.TOO_LARGE)
+    return _overwritten(cache, op.key, entry, Edit(((start, op.value),), size, version))
+
+
+@operation(SetRange, needs_memory=True, edits=True)
+def _set_range(cache: Cache, op: SetRange, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    before = 0 if entry is None else len(entry.value)
+    if op.offset < 0:
+        return failed(Status.INVALID)
+    if not op.value:
+        status = Status.NOT_FOUND if entry is None else Status.OK
+        return Result(status, number=before), Effect.NONE
+    if op.offset + len(op.value) > op.max_bytes:
+        return failed(Status.TOO_LARGE)
+    edit = Edit(((op.offset, op.value),), op.size_after(before), version)
+    return _overwritten(cache, op.key, entry, edit)
+
+
+@operation(
+    BitField, needs_memory=True, edits=True, work=lambda op, _: ENTRY_WORK * len(op.integers)
+)
+def _bit_field(cache: Cache, op: BitField, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    if any(each.offset < 0 or not 1 <= each.size <= 63 + each.signed for each in op.integers):
+        return failed(Status.INVALID)
+    before = b"" if entry is None else entry.value
+    needed = op.size_after(0)
+    if needed > op.max_bytes:
+        return failed(Status.TOO_LARGE)
+    size = max(needed, len(before))
+    windows = windows_of(before, op.integers)
+    parts = tuple([change_integer(windows[at], each) for at, each in enumerate(op.integers)])
+    pieces = []
+    for first, window in dict(windows.values()).items():
+        new = bytes(window[: max(0, size - first)])
+        if new != before[first : first + len(new)]:
+            pieces.append((first, new))
+    if size > len(before):
+        pieces.insert(0, (size - 1, b"\0"))
+    if not pieces:
+        old = 0 if entry is None else entry.version
+        return Result(_OK, old, number=size, parts=parts), Effect.NONE
+    return _overwritten(cache, op.key, entry, Edit(tuple(pieces), size, version), parts)
+
+
+def events_of(cache: Cache, op: Any, existed: bool, evaluated: Evaluated) -> list[Event]:
+    """The events of the operation that was just evaluated, if its effect comes about."""
+    result, effect = evaluated
+    said, cache.said = cache.said, ()
+    if result.status > Status.CREATED:
+        return []
+    return of_operation(op, said, existed, effect is Effect.REMOVE, not isinstance(effect, Effect))
+
+
+def failed(status: Status) -> Evaluated:
+    """An error, which changes nothing."""
+    return Result(status), Effect.NONE
+
+
+def _refused(entry: Entry | None, get: bool = False) -> Evaluated:
+    """The condition does not hold."""
+    if entry is None:
+        return failed(Status.PRECONDITION_FAILED)
+    value = entry.value if get else None
+    return Result(Status.PRECONDITION_FAILED, entry.version, value), Effect.NONE
+
+
+def _expired(entry: Entry | None, value: bytes | None) -> Evaluated:
+    """A Unix time in the past was given: the entry is stored and expires in the same moment."""
+    return Result(Status.OK, value=value), Effect.MISS if entry is None else Effect.REMOVE
+
+
+def _stored(
+    cache: Cache,
+    key: bytes,
+    old: Entry | None,
+    entry: Entry,
+    number: int = 0,
+    value: bytes | None = None,
+) -> Evaluated:
+    """Replace ``old`` by ``entry``, if that fits the budget. ``number`` and ``value`` are put into
+    the result."""
+    if not cache.fits(key, cache.cost(key, length_of(entry.value))):
+        return failed(Status.TOO_LARGE)
+    deadline = entry.deadline
+    ttl_ms = deadline - cache.time_ms if deadline else -1
+    status = Status.CREATED if old is None else Status.OK
+    return Result(status, entry.version, value, ttl_ms, 0, number), entry
+
+
+def _edited(
+    cache: Cache,
+    key: bytes,
+    old: Entry | None,
+    content: bytes,
+    version: int,
+    number: int = 0,
+    value: bytes | None = None,
+) -> Evaluated:
+    """Replace the value by ``content``, and keep expiry and flags. ``number`` and ``value`` are put
+    into the result."""
+    entry = Entry(content, version)
+    if old is not None:
+        entry = Entry(content, version, old.deadline, old.flags, old.date)
+    return _stored(cache, key, old, entry, number, value)
+
+
+def _overwritten(
+    cache: Cache, key: bytes, old: Entry | None, edit: Edit, parts: tuple[Result, ...] = ()
+) -> Evaluated:
+    """Write over parts of the value, if the new one fits the budget. A missing one is empty."""
+    if not cache.fits(key, cache.cost(key, edit.size)):
+        return failed(Status.TOO_LARGE)
+    if old is None:
+        made = {key: Entry(b"", 0)}
+        overwrite(made, key, edit.pieces, edit.version)
+        return Result(Status.CREATED, edit.version, number=edit.size, parts=parts), made[key]
+    ttl_ms = old.deadline - cache.time_ms if old.deadline else -1
+    return Result(_OK, edit.version, None, ttl_ms, 0, edit.size, parts), edit
+
+
+def _deadline(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
+    """The machine time at which an entry with the time to live ``ttl_ms``, or with the Unix time of
+    expiry ``at_ms``, expires. 0: no expiry was given; ``None``: the arguments are invalid."""
+    if not 0 <= ttl_ms <= MAX_TTL_MS or not 0 <= at_ms <= INT64_MAX:
+        return None
+    if at_ms and not ttl_ms:
+        return min(at_ms - cache.epoch_ms, cache.time_ms + MAX_TTL_MS)
+    return cache.time_ms + ttl_ms if ttl_ms else 0
+
+
+def holds(condition: Condition, entry: Entry | None, deadline: int = 0, date: int = 0) -> bool:
+    """Whether the condition holds for ``entry``. ``deadline``, ``date``: those of the new one."""
+    match condition.match:
+        case Match.EXISTS:
+            return entry is not None
+        case Match.ABSENT:
+            return entry is None
+        case Match.VERSION_IN:
+            return entry is not None and entry.version in condition.versions
+        case Match.VERSION_NOT_IN:
+            return entry is None or entry.version not in condition.versions
+        case Match.VALUE:
+            return entry is not None and entry.value == condition.value
+        case Match.PERSISTENT:
+            return entry is not None and not entry.deadline
+        case Match.VOLATILE:
+            return entry is not None and entry.deadline > 0
+        case Match.LATER:
+            return _delay(entry, deadline, date) > 0
+        case Match.SOONER:
+            return _delay(entry, deadline, date) < 0
+        case Match.VOLATILE_SOONER:
+            volatile = entry is not None and entry.deadline > 0
+            return volatile and _delay(entry, deadline, date) < 0
+
+
+def _delay(entry: Entry | None, deadline: int, date: int) -> int:
+    """Milliseconds by which the new expiry is later than the entry's; negative: sooner. Any expiry
+    is sooner than none. If both were given as Unix times, these are compared, so that changes of
+    wall clocks do not matter."""
+    if entry is None:
+        return 0
+    old_deadline, old_date = entry.deadline, entry.date
+    if not old_deadline:
+        return -1
+    return date - old_date if date and old_date else deadline - old_deadline

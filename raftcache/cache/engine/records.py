@@ -1,0 +1,408 @@
+"""Records: keys with whole values of any size, in a form that is the same in every release.
+
+Backups consist of them (docs/backups.md), and ``ops.Restore`` stores them. A collection is a
+sequence of *rows*, in as many records as it needs: the first one replaces the key, the others add
+to it. Records travel in *pages*: arrays of MessagePack, of which each takes a node a few
+milliseconds.
+
+Rows say what clients see, not how it is kept, and are added by the methods of their types. So no
+page can make a value that the commands do not expect.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Any, ClassVar, Final
+
+import msgspec
+from msgspec import Meta
+
+from raftcache.cache.commands import hashes, lists, sets
+from raftcache.cache.commands.sorted_sets.sorted_set import SCORE_BYTES, SortedSet, unpack_score
+from raftcache.cache.commands.streams import stream as streams
+from raftcache.cache.commands.streams.ids import ID_BYTES, pack_id, unpack_id
+from raftcache.cache.engine.apply import MAX_FLAGS
+from raftcache.cache.engine.cost import ENTRY_WORK
+from raftcache.cache.engine.registry import operation
+from raftcache.cache.engine.transaction import Transaction
+from raftcache.cache.keyspace.notifications import completed
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import Entry
+from raftcache.cache.ops import INT64_MAX, INT64_MIN, MAX_TTL_MS, Restore, Result, Status
+from raftcache.cache.types.btree import walk
+from raftcache.cache.types.collection import Collection, Value, length_of
+
+MAX_ROWS: Final = 1024
+"""Most rows in a page; a string is one. Part of the format."""
+PAGE_ROWS: Final = MAX_ROWS
+PAGE_BYTES: Final = 512 * 1024
+"""A page that is written has so many rows and bytes at most, unless it has only one row."""
+
+_Count = Annotated[int, Meta(ge=0, le=INT64_MAX)]
+_Signed = Annotated[int, Meta(ge=INT64_MIN, le=INT64_MAX)]
+_Id = Annotated[bytes, Meta(min_length=ID_BYTES, max_length=ID_BYTES)]
+_Name = Annotated[bytes, Meta(max_length=streams.MAX_NAME_BYTES)]
+_ROWS: Final = Meta(max_length=MAX_ROWS)
+
+
+class _Array(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """An array that begins with its tag."""
+
+
+class StringRecord(_Array, tag="string"):
+    """A string. ``key``: with the prefix of its database. ``expires_ms``: Unix time; 0: never."""
+
+    key: Annotated[bytes, Meta(max_length=65_535)]
+    expires_ms: _Count
+    value: bytes
+    flags: Annotated[int, Meta(ge=0, le=MAX_FLAGS)] = 0
+
+
+class CollectionRecord(_Array):
+    """Some rows of a collection. Each type adds the field ``rows``."""
+
+    key: Annotated[bytes, Meta(max_length=65_535)]
+    expires_ms: _Count
+    size: _Count
+    """Bytes that the whole value counts for in a budget."""
+    before: _Count
+    """Number of rows in its earlier records."""
+
+    kind: ClassVar[type[Collection]]
+
+    @staticmethod
+    def rows_of(value: Any) -> Iterator[tuple[Any, int]]:
+        """All rows of a value, each with its bytes."""
+        raise NotImplementedError
+
+    def continues(self, value: Any) -> bool:
+        """Whether ``value`` may be what the earlier records have made."""
+        return bool(value.exists)
+
+    def add_to(self, value: Any, now_ms: int) -> None:
+        """Add the rows, unless they are there. ``ValueError``: no value has such rows."""
+        raise NotImplementedError
+
+
+class ListRecord(CollectionRecord, tag="list"):
+    """Elements, from left to right."""
+
+    rows: Annotated[list[bytes], _ROWS]
+    kind = lists.List
+
+    @staticmethod
+    def rows_of(value: lists.List) -> Iterator[tuple[Any, int]]:
+        return ((element, len(element)) for element, _ in walk(value.items))
+
+    def continues(self, value: lists.List) -> bool:
+        return len(value) in (self.before, self.before + len(self.rows))
+
+    def add_to(self, value: lists.List, now_ms: int) -> None:
+        if len(value) == self.before:
+            value.items.extend(self.rows, [b""] * len(self.rows))
+
+
+class SetRecord(CollectionRecord, tag="set"):
+    """Members."""
+
+    rows: Annotated[list[bytes], _ROWS]
+    kind = sets.Set
+
+    @staticmethod
+    def rows_of(value: sets.Set) -> Iterator[tuple[Any, int]]:
+        return ((member, len(member)) for member in value)
+
+    def add_to(self, value: sets.Set, now_ms: int) -> None:
+        for member in self.rows:
+            value.put(member)
+
+
+class HashRecord(CollectionRecord, tag="hash"):
+    """Fields, each with its value and the Unix time at which it expires, or 0."""
+
+    rows: Annotated[list[tuple[bytes, bytes, _Count]], _ROWS]
+    volatile: bool = False
+    """All fields of the earlier records expire, so that the key may be gone."""
+    kind = hashes.Hash
+
+    @staticmethod
+    def rows_of(value: hashes.Hash) -> Iterator[tuple[Any, int]]:
+        expiring = len(value.deadlines) > 0
+        for field, text in value.items():
+            yield (field, text, value.deadline(field) if expiring else 0), len(field) + len(text)
+
+    def continues(self, value: hashes.Hash) -> bool:
+        return self.volatile or value.exists
+
+    def add_to(self, value: hashes.Hash, now_ms: int) -> None:
+        for field, text, expires_ms in self.rows:
+            if not 0 < expires_ms <= now_ms:
+                value.set(field, text, now_ms)
+                if expires_ms:
+                    value.set_deadline(field, expires_ms)
+
+
+class SortedSetRecord(CollectionRecord, tag="zset"):
+    """Members, each with its score."""
+
+    rows: Annotated[list[tuple[bytes, float]], _ROWS]
+    kind = SortedSet
+
+    @staticmethod
+    def rows_of(value: SortedSet) -> Iterator[tuple[Any, int]]:
+        return (((key[SCORE_BYTES:], unpack_score(key)), len(key)) for key, _ in walk(value.order))
+
+    def add_to(self, value: SortedSet, now_ms: int) -> None:
+        for member, score in self.rows:
+            _require(not math.isnan(score))
+            value.put(member, score)
+
+
+class StreamHeader(_Array, tag="header"):
+    """The first row of a stream. An ID is two numbers of 8 bytes, big-endian."""
+
+    last_id: _Id
+    max_deleted_id: _Id
+    added: _Count
+
+
+class StreamEntry(_Array, tag="entry"):
+    """An entry, with fields and values in turn. Entries are in the order of their IDs."""
+
+    id: _Id
+    fields: Annotated[list[bytes], Meta(min_length=2)]
+
+
+class StreamGroup(_Array, tag="group"):
+    """A consumer group. ``read``: entries up to ``last_id``; -1: not known."""
+
+    name: _Name
+    last_id: _Id
+    read: Annotated[int, Meta(ge=streams.UNKNOWN, le=INT64_MAX)]
+
+
+class StreamConsumer(_Array, tag="consumer"):
+    """A consumer, behind its group. ``active_ms``: -1 if it has never got an entry."""
+
+    group: _Name
+    name: _Name
+    seen_ms: _Signed
+    active_ms: _Signed
+
+
+class StreamPending(_Array, tag="pending"):
+    """An entry that was delivered and not acknowledged, behind its consumer."""
+
+    group: _Name
+    consumer: _Name
+    id: _Id
+    delivered_ms: _Signed
+    deliveries: _Signed
+
+
+StreamRow = StreamHeader | StreamEntry | StreamGroup | StreamConsumer | StreamPending
+
+
+class StreamRecord(CollectionRecord, tag="stream"):
+    """The header, the entries, then each group with its consumers and its pending entries."""
+
+    rows: Annotated[list[StreamRow], _ROWS]
+    kind = streams.Stream
+
+    @staticmethod
+    def rows_of(value: streams.Stream) -> Iterator[tuple[Any, int]]:
+        last, deleted, added = value.read_header()
+        yield StreamHeader(pack_id(last), pack_id(deleted), added), 0
+        for entry_id, fields in value.all_entries():
+            yield StreamEntry(pack_id(entry_id), fields), sum(map(len, fields)) + 2 * len(fields)
+        for group in value.all_groups():
+            name, (last, read) = group.name, group.position
+            yield StreamGroup(name, pack_id(last), read), len(name)
+            for consumer in group.consumers():
+                yield StreamConsumer(name, *consumer), len(name) + len(consumer.name)
+            for entry_id, owner, delivered_ms, deliveries in group.pending_in(group.span()):
+                row = StreamPending(name, owner, pack_id(entry_id), delivered_ms, deliveries)
+                yield row, len(name) + len(owner)
+
+    def add_to(self, value: streams.Stream, now_ms: int) -> None:
+        for row in self.rows:
+            _require(value.exists != isinstance(row, StreamHeader))
+            if isinstance(row, StreamHeader):
+                last, deleted = unpack_id(row.last_id), unpack_id(row.max_deleted_id)
+                value.write_header(streams.Header(last, deleted, row.added))
+            elif isinstance(row, StreamEntry):
+                entry_id = unpack_id(row.id)
+                _require(entry_id <= value.last_id and len(row.fields) % 2 == 0)
+                if not len(value) or entry_id > value.id_at(len(value) - 1):
+                    value.append(entry_id, row.fields)
+                else:
+                    _require(value.has(entry_id))
+            elif isinstance(row, StreamGroup):
+                streams.Group(value, row.name).move_to(unpack_id(row.last_id), row.read)
+            else:
+                _add_to_group(value, row)
+
+
+def _add_to_group(stream: streams.Stream, row: StreamConsumer | StreamPending) -> None:
+    _require(stream.group(row.group) is not None)
+    group = streams.Group(stream, row.group)
+    if isinstance(row, StreamConsumer):
+        group.put_consumer(streams.Consumer(row.name, row.seen_ms, row.active_ms))
+    else:
+        _require(group.consumer(row.consumer) is not None)
+        entry_id = unpack_id(row.id)
+        group.put_pending(streams.Pending(entry_id, row.consumer, row.delivered_ms, row.deliveries))
+
+
+def _require(condition: bool) -> None:
+    if not condition:
+        raise ValueError("no value has such rows")
+
+
+Record = StringRecord | ListRecord | SetRecord | HashRecord | SortedSetRecord | StreamRecord
+_RECORD_OF: Final[dict[type, Any]] = {each.kind: each for each in Record.__args__[1:]}
+
+# -- pages
+
+Stored = tuple[bytes, Value, int, int]
+"""A key, its value, the Unix time in milliseconds at which it expires or 0, and its flags."""
+
+encode_page: Final = msgspec.msgpack.Encoder().encode
+_decode_page: Final = msgspec.msgpack.Decoder(Annotated[list[Record], _ROWS]).decode
+
+
+def decode_page(page: bytes) -> list[Record]:
+    """The records of a page. ``ValueError``: it is none."""
+    try:
+        records: list[Record] = _decode_page(page)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    rows: list[int] = [1 if isinstance(x, StringRecord) else len(x.rows) for x in records]
+    if sum(rows) > MAX_ROWS:
+        raise ValueError(f"a page has more than {MAX_ROWS} rows")
+    return records
+
+
+def is_first(record: Record) -> bool:
+    """Whether a key begins with this record."""
+    return isinstance(record, StringRecord) or not record.before
+
+
+def pages(keys: Iterable[Stored | None]) -> Iterator[bytes]:
+    """The pages with these keys, each made when it is asked for. ``None`` stands for a key that is
+    left out: it counts as a row, so that no page takes long."""
+    page: list[Record] = []
+    page_rows = page_bytes = 0
+    for stored in keys:
+        for record, rows, size in _records(stored):
+            if page_rows and (page_rows + rows > PAGE_ROWS or page_bytes + size > PAGE_BYTES):
+                yield encode_page(page)
+                page, page_rows, page_bytes = [], 0, 0
+            if record is not None:
+                page.append(record)
+            page_rows, page_bytes = page_rows + rows, page_bytes + size
+    if page:
+        yield encode_page(page)
+
+
+def _records(stored: Stored | None) -> Iterable[tuple[Record | None, int, int]]:
+    """The records of a key, each with the numbers of its rows and bytes."""
+    if stored is None:
+        return ((None, 1, 0),)
+    key, value, expires_ms, flags = stored
+    if type(value) is bytes:
+        return ((StringRecord(key, expires_ms, value, flags), 1, len(key) + len(value)),)
+    return _collection_records(key, value, expires_ms)
+
+
+def _collection_records(
+    key: bytes, value: Collection, expires_ms: int
+) -> Iterator[tuple[Record, int, int]]:
+    kind, whole = _RECORD_OF[type(value)], value.size
+    record, size = kind(key, expires_ms, whole, 0, []), 0
+    for row, row_bytes in kind.rows_of(value):
+        if record.rows and (len(record.rows) >= PAGE_ROWS or size + row_bytes > PAGE_BYTES):
+            yield record, len(record.rows), len(key) + size
+            last, size = record, 0
+            record = kind(key, expires_ms, whole, last.before + len(last.rows), [])
+            if kind is HashRecord and (last.volatile or not last.before):
+                record.volatile = all(at_ms for _, _, at_ms in last.rows)
+        record.rows.append(row)
+        size += row_bytes
+    yield record, len(record.rows), len(key) + size
+
+
+# -- storing
+
+
+def _keys(op: Restore) -> list[bytes]:
+    try:
+        return [record.key for record in decode_page(op.value)]
+    except ValueError:
+        return [op.key]
+
+
+def _work(op: Restore, _length: object) -> int:
+    return len(op.value) + ENTRY_WORK * min(MAX_ROWS, 1 + len(op.value) // 16)
+
+
+@operation(Restore, several=True, keys=_keys, needs_memory=True, work=_work)
+def _restore(transaction: Transaction, op: Restore) -> Result:
+    cache = transaction.cache
+    try:
+        entries, lost = _entries(transaction, decode_page(op.value))
+    except ValueError:
+        return Result(Status.INVALID)
+    if not op.evict and not _has_room(cache, entries):
+        return Result(Status.OUT_OF_MEMORY)
+    new = [key for key in entries if transaction.live(key) is None] if cache.notifies else []
+    if entries and not transaction.change(entries):
+        return Result(Status.TOO_LARGE)
+    if cache.notifies:
+        removed = [key for key, entry in entries.items() if entry is None]
+        events = [("restore", key) for key, entry in entries.items() if entry is not None]
+        transaction.events += completed(events, new, removed)
+    return Result(Status.OK, number=lost)
+
+
+def _entries(
+    transaction: Transaction, records: Iterable[Record]
+) -> tuple[dict[bytes, Entry | None], int]:
+    """The entries after these records, and how many of them have found their key changed."""
+    cache, version = transaction.cache, transaction.next_version
+    time_ms, now_ms = cache.time_ms, cache.time_ms + cache.epoch_ms
+    entries: dict[bytes, Entry | None] = {}
+    lost = 0
+    for record in records:
+        key, date = record.key, record.expires_ms
+        if 0 < date <= now_ms:
+            continue
+        deadline = date and time_ms + min(date - now_ms, MAX_TTL_MS)
+        if isinstance(record, StringRecord):
+            entries[key] = Entry(record.value, version, deadline, record.flags, date)
+            continue
+        old = entries[key] if key in entries else transaction.live(key)
+        value: Any = old.value if record.before and old is not None else record.kind()
+        same_type = type(value) is record.kind
+        if record.before and not (same_type and record.continues(value)):
+            lost += 1
+            continue
+        value = value.copy()
+        record.add_to(value, now_ms)
+        if value.exists:
+            entries[key] = Entry(value, version, deadline, 0, date)
+        elif old is not None:
+            entries[key] = None
+    return entries, lost
+
+
+def _has_room(cache: Cache, entries: dict[bytes, Entry | None]) -> bool:
+    """Whether the entries fit without any eviction."""
+    table, needed = cache.table, 0
+    for key, new in entries.items():
+        if new is not None:
+            needed += cache.cost(key, length_of(new.value))
+        if (old := table.find(key)) is not None:
+            needed -= cache.cost(key, length_of(old.value))
+    return needed <= 0 or not table.budget or table.used + needed <= table.budget

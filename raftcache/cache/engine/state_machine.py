@@ -1,0 +1,573 @@
+"""``Machine``: the replicated state machine. It applies log entries (``ops.LogCommand``) and
+answers reads.
+
+Replicas that apply the same log have the same state and return the same results, byte for byte.
+``apply`` never raises: a bad operation gets an error as its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import CommandBatch, Results, decode_entry
+from raftcache.cache.commands.replies import LongReplies
+from raftcache.cache.engine import execute, records, snapshot  # noqa: F401 (``records`` has an operation)
+from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
+from raftcache.cache.engine.participant import Participant
+from raftcache.cache.engine.registry import OPERATIONS, declared, keys_used, needs_memory
+from raftcache.cache.engine.sessions import Sessions, fingerprint
+from raftcache.cache.engine.transaction import Transaction, run_atomic
+from raftcache.cache.keyspace.eviction import RULES
+from raftcache.cache.keyspace.store import COUNTERS, Cache
+from raftcache.cache.keyspace.table import BEST, AnyTable, Entry, Table, size_of
+from raftcache.cache.ops import (
+    DIGEST_BYTES,
+    INT64_MAX,
+    MAX_TTL_MS,
+    Adjust,
+    Atomic,
+    Clear,
+    Configure,
+    Count,
+    Decide,
+    Expire,
+    Export,
+    Forget,
+    Get,
+    LogCommand,
+    Once,
+    Prepare,
+    Query,
+    QueryVote,
+    RandomKey,
+    ReadLibraries,
+    ReadUnchanged,
+    ReadUsers,
+    Result,
+    Status,
+    TakeRefreshLease,
+    TwoPhaseCommit,
+    WriteLibraries,
+    WriteUsers,
+)
+
+MAX_TIME_MS: Final = 2**62
+"""Machine time stops here, so that every deadline fits 64 bits."""
+EPOCH_SLACK_MS: Final = 10
+"""The Unix time at which the group's clock read 0 (``Cache.epoch_ms``) is changed only if the
+leader's value differs by more than this. Smaller differences come from rounding and from a change
+of the leader, and would make the Unix time at which a key expires seem to change."""
+DUE: Final = Result(Status.UNAVAILABLE)
+"""Result of a read whose key has expired by the group's clock, but not yet by the time in the log.
+A log entry with the new time must be committed before a client is told, or another replica might
+still return the key."""
+EVICTIONS_PER_OPERATION: Final = 16
+"""Largest number of entries that are evicted after an operation because the budget was exceeded
+before. After the budget was made much smaller, a log entry with thousands of operations would
+otherwise evict millions."""
+SORTED_PER_OPERATION: Final = 4
+"""Largest number of entries that get their places after an operation while the policy changes to
+one that keeps some: those that wait make no room for writes."""
+MAX_KEEP: Final = 64
+"""Largest number of key prefixes that are protected from eviction. Every written key is compared
+with all of them."""
+_OK: Final = Status.OK
+_CREATED: Final = Status.CREATED
+# An enum's members take ten times as long to look up.
+
+
+class Uses(Protocol):
+    """Notes which keys are read, for eviction (``cluster.replica.touches``)."""
+
+    generation: int
+    """The table remembers for each entry in which generation its use was last noted."""
+
+    @property
+    def room(self) -> int:
+        """Number of keys that may be noted now."""
+        ...
+
+    def note(self, table: AnyTable, key: bytes) -> None:
+        """``key`` was read."""
+        ...
+
+    def add(self, keys: Sequence[bytes]) -> None:
+        """The table has noted the use of these keys."""
+        ...
+
+
+class Stats(NamedTuple):
+    """Statistics of this replica. They are not replicated."""
+
+    hits: int
+    misses: int
+    evictions: int
+    evictions_early: int
+    """Evictions of entries before their time to live was over."""
+    expirations: int
+    entries: int
+    bytes: int
+    """Cost of all entries, without sessions."""
+    sessions: int
+    session_bytes: int
+
+
+class Machine:
+    """The state machine of one group. Not thread-safe."""
+
+    def __init__(
+        self, state: snapshot.State | None = None, table_type: type[AnyTable] = BEST
+    ) -> None:
+        """``state`` comes from a snapshot. Without it the cache is empty and has no limits."""
+        if state is None:
+            settings = Configure(
+                budget_bytes=0, policy="lru", session_ttl_ms=600_000, max_sessions=100_000
+            )
+            state = snapshot.State(settings, Cache(table_type), Sessions(settings), Participant())
+        self.settings, self.cache, self.sessions, self.participant = state
+        self.cache.changes_known_from = self.cache.table.version
+        self.long_replies = LongReplies()
+        """Of the last log entry or batch of reads, for whoever has asked for its results."""
+
+    @property
+    def stats(self) -> Stats:
+        """The present statistics."""
+        table, sessions = self.cache.table, self.sessions
+        return Stats(
+            table.hits,
+            table.misses,
+            table.evictions,
+            table.evictions_early,
+            table.expirations,
+            len(table),
+            table.used,
+            len(sessions.table),
+            sessions.bytes,
+        )
+
+    def replace(self, earlier: Machine) -> None:
+        """Take the place of ``earlier`` on the same replica. Its statistics go on, and its memory
+        is freed little by little."""
+        old = earlier.cache
+        for name in COUNTERS:
+            total = getattr(self.cache.table, name) + getattr(old.table, name)
+            setattr(self.cache.table, name, total)
+        old.drop_index()
+        old.table.changed = old.table.events = None
+        self.cache.discarded += *old.discarded, old.table, old.table.ghosts, earlier.sessions
+
+    @property
+    def native(self) -> bool:
+        """Whether the entries are in a table in C (``native``)."""
+        return type(self.cache.table) is not Table
+
+    @property
+    def time_ms(self) -> int:
+        """Machine time: the highest time in any log entry so far."""
+        return self.cache.time_ms
+
+    @property
+    def uses_recency(self) -> bool:
+        """Whether the eviction policy needs to know which keys were read
+        (``LogCommand.touched``)."""
+        return self.cache.uses_recency
+
+    def apply_payload(
+        self, payload: bytes | memoryview, proposed: list[CommandBatch] | None = None
+    ) -> list[Results]:
+        """Apply a log entry. Returns the results of each batch that this node has ``proposed`` in
+        it; ``None``: another node has, and nobody here needs them. Bytes that are no log entry have
+        no effect."""
+        entry = decode_entry(payload, proposed)
+        if entry is None:
+            return []
+        now_ms, touched, commands, epoch_ms = entry
+        self._begin(now_ms, epoch_ms, touched)
+        if proposed is None:
+            self._carry_out(commands, 0, len(commands), None)
+            return []
+        given: list[Results] = []
+        at = 0
+        for batch in proposed:
+            results = Results()
+            self._carry_out(commands, at, at + len(batch), results)
+            given.append(results)
+            at += len(batch)
+        return given
+
+    def apply(self, command: LogCommand) -> list[Result]:
+        """Apply one log entry: for tests; nodes apply bytes (``apply_payload``). Returns one result
+        per operation, in order. A command without operations only advances the time."""
+        self._begin(command.now_ms, command.epoch_ms, command.touched)
+        return [self._execute_and_evict(op) for op in command.ops]
+
+    def _carry_out(
+        self, commands: CommandBatch, at: int, stop: int, results: Results | None
+    ) -> None:
+        """``_execute_and_evict`` for the operations from ``at`` to before ``stop``, of which the
+        table does what it knows."""
+        cache = self.cache
+        while at < stop:
+            # The table knows no names of events.
+            if not (self.participant.locks or cache.changing_policy) and cache.table.events is None:
+                at = cache.run(commands, at, stop, results)
+            if at < stop:
+                result = self._execute_and_evict(commands[at])
+                if results is not None:
+                    results.append(result)
+                at += 1
+
+    def _begin(self, now_ms: int, epoch_ms: int, touched: tuple[bytes, ...]) -> None:
+        """Set the time, and prepare for the operations of a log entry."""
+        cache = self.cache
+        if self.long_replies.begun:
+            self.long_replies.take()
+        if now_ms > cache.time_ms:
+            cache.table.time_ms = min(now_ms, MAX_TIME_MS)
+        if abs(epoch_ms - cache.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
+            cache.epoch_ms = epoch_ms
+        self._expire_some()
+        cache.touch(touched)
+
+    def _expire_some(self) -> None:
+        """Remove a bounded number of expired entries and sessions."""
+        self.cache.expire_some()
+        if self.sessions.table:
+            self.sessions.expire_some(self.cache.time_ms)
+        if self.participant.outcomes:
+            self.participant.expire(self.cache.time_ms)
+
+    def _execute_and_evict(self, op: Any) -> Result:
+        """Apply one operation of a log entry, and evict what it has left above the budget: it may
+        have made an entry evictable that was not."""
+        if self.participant.blocks(op) and not isinstance(op, TwoPhaseCommit):
+            # Only of a leader that did not know of the lock (``cluster.replica.replica``).
+            return Result(Status.LOCKED)
+        result = self._execute(op)
+        if self.cache.keeps:
+            self.cache.sort(SORTED_PER_OPERATION)
+            self.cache.table.evict(EVICTIONS_PER_OPERATION)
+        return result
+
+    def _execute(self, op: Any) -> Result:
+        """Apply one operation."""
+        known = OPERATIONS.get(type(op))
+        if known is None:
+            return self._execute_other(op)
+        if known.several:
+            transaction = Transaction(self.cache)
+            transaction.long_replies = self.long_replies
+            answer = transaction.evaluate(op)
+            if known.reads:
+                self._count_read(answer)
+            return answer if transaction.commit() else Result(Status.OUT_OF_MEMORY)
+        cache = self.cache
+        key: bytes = op.key
+        entry = cache.table.get(key)
+        before = 0 if entry is None else entry.version
+        evaluated: Evaluated = known.function(cache, op, entry, cache.table.version + 1)
+        result, effect = evaluated
+        del entry  # a value is edited in place only if nobody else refers to it
+        if known.reads:
+            self._count_read(result)
+        events = events_of(cache, op, before > 0, evaluated) if cache.notifies else None
+        if not isinstance(effect, Effect):
+            cache.expect(effect)
+            if cache.keeps and needs_memory(op) and not cache.has_room({key: size_of(effect)}):
+                return Result(Status.OUT_OF_MEMORY)
+            cache.table.version += 1
+            cache.store(key, effect)
+            if type(op) is Expire and before:
+                cache.refresh_leases.keep(key, before, effect.version)
+        elif effect is Effect.REMOVE:
+            cache.table.version += 1
+            cache.table.remove(key)
+            cache.note_change(key)
+        elif effect is Effect.MISS:
+            cache.refresh_leases.end(key)
+        elif effect is Effect.READ:
+            cache.touch((key,))
+        if events:
+            cache.tell(events)
+        return result
+
+    def _execute_other(self, op: Any) -> Result:
+        """Apply an operation that has others in it, or that is not about a key's entry."""
+        match op:
+            case Atomic():
+                return self._atomic(op, self.long_replies)
+            case Once():
+                return self._once(op)
+            case TakeRefreshLease():
+                return self.cache.refresh_leases.take(self.cache.table, op)
+            case Prepare():
+                return self.participant.prepare(self.cache, self.sessions, op)
+            case QueryVote():
+                return self.participant.query_vote(self.cache, op)
+            case Decide():
+                return self.participant.decide(self.cache, self.sessions, op)
+            case Forget():
+                return self.participant.forget(op)
+            case Clear():
+                if op.database >= 0 and self.cache.size_of(op.database) < len(self.cache):
+                    return Result(Status.PRECONDITION_FAILED)
+                self.cache.clear()
+                self.participant.clear()
+                return Result(Status.OK)
+            case WriteLibraries():
+                if op.known != self.cache.libraries[:DIGEST_BYTES]:
+                    return Result(Status.PRECONDITION_FAILED)
+                self.cache.libraries = op.value
+                return Result(Status.OK)
+            case WriteUsers():
+                if op.known != self.cache.users[:DIGEST_BYTES]:
+                    return Result(Status.PRECONDITION_FAILED)
+                self.cache.users = op.value
+                return Result(Status.OK)
+            case Count() | RandomKey() | ReadLibraries() | ReadUsers():
+                return self._query_other(op)
+            case Configure():
+                return self._configure(reconfigured(self.settings, op))
+            case Adjust():
+                if not self.settings.budget_bytes:
+                    return Result(Status.LOCKED)
+                return self._configure(adjusted(self.settings, op))
+        return Result(Status.INVALID)
+
+    def _count_read(self, result: Result) -> None:
+        if result.version:
+            self.cache.table.hits += 1
+        else:
+            self.cache.table.misses += 1
+
+    def _atomic(self, op: Atomic, long_replies: LongReplies | None) -> Result:
+        result = run_atomic(self.cache, op, long_replies)
+        if result.status is Status.OK:
+            for part, answer in zip(op.ops, result.parts, strict=True):
+                if declared(part).reads:
+                    self._count_read(answer)
+        return result
+
+    def _once(self, op: Once) -> Result:
+        allowed = type(op.op) is Atomic or (type(op.op) in OPERATIONS and not declared(op.op).reads)
+        if not 0 <= op.seq <= INT64_MAX or not allowed:
+            return Result(Status.INVALID)
+        sessions, now_ms = self.sessions, self.cache.time_ms
+        digest = fingerprint(op.op)
+        earlier = sessions.earlier(op.session, op.seq, digest, now_ms)
+        if earlier is not None:
+            return earlier
+        result = self._atomic(op.op, None) if type(op.op) is Atomic else self._execute(op.op)
+        # A write that was refused for want of memory may succeed when it is tried again.
+        if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
+            sessions.remember(op.session, op.seq, digest, result, now_ms)
+        return result
+
+    def _configure(self, settings: Configure) -> Result:
+        if not valid_settings(settings):
+            return Result(Status.INVALID)
+        self.settings = settings
+        self.cache.configure(settings)
+        self.sessions.configure(settings)
+        self._expire_some()
+        return Result(Status.OK)
+
+    def read(self, key: bytes, now_ms: int = 0) -> Result:
+        """Answer a ``Get`` without a log entry. ``now_ms`` is the group's clock; machine time
+        counts if that is later. Returns ``DUE`` when the key has expired by that clock, but not yet
+        by machine time."""
+        cache = self.cache
+        entry = cache.table.get(key)
+        if entry is None:
+            cache.table.misses += 1
+            return Result(Status.NOT_FOUND, number=cache.table.removed(key))
+        result = read_entry(cache, entry, max(now_ms, cache.time_ms))
+        if result.number and result.ttl_ms <= 0:
+            return DUE
+        value, unix_ms = entry.value, now_ms + cache.epoch_ms
+        if self._members_due(entry, now_ms) and value.expired(unix_ms) == len(value):
+            return DUE
+        cache.table.hits += 1
+        return result
+
+    def _members_due(self, entry: Entry, now_ms: int) -> bool:
+        """Whether a member has expired by the group's clock, but not yet by machine time."""
+        value, epoch_ms = entry.value, self.cache.epoch_ms
+        if type(value) is bytes or not 0 < value.next_expiry_ms() <= now_ms + epoch_ms:
+            return False
+        return bool(value.expired(now_ms + epoch_ms) > value.expired(self.time_ms + epoch_ms))
+
+    def query(
+        self, ops: CommandBatch, now_ms: int, uses: Uses | None = None
+    ) -> tuple[Results, bool]:
+        """Answer reads without a log entry, as ``read`` does. Also returns whether one of the keys
+        was ``DUE``; its result here is ``NOT_FOUND``. ``uses`` gets the keys that were found."""
+        if self.long_replies.begun:
+            self.long_replies.take()
+        return self._query(ops, now_ms, uses)
+
+    def _query(self, ops: CommandBatch, now_ms: int, uses: Uses | None) -> tuple[Results, bool]:
+        results, due, at, count = Results(), False, 0, len(ops)
+        generation, most = (0, 0) if uses is None else (uses.generation, uses.room)
+        cache, noted = self.cache, list[bytes]()
+        while at < count:
+            at, late = cache.table.read(
+                ops,
+                at,
+                results,
+                now_ms,
+                cache.epoch_ms,
+                cache.changes,
+                cache.changes_known_from,
+                generation,
+                most,
+                noted,
+            )
+            due = due or late
+            if at < count:
+                result, late = self._query_one(ops[at], now_ms, uses)
+                results.append(result)
+                due, at = due or late, at + 1
+        if noted and uses is not None:
+            uses.add(noted)
+        return results, due
+
+    def _query_one(self, op: Any, now_ms: int, uses: Uses | None) -> tuple[Result, bool]:
+        if type(op) is ReadUnchanged:
+            parts, due = self._query(CommandBatch([Get(key) for key in op.keys]), now_ms, uses)
+            return self._unchanged(op, parts), due
+        if type(op) is Query:
+            return self._query_call(op, now_ms, uses)
+        if type(op) is Export:
+            result, due = self._query_one(Get(op.key), now_ms, uses)
+            return execute.exported(result, self.cache.table.get(op.key)), due
+        if type(op) is not Get:
+            return self._query_other(op), False
+        result = self.read(op.key, now_ms)
+        if result is DUE:
+            self.cache.table.misses += 1
+            return Result(Status.NOT_FOUND), True
+        if uses is not None and result.value is not None:
+            uses.note(self.cache.table, op.key)
+        return result, False
+
+    def _query_call(self, op: Query, now_ms: int, uses: Uses | None) -> tuple[Result, bool]:
+        table, now_ms = self.cache.table, max(now_ms, self.cache.time_ms)
+        live: dict[bytes, Entry] = {}
+        due = False
+        for key in keys_used(op):
+            if (entry := table.get(key)) is None:
+                continue
+            if 0 < entry.deadline <= now_ms:
+                due = True
+                continue
+            live[key] = entry
+            due = due or self._members_due(entry, now_ms)
+            if uses is not None:
+                uses.note(table, key)
+        result = execute.query(self.cache, op, live.get, now_ms, self.long_replies)
+        self._count_read(result)
+        return result, due
+
+    def _unchanged(self, op: ReadUnchanged, parts: Sequence[Result]) -> Result:
+        changed = self.cache.changed_since(op.version, op.keys)
+        status = Status.PRECONDITION_FAILED if changed else Status.OK
+        return Result(status, self.cache.table.version, parts=tuple(parts))
+
+    def _query_other(self, op: Any) -> Result:
+        if type(op) is ReadLibraries or type(op) is ReadUsers:
+            value = self.cache.users if type(op) is ReadUsers else self.cache.libraries
+            return Result(Status.OK, value=None if op.known == value[:DIGEST_BYTES] else value)
+        if type(op) is Count:
+            return Result(Status.OK, number=self.cache.size_of(op.database))
+        return self.cache.random_key(op.draw) if type(op) is RandomKey else Result(Status.INVALID)
+
+    def next_deadline_ms(self) -> int | None:
+        """The machine time at which a log entry without operations would have something to do: an
+        entry or a session expires, or is over a limit. ``None``: never. It may be in the past."""
+        if self.sessions.over():
+            return self.time_ms
+        first, other = self.cache.next_deadline_ms(), self.sessions.next_expiry_ms()
+        if first is None or other is None:
+            return other if first is None else first
+        return min(first, other)
+
+    def snapshot(self) -> Iterator[bytes]:
+        """The present state in pieces of at most 256 KiB. Equal states give equal bytes. The
+        machine may apply further entries while the pieces are taken."""
+        state = snapshot.State(self.settings, self.cache, self.sessions, self.participant)
+        return snapshot.write(state)
+
+    @classmethod
+    def restore(cls, data: bytes) -> Machine:
+        """The machine that wrote the snapshot ``data``. Raises ``SnapshotError``."""
+        restoring = Restoring()
+        restoring.add(data)
+        return restoring.finish()
+
+
+class Restoring:
+    """Builds a machine from the pieces of a snapshot as they arrive. May be used in another thread.
+    Both methods raise ``SnapshotError``, a ``ValueError``, when the data are invalid."""
+
+    def __init__(self, table_type: type[AnyTable] = BEST) -> None:
+        self._reader = snapshot.Reader(valid_settings, table_type)
+
+    def add(self, data: bytes) -> None:
+        """Take the next piece. The data may be cut anywhere."""
+        self._reader.add(data)
+
+    def finish(self) -> Machine:
+        """The machine, after the last piece."""
+        return Machine(self._reader.finish())
+
+
+def reconfigured(old: Configure, new: Configure) -> Configure:
+    """The settings after a leader has written its own, ``new``. What was adjusted stays, unless the
+    leader's settings say something else than then. So does the id of the cluster."""
+    budget = old.given_budget_bytes > 0 and old.given_budget_bytes == new.budget_bytes
+    policy = old.given_policy != "" and old.given_policy == new.policy
+    events = old.given_events == new.events
+    return replace(
+        new,
+        events=old.events if events else new.events,
+        given_events=new.events if events else None,
+        cluster_id=old.cluster_id or new.cluster_id,
+        budget_bytes=old.budget_bytes if budget else new.budget_bytes,
+        given_budget_bytes=new.budget_bytes if budget else 0,
+        policy=old.policy if policy else new.policy,
+        given_policy=new.policy if policy else "",
+    )
+
+
+def adjusted(old: Configure, op: Adjust) -> Configure:
+    """The settings after ``Adjust``. What is as the leader has it again counts as never changed."""
+    budget_bytes, policy = op.budget_bytes or old.budget_bytes, op.policy or old.policy
+    given_bytes = old.given_budget_bytes or old.budget_bytes
+    given_policy = old.given_policy or old.policy
+    events = old.events if op.events is None else op.events
+    given_events = old.events if old.given_events is None else old.given_events
+    return replace(
+        old,
+        events=events,
+        given_events=None if events == given_events else given_events,
+        budget_bytes=budget_bytes,
+        given_budget_bytes=0 if budget_bytes == given_bytes else given_bytes,
+        policy=policy,
+        given_policy="" if policy == given_policy else given_policy,
+    )
+
+
+def valid_settings(op: Configure) -> bool:
+    """Whether the machine can run with these settings."""
+    return (
+        op.policy in RULES
+        and 0 <= op.budget_bytes <= INT64_MAX
+        and 0 <= op.session_ttl_ms <= MAX_TTL_MS
+        and 0 <= op.max_sessions <= MAX_FLAGS
+        and len(op.cluster_id) <= 64
+        and len(op.keep) <= MAX_KEEP
+    )

@@ -1,0 +1,12 @@
+"""Stored entries: lookup, eviction, expiration and iteration.
+
+- ``store``: ``Cache``, which keeps the entries within their memory budget.
+- ``table``: the entries, indexed by key, by expiration time and by eviction order.
+- ``eviction``: the eviction policies.
+- ``field_expiry``: the index of hashes that have expiring fields.
+- ``refresh_leases``: leases that let one client recompute a value.
+- ``notifications``: keyspace notifications.
+- ``scan``: iteration over all keys.
+- ``glob``: key patterns.
+- ``hash_slots``: the Redis Cluster hash slot of a key.
+"""

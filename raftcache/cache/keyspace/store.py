@@ -1,0 +1,372 @@
+"""``Cache``: the entries of a group within their byte budget, and which of them may be evicted.
+
+The entries are in a ``Table``, which also evicts and expires them. An entry whose deadline has
+passed in machine time counts as missing, even if it is still in memory. Each log entry removes a
+bounded number of expired entries, so that none takes long when many keys expire at once. When the
+budget is made smaller, it is reached in the same way; otherwise it holds after each operation.
+
+Some entries are *kept*: they may not be evicted. A write that needs more room than eviction can
+make is refused (``has_room``). As in Redis, ``RENAME`` is not, unless longer names together take
+more than one part in ``RENAMES_SHARE`` beyond the budget."""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, Protocol, cast
+
+from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.databases import name_of
+from raftcache.cache.keyspace.eviction import ORDERS, RULES, Ghosts, Scope
+from raftcache.cache.keyspace.field_expiry import Expiring
+from raftcache.cache.keyspace.notifications import Event, is_on
+from raftcache.cache.keyspace.refresh_leases import RefreshLeases
+from raftcache.cache.keyspace.scan import KeyIndex
+from raftcache.cache.keyspace.table import BEST, MAX_KEY_BYTES, AnyTable, Edit, Entry, size_of
+from raftcache.cache.ops import Configure, Result, Status
+from raftcache.cache.types.collection import length_of
+from raftcache.cache.types.hashing import hash_of
+
+Rule = tuple[str, tuple[bytes, ...]]
+"""The name of a policy (``eviction.RULES``), and prefixes of keys that are never evicted."""
+
+PURGES_PER_BATCH: Final = 1024
+"""Largest number of entries that a log entry removes because they have expired, or are over a
+smaller budget."""
+PURGED_MEMBERS: Final = 1024
+"""Largest number of expired members of collections that a log entry removes."""
+_KEY_AS_MEMBERS: Final = 8
+"""Looking at a key for them counts as so many."""
+ENTRY_BYTES: Final = 112
+"""Cost of an entry beside its key and value: the memory that the table in C takes for it, with an
+expiry and half-full queues. Replicas with another number would evict other entries."""
+RENAMES_SHARE: Final = 64
+COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expirations")
+"""Statistics of a table."""
+CARRIED_OVER: Final = (
+    *COUNTERS,
+    *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted", "keeps"),
+    *("changed", "events"),
+)
+"""Numbers that a new table takes over, after ``FLUSHALL`` or a change of the policy."""
+_CHANGES: Final = 4096
+"""Hashes of keys for which the last change is noted."""
+
+
+class Large(Protocol):
+    """An object with as many parts as there are entries or sessions."""
+
+    def drop(self, most: int) -> bool:
+        """Free about ``most`` parts. Returns whether some are left."""
+        ...
+
+
+def _is_queue(entry: Entry) -> bool:
+    return type(entry.value) is not bytes and bool(entry.value.queue)
+
+
+class Cache:
+    """The entries of a group. The state machine sets ``epoch_ms``, and the table's ``time_ms`` and
+    ``version``."""
+
+    def __init__(self, table_type: type[AnyTable] = BEST) -> None:
+        self.table = table_type("lru", Ghosts())
+        self.table.entry_bytes = ENTRY_BYTES
+        self.rule: Rule = ("lru", ())
+        self.next_rule: Rule | None = None
+        """The one to follow when all entries have their places by this one."""
+        self.epoch_ms = 0
+        """The Unix time at which machine time was 0, by the leader's wall clock. It converts Unix
+        times to deadlines and back."""
+        self.discarded: deque[Large] = deque()
+        """Unused objects, until ``tidy`` has freed their memory."""
+        self.index: KeyIndex | None = None
+        """Keys in the order of ``SCAN``, as long as a client iterates over them."""
+        self.refresh_leases = RefreshLeases()
+        self.expiring = Expiring()
+        self.libraries = b""
+        """Those of Lua functions, in group 0. The state machine only keeps them."""
+        self.users = b""
+        """The same for users (``cluster.metadata.users``)."""
+        self.notifies = False
+        """Keys have events (``Configure.events``)."""
+        self.said: Sequence[Event] = ()
+        """Those of the last declared command, until its caller has taken them."""
+        self.changes = array("Q", bytes(8 * _CHANGES))
+        """``note_change``: the last version for all keys of a hash."""
+        self.changes_known_from = 0
+        """Earlier changes are not noted."""
+        self.has_queues = False
+        """A list or a stream was stored at some time (``expect``)."""
+        self.spent = 0
+        """Elements that declared commands have gone through (``Args.spend``). Only differences
+        mean something."""
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def size_of(self, database: int) -> int:
+        """Number of entries in a database."""
+        return sum(entries for number, entries, _ in self.table.databases() if number == database)
+
+    @property
+    def scope(self) -> Scope:
+        """Entries that may be evicted, unless a prefix protects them."""
+        return RULES[self.rule[0]][1]
+
+    @property
+    def keeps(self) -> bool:
+        """Some entries may not be evicted."""
+        return self.scope is not Scope.ALL or len(self.rule[1]) > 0 or self.has_queues
+
+    @property
+    def time_ms(self) -> int:
+        """Machine time; never goes back."""
+        return self.table.time_ms
+
+    def cost(self, key: bytes, size: int) -> int:
+        """Bytes of memory that an entry with a value of this size takes."""
+        return self.table.entry_bytes + len(key) + size
+
+    def size(self, key: bytes) -> int:
+        """Length of the key's value; 0 without one."""
+        entry = self.table.get(key)
+        return 0 if entry is None else length_of(entry.value)
+
+    def fits(self, key: bytes, cost: int) -> bool:
+        """Whether an entry with this key, which costs so many bytes, could ever be stored."""
+        return len(key) <= MAX_KEY_BYTES and (not self.table.budget or cost <= self.table.budget)
+
+    def stays(self, key: bytes, entry: Entry) -> bool:
+        """Whether the entry may not be evicted."""
+        if not entry.deadline and (self.scope is Scope.VOLATILE or _is_queue(entry)):
+            return True
+        return self.scope is Scope.NOTHING or name_of(key).startswith(self.rule[1])
+
+    def expect(self, new: Entry | Edit | None) -> None:
+        """To be called before ``has_room``, with each entry that is to be stored. From the first
+        queue on, some entries may not be evicted."""
+        if not self.has_queues and isinstance(new, Entry) and _is_queue(new):
+            self.has_queues = self.table.keeps = True
+
+    def has_room(self, changed: Mapping[bytes, int | None], renames: bool = False) -> bool:
+        """Whether new values of these sizes (``None``: a removal) would fit if everything else that
+        may be evicted were. Always true if they need no more memory than the old ones. ``renames``:
+        nothing else makes them longer."""
+        table = self.table
+        if not self.keeps or not table.budget:
+            return True
+        before = after = 0
+        staying = table.kept_bytes + table.waiting_bytes
+        for key, size in changed.items():
+            if size is not None:
+                after += self.cost(key, size)
+            old = table.find(key)
+            if old is not None:
+                cost = self.cost(key, size_of(old))
+                before += cost
+                if self.stays(key, old) or table.waits(key):
+                    staying -= cost
+        most = table.budget + (table.budget // RENAMES_SHARE if renames else 0)
+        return after <= before or staying + after <= most
+
+    def store(self, key: bytes, new: Entry | Edit, *, room_made: bool = False) -> None:
+        """Create, replace or edit an entry, after evicting others if necessary. ``fits`` must have
+        been checked."""
+        if isinstance(new, Edit):
+            kept = self.keeps and self.stays(key, cast(Entry, self.table.find(key)))
+            self.table.edit(key, new, kept, room_made)
+        else:
+            self.table.store(key, new, self.stays(key, new), room_made)
+            if type(new.value) is not bytes and (at_ms := new.value.next_expiry_ms()):
+                self.expiring.add(self.table, key, at_ms)
+
+    def store_all(self, written: dict[bytes, Entry | Edit]) -> None:
+        """Store several entries that fit into the budget together. None of them is evicted for
+        another."""
+        table, needed = self.table, 0
+        for key, new in written.items():
+            old = table.find(key)
+            if old is not None and 0 < old.deadline <= table.time_ms:
+                table.remove_expired(key)
+                old = None
+            needed += self.cost(key, size_of(new))
+            needed -= 0 if old is None else self.cost(key, size_of(old))
+            del old  # a value is edited in place only if nobody else refers to it
+        table.make_room(needed, tuple(written))
+        for key, new in written.items():
+            self.store(key, new, room_made=True)
+
+    def run(self, commands: CommandBatch, at: int, stop: int, results: Results | None) -> int:
+        """Carry out the commands of a log entry as far as the table knows them, from ``at`` on.
+        Returns the place of the first one that it does not, or ``stop``."""
+        context = (
+            self.epoch_ms,
+            self.changes,
+            self.scope.value,
+            self.rule[1],
+            self.refresh_leases.table,
+            self.has_queues,
+        )
+        return self.table.run(commands, at, stop, results, *context)
+
+    def tell(self, events: Iterable[Event]) -> None:
+        """List events of changes that were just made, if somebody listens."""
+        if self.table.events is not None:
+            self.table.events += events
+
+    def note_change(self, key: bytes) -> None:
+        """Note a change of ``key`` just now that its entry does not show."""
+        self.changes[hash_of(key) % _CHANGES] = self.table.version
+
+    def changed_since(self, version: int, keys: Iterable[bytes]) -> bool:
+        """Whether one of ``keys`` may have changed since the group had this ``version``, other than
+        by eviction or expiry."""
+        if version < self.changes_known_from:
+            return True
+        for key in keys:
+            entry = self.table.find(key)
+            written = 0 if entry is None else entry.version
+            if max(written, self.changes[hash_of(key) % _CHANGES]) > version:
+                return True
+        return False
+
+    def clear(self) -> None:
+        """Remove every entry, as one change."""
+        self.drop_index()
+        self.discarded += self.table, self.table.ghosts
+        self.table = self._empty(self.table.policy)
+        self.table.version += 1
+        self.table.cleared = self.changes_known_from = self.table.version
+        self.table.removals = {}
+        self.expiring = Expiring()
+        self.refresh_leases = RefreshLeases()
+
+    def _empty(self, policy: str) -> AnyTable:
+        """A new table that goes on counting where the present one stands."""
+        old, new = self.table, type(self.table)(policy, Ghosts())
+        for name in CARRIED_OVER:
+            setattr(new, name, getattr(old, name))
+        new.removals, old.changed, old.events = dict(old.removals), None, None
+        return new
+
+    def key_index(self) -> KeyIndex:
+        """Keys in the order of ``SCAN``."""
+        if self.index is None:
+            self.index = KeyIndex(self.table)
+        return self.index
+
+    def drop_index(self) -> None:
+        """No client iterates over the keys any more."""
+        if self.index is not None:
+            self.index.close()
+            self.discarded.append(self.index)
+            self.index = None
+
+    def tidy(self, most: int) -> None:
+        """Free the memory of about ``most`` entries or keys that are gone. Nobody can tell, so
+        replicas may differ in how often they do this."""
+        self.table.tidy(most)
+        if self.discarded:
+            first = self.discarded.popleft()
+            if first.drop(most):
+                self.discarded.append(first)
+
+    def random_key(self, draw: int) -> Result:
+        """``Table.random_key`` as a result."""
+        key = self.table.random_key(draw)
+        return Result(Status.NOT_FOUND) if key is None else Result(Status.OK, value=key)
+
+    @property
+    def uses_recency(self) -> bool:
+        """Whether the eviction policy depends on reads, which then have to be in the log."""
+        return ORDERS[self.table.policy].uses_recency
+
+    def touch(self, keys: Iterable[bytes]) -> None:
+        """Note that these keys were read. Missing ones are ignored."""
+        if self.uses_recency:
+            self.table.touch(tuple(keys))
+
+    def expire_some(self) -> None:
+        """Prepare for a log entry: remove a bounded number of expired entries, and evict a bounded
+        number if the budget was made smaller."""
+        self.tidy(PURGES_PER_BATCH)
+        self.table.expire(PURGES_PER_BATCH)
+        if self.expiring.items:
+            self._expire_members()
+        self.sort(PURGES_PER_BATCH)
+        if self.index is not None and self.index.outgrown:
+            self.drop_index()
+        self.table.evict(PURGES_PER_BATCH)
+
+    def _expire_members(self) -> None:
+        """Remove up to ``PURGED_MEMBERS``. Each is a change of its key, which goes with the last
+        one."""
+        table, left, now_ms = self.table, PURGED_MEMBERS, self.time_ms + self.epoch_ms
+        for key, entry in self.expiring.take_due(table, now_ms):
+            if entry is not None:
+                rest, count = entry.value.copy(), min(left, entry.value.expired(now_ms))
+                rest.expire(count)
+                left -= count
+                table.version += 1
+                self.tell([("hexpired", key)])
+                if rest.exists:
+                    new = Entry(rest, table.version, entry.deadline, entry.flags, entry.date)
+                    self.store(key, new, room_made=True)
+                else:
+                    table.remove(key)
+                    self.note_change(key)
+                    self.tell([("del", key)])
+            left -= _KEY_AS_MEMBERS
+            if left <= 0:
+                break
+
+    def over_budget(self) -> bool:
+        """Whether more than the budget is in use and there is something to evict."""
+        table = self.table
+        return 0 < table.budget < table.used and table.evictable > 0
+
+    @property
+    def changing_policy(self) -> bool:
+        """Whether a change of the policy or of ``keep`` is still under way (``sort``), and some
+        entries may not be evicted. Until it ends, Python carries out every operation."""
+        return self.keeps and (self.table.waiting > 0 or self.next_rule is not None)
+
+    def next_deadline_ms(self) -> int | None:
+        """Machine time at which ``expire_some`` has something to do; ``None``: never."""
+        if self.table.waiting or self.over_budget():
+            return self.time_ms
+        key_ms, member_ms = self.table.next_deadline(), self.expiring.next_ms()
+        if member_ms is None:
+            return key_ms or None
+        return min(key_ms or member_ms, member_ms - self.epoch_ms)
+
+    def configure(self, settings: Configure) -> None:
+        """Set the budget and which entries are evicted. Another rule holds for new entries at once;
+        ``sort`` then goes through the others, which keep their order. If it still does so for the
+        rule before, the new one waits."""
+        rule = settings.policy, settings.keep
+        self.notifies = is_on(settings.events)
+        self.next_rule = None
+        if rule != self.rule:
+            if self.table.waiting:
+                self.next_rule = rule
+            else:
+                self.follow(rule)
+        self.table.budget = settings.budget_bytes
+
+    def follow(self, rule: Rule) -> None:
+        """Evict by this rule from now on. No entry may wait for its place."""
+        self.discarded.append(self.table.ghosts)
+        self.rule = rule
+        self.table.change(RULES[rule[0]][0])
+        self.table.keeps = self.keeps
+
+    def sort(self, most: int) -> None:
+        """Give up to ``most`` entries their places after a change of the rule."""
+        if self.table.waiting:
+            self.table.sort(most, self.stays if self.keeps else None)
+        if self.next_rule is not None and not self.table.waiting:
+            rule, self.next_rule = self.next_rule, None
+            self.follow(rule)

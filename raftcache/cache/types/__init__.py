@@ -1,0 +1,11 @@
+"""Value types and the algorithms on them.
+
+- ``collection``: the base class of all values other than strings.
+- ``btree``: the ordered container that stores the elements of a collection.
+- ``member_map``: the layout of hashes and sets in that container.
+- ``integers``, ``floats``: numbers stored as strings, with Redis's parsing and arithmetic.
+- ``bitfield``: the arithmetic of ``BITFIELD``.
+- ``geohash``: coordinates as sorted-set scores, and distances.
+- ``hyperloglog``: Redis's HyperLogLog format and estimator.
+- ``hashing``: the key hash that all replicas share.
+"""

@@ -1,0 +1,10 @@
+"""Membership, rebalancing and leader placement.
+
+- ``reports``: the status reports that nodes exchange.
+- ``controller``: maintains the membership list, on the leader of group 0.
+- ``planner``: chooses the next replica to move.
+- ``rebalance``: moves one replica at a time and tracks its progress.
+- ``decommission``: removes nodes, or rejects an unsafe removal.
+- ``leader_balancer``: transfers leadership to the preferred node.
+- ``shutdown``: stops a node without interrupting clients.
+"""

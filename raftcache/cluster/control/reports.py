@@ -1,0 +1,163 @@
+"""``Reports``: what every node tells all others of itself, and of the groups that it leads.
+
+That is how nodes learn where groups are and who leads them, how a node learns that a group has gone
+on without it (``replica.manager``), and all that the ``controller`` goes by.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cluster.messages import GroupReport, Report, payload, tell_all
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.topology import Topology
+from raftcache.raft.messages import WireError
+from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.effects import Runtime
+
+REPORT_S: Final = 1.0
+"""Interval of reports while nothing changes."""
+PROGRESS_S: Final = 0.25
+"""The same while a group is copied to another node."""
+FRESH_S: Final = 3 * REPORT_S
+"""How long the report of a leader counts."""
+SNAPSHOT_ENTRY_BYTES: Final = 12
+"""About what an entry takes in a snapshot beside its key and value."""
+
+
+class Led(NamedTuple):
+    """What the ``leader`` of a group has said of it."""
+
+    leader: str
+    report: GroupReport
+
+
+class Reports:
+    """The reports of this node and of the others. ``replicas``: those on this node, by group;
+    ``has_room()``: whether its disk has."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        topology: Topology,
+        replicas: Mapping[int, Replica],
+        has_room: Callable[[], bool],
+    ) -> None:
+        self._now = runtime.now
+        self._peers = peers
+        self._topology = topology
+        self._replicas = replicas
+        self._has_room = has_room
+        self.nodes: dict[str, Report] = {}
+        """The last report of each connected node, and of this one."""
+        self._groups: dict[int, tuple[str, GroupReport, float]] = {}
+        """The last report about each group, with its leader and when it came."""
+        self._told: list[tuple[object, ...]] = []
+        """What others have to hear of at once, as they were told last."""
+        self._due = 0.0
+        self.count = 0
+        """Reports so far, of all nodes."""
+        self.users: Callable[[], int] = lambda: 0
+        """``Report.users`` of this node."""
+        self.listener: Callable[[Report], None] = lambda report: None
+        """Called with each report, of this node too."""
+
+    def led(self, group: int) -> Led | None:
+        """The leader of ``group`` and what it has said lately; ``None``: none has."""
+        leader, report, at = self._groups.get(group) or ("", None, 0.0)
+        fresh = leader in self.nodes and self._now() - at < FRESH_S
+        return Led(leader, report) if report is not None and fresh else None
+
+    def last(self, group: int) -> GroupReport | None:
+        """What the last leader of ``group`` has said, however long ago."""
+        return self._groups[group][1] if group in self._groups else None
+
+    def knows(self, group: int) -> bool:
+        """Whether any leader of ``group`` has reported since this node started."""
+        return group in self._groups
+
+    def size_of(self, group: int) -> int:
+        """The bytes that ``group`` stores, as its last leader has said."""
+        return self._groups[group][1].bytes if group in self._groups else 0
+
+    def on_timer(self) -> None:
+        """Called every half heartbeat, before the replicas: a node has to hear that it is no voter
+        before it becomes a learner, so that it deletes what it had."""
+        led = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
+        state = [_state(replica) for replica in led]
+        if state == self._told and self._now() < self._due:
+            return
+        copying = any(replica.raft.reconfiguration.learner for replica in led)
+        self._told, self._due = state, self._now() + (PROGRESS_S if copying else REPORT_S)
+        report = self._report()
+        tell_all(self._peers, report)
+        self.on_report(self._topology.node, report)
+
+    def _report(self) -> Report:
+        led = [_group_report(x) for x in self._replicas.values() if x.raft.leader_ready]
+        return Report(self._topology.me, self._has_room(), led, users=self.users())
+
+    def on_up(self, node: str) -> None:
+        """There is a new connection to ``node``. It also gets what this node knows of groups that
+        may have no leader to tell it."""
+        report = self._report()
+        report.placement = self._topology.configurations
+        self._peers.send(node, payload(report))
+
+    def on_report(self, node: str, report: Report) -> None:
+        """``node`` has reported. Raises ``WireError`` when that does not fit the cluster."""
+        topology, now = self._topology, self._now()
+        known = all(0 <= led.id < topology.groups for led in report.led)
+        if report.profile.id != node or not known or len(report.placement) > topology.groups:
+            raise WireError("a report of another node, or of groups that do not exist")
+        self.nodes[node] = report
+        self.count += 1
+        for group, configuration in enumerate(report.placement):
+            topology.on_committed(group, configuration)
+        for led in report.led:
+            topology.on_committed(led.id, led.configuration)
+            before = self.led(led.id)
+            if before is None or before.report.term <= led.term:
+                self._groups[led.id] = node, led, now
+        self.listener(report)
+
+    def on_down(self, node: str) -> None:
+        """The connection to ``node`` ended."""
+        self.nodes.pop(node, None)
+
+
+def _state(replica: Replica) -> tuple[object, ...]:
+    raft = replica.raft
+    configurations = raft.log.configurations
+    change = configurations.committed.version, configurations.settled, raft.reconfiguration.learner
+    settings = replica.machine.settings
+    limits = settings.revision, settings.budget_bytes, settings.policy, settings.events
+    return replica.id, raft.log.term, *change, *limits
+
+
+def _group_report(replica: Replica) -> GroupReport:
+    raft, stats, settings = replica.raft, replica.machine.stats, replica.machine.settings
+    learner, copied = raft.reconfiguration.learner, 0
+    if learner is not None:
+        sent = raft.snapshots.sent_bytes(learner)
+        whole = max(1, stats.bytes - stats.entries * (ENTRY_BYTES - SNAPSHOT_ENTRY_BYTES))
+        if sent is not None:
+            copied = stats.bytes * min(sent, whole) // whole
+        elif raft.followers[learner].match:
+            copied = stats.bytes
+    return GroupReport(
+        replica.id,
+        raft.log.term,
+        raft.log.configurations.committed,
+        raft.log.configurations.settled,
+        learner,
+        settings.revision,
+        stats.bytes,
+        settings.budget_bytes,
+        copied,
+        settings.policy,
+        settings.events,
+    )

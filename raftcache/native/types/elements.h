@@ -1,0 +1,312 @@
+/* ``Elements`` as Python sees it. ``cache/types/btree.py`` says what each method does. */
+
+#pragma once
+
+#include "../keyspace/objects.h"
+#include "btree.h"
+
+typedef struct {
+    PyObject_HEAD
+    Tree tree;
+    char changed;
+} Elements;
+
+static PyTypeObject ElementsType;
+
+/* -- arguments and results; false or ``NULL``: a Python error */
+
+static int takes_between(Py_ssize_t least, Py_ssize_t most, Py_ssize_t count)
+{
+    if (count < least || count > most)
+        PyErr_Format(PyExc_TypeError, "takes %zd to %zd arguments", least, most);
+    return count >= least && count <= most;
+}
+
+/* A key, and a value if there are two arguments. */
+static int as_element(PyObject *const *args, Py_ssize_t count, Element *element)
+{
+    element->value = (Span){(const uint8_t *)"", 0};
+    return as_key(args[0], &element->key) && (count < 2 || as_key(args[1], &element->value));
+}
+
+/* A rank below ``end``. */
+static int as_rank(PyObject *object, size_t end, size_t *rank)
+{
+    Py_ssize_t number = PyNumber_AsSsize_t(object, NULL);
+    *rank = (size_t)number;
+    if (number >= 0 && *rank < end)
+        return 1;
+    if (!PyErr_Occurred())
+        PyErr_SetString(PyExc_IndexError, "no element has this rank");
+    return 0;
+}
+
+/* A range of ranks, without what is beyond the end. Arguments that are missing or ``NULL``: from the first element,
+   to the last. */
+static int as_range(const Elements *self, PyObject *const *args, Py_ssize_t count, size_t *start, size_t *stop)
+{
+    *start = 0, *stop = SIZE_MAX;
+    if ((count > 0 && args[0] != NULL && !as_rank(args[0], SIZE_MAX, start))
+        || (count > 1 && args[1] != NULL && !as_rank(args[1], SIZE_MAX, stop)))
+        return 0;
+    *stop = *stop < self->tree.count ? *stop : self->tree.count;
+    *start = *start < *stop ? *start : *stop;
+    return 1;
+}
+
+static PyObject *as_bytes_or_none(Span span)
+{
+    return span.data == NULL ? Py_NewRef(Py_None) : as_bytes(span);
+}
+
+static PyObject *key_object(Element element)
+{
+    return as_bytes(element.key);
+}
+
+static PyObject *value_object(Element element)
+{
+    return as_bytes(element.value);
+}
+
+static PyObject *pair_object(Element element)
+{
+    PyObject *key = as_bytes(element.key), *value = as_bytes(element.value);
+    PyObject *pair = key == NULL || value == NULL ? NULL : PyTuple_Pack(2, key, value);
+    Py_XDECREF(key);
+    Py_XDECREF(value);
+    return pair;
+}
+
+/* ``splice_tree``, and ``result``, whose reference is taken. */
+static PyObject *spliced(Elements *self, size_t start, size_t stop, const Element *new, PyObject *result)
+{
+    if (result == NULL || (start == stop && new == NULL))
+        return result;
+    if (!splice_tree(&self->tree, start, stop, new)) {
+        Py_DECREF(result);
+        return PyErr_NoMemory();
+    }
+    self->changed = 1;
+    return result;
+}
+
+/* -- methods */
+
+static PyObject *elements_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
+{
+    return takes(0, PyTuple_GET_SIZE(args) + (keywords == NULL ? 0 : PyDict_GET_SIZE(keywords)))
+        ? type->tp_alloc(type, 0)
+        : NULL;
+}
+
+static void elements_dealloc(Elements *self)
+{
+    drop_tree(&self->tree);
+    Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+static Py_ssize_t elements_length(Elements *self)
+{
+    return (Py_ssize_t)self->tree.count;
+}
+
+static PyObject *elements_copy(Elements *self, PyObject *unused)
+{
+    Elements *copy = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
+    if (copy != NULL)
+        copy->tree = share_tree(&self->tree);
+    return (PyObject *)copy;
+}
+
+static PyObject *elements_get(Elements *self, PyObject *object)
+{
+    Span key;
+    size_t rank;
+    return as_key(object, &key) ? as_bytes_or_none(search_tree(&self->tree, key, &rank)) : NULL;
+}
+
+static PyObject *elements_rank(Elements *self, PyObject *object)
+{
+    Span key;
+    size_t rank;
+    if (!as_key(object, &key))
+        return NULL;
+    search_tree(&self->tree, key, &rank);
+    return PyLong_FromSize_t(rank);
+}
+
+static PyObject *elements_put(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    Element new;
+    size_t rank;
+    if (!takes_between(1, 2, count) || !as_element(args, count, &new))
+        return NULL;
+    Span old = search_tree(&self->tree, new.key, &rank);
+    if (old.data != NULL && same_spans(old, new.value))
+        return as_bytes(old);
+    return spliced(self, rank, rank + (old.data != NULL), &new, as_bytes_or_none(old));
+}
+
+static PyObject *elements_remove(Elements *self, PyObject *object)
+{
+    Span key;
+    size_t rank;
+    if (!as_key(object, &key))
+        return NULL;
+    Span old = search_tree(&self->tree, key, &rank);
+    return spliced(self, rank, rank + (old.data != NULL), NULL, as_bytes_or_none(old));
+}
+
+static PyObject *elements_at(Elements *self, PyObject *object)
+{
+    size_t rank;
+    return as_rank(object, self->tree.count, &rank) ? pair_object(element_at(&self->tree, rank)) : NULL;
+}
+
+static PyObject *elements_insert(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    Element new;
+    size_t rank;
+    if (!takes_between(2, 3, count) || !as_rank(args[0], self->tree.count + 1, &rank)
+        || !as_element(args + 1, count - 1, &new))
+        return NULL;
+    return spliced(self, rank, rank, &new, Py_NewRef(Py_None));
+}
+
+static PyObject *elements_replace(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    Element new;
+    size_t rank;
+    if (!takes_between(2, 3, count) || !as_rank(args[0], self->tree.count, &rank)
+        || !as_element(args + 1, count - 1, &new))
+        return NULL;
+    Element old = element_at(&self->tree, rank);
+    if (same_spans(old.key, new.key) && same_spans(old.value, new.value))
+        Py_RETURN_NONE;
+    return spliced(self, rank, rank + 1, &new, Py_NewRef(Py_None));
+}
+
+static PyObject *elements_extend(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    if (!takes(2, count))
+        return NULL;
+    PyObject *keys = PySequence_Tuple(args[0]), *values = keys == NULL ? NULL : PySequence_Tuple(args[1]);
+    int good = values != NULL;
+    if (good && !(good = PyTuple_GET_SIZE(keys) == PyTuple_GET_SIZE(values)))
+        PyErr_SetString(PyExc_ValueError, "there are not as many keys as values");
+    for (Py_ssize_t at = 0; good && at < PyTuple_GET_SIZE(keys); at++) {
+        Element new;
+        good = as_key(PyTuple_GET_ITEM(keys, at), &new.key) && as_key(PyTuple_GET_ITEM(values, at), &new.value)
+            && (splice_tree(&self->tree, self->tree.count, self->tree.count, &new) || PyErr_NoMemory() != NULL);
+        self->changed |= (char)good;
+    }
+    Py_XDECREF(keys);
+    Py_XDECREF(values);
+    return good ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *elements_delete(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    size_t start, stop;
+    if (!takes(2, count) || !as_range(self, args, count, &start, &stop))
+        return NULL;
+    return spliced(self, start, stop, NULL, Py_NewRef(Py_None));
+}
+
+/* A list with an object for each element of a range. */
+static PyObject *listed(Elements *self, PyObject *const *args, Py_ssize_t count, PyObject *(*object_of)(Element))
+{
+    size_t start, stop;
+    if (!takes_between(0, 2, count) || !as_range(self, args, count, &start, &stop))
+        return NULL;
+    PyObject *list = PyList_New((Py_ssize_t)(stop - start));
+    for (size_t rank = start; list != NULL && rank < stop;) {
+        size_t at = rank;
+        const Leaf *leaf = leaf_with(&self->tree, &at);
+        for (; list != NULL && at < leaf->node.count && rank < stop; at++, rank++) {
+            PyObject *object = object_of(element_in(leaf, at));
+            if (object == NULL)
+                Py_CLEAR(list);
+            else
+                PyList_SET_ITEM(list, (Py_ssize_t)(rank - start), object);
+        }
+    }
+    return list;
+}
+
+static PyObject *elements_items(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    return listed(self, args, count, pair_object);
+}
+
+static PyObject *elements_keys(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    return listed(self, args, count, key_object);
+}
+
+static PyObject *elements_values(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    return listed(self, args, count, value_object);
+}
+
+static PyObject *elements_find(Elements *self, PyObject *args, PyObject *keywords)
+{
+    static char *names[] = {"key", "start", "stop", "reverse", NULL};
+    PyObject *object, *range[2] = {NULL, NULL};
+    Span key;
+    size_t start, stop;
+    int reverse = 0;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O|OOp", names, &object, &range[0], &range[1], &reverse)
+        || !as_key(object, &key) || !as_range(self, range, 2, &start, &stop))
+        return NULL;
+    return PyLong_FromSsize_t(find_in_tree(&self->tree, key, start, stop, reverse));
+}
+
+static PySequenceMethods elements_as_sequence = {.sq_length = (lenfunc)elements_length};
+
+static PyMethodDef elements_methods[] = {
+    {"copy", (PyCFunction)elements_copy, METH_NOARGS, NULL},
+    {"get", (PyCFunction)elements_get, METH_O, NULL},
+    {"rank", (PyCFunction)elements_rank, METH_O, NULL},
+    {"put", FAST(elements_put), NULL},
+    {"remove", (PyCFunction)elements_remove, METH_O, NULL},
+    {"at", (PyCFunction)elements_at, METH_O, NULL},
+    {"insert", FAST(elements_insert), NULL},
+    {"replace", FAST(elements_replace), NULL},
+    {"extend", FAST(elements_extend), NULL},
+    {"delete", FAST(elements_delete), NULL},
+    {"items", FAST(elements_items), NULL},
+    {"keys", FAST(elements_keys), NULL},
+    {"values", FAST(elements_values), NULL},
+    {"find", (PyCFunction)(void (*)(void))elements_find, METH_VARARGS | METH_KEYWORDS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef elements_members[] = {
+    {"size", T_PYSSIZET, offsetof(Elements, tree.bytes), READONLY, NULL},
+    {"changed", T_BOOL, offsetof(Elements, changed), 0, NULL},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PyTypeObject ElementsType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Elements",
+    .tp_basicsize = sizeof(Elements),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_doc = "``cache.types.btree.Elements`` in C.",
+    .tp_new = elements_new,
+    .tp_dealloc = (destructor)elements_dealloc,
+    .tp_methods = elements_methods,
+    .tp_members = elements_members,
+    .tp_as_sequence = &elements_as_sequence,
+};
+
+/* ``free_elements(entries)``: ``free_dead_for``. Returns whether some are left. */
+static PyObject *free_elements(PyObject *module, PyObject *object)
+{
+    int64_t most = PyLong_AsLongLong(object);
+    if (PyErr_Occurred())
+        return NULL;
+    free_dead_for(most);
+    return PyBool_FromLong(dead_branches != NULL);
+}

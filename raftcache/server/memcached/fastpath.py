@@ -1,0 +1,54 @@
+"""The usual commands of memcached's text protocol, as ``native/protocol/memcached.h`` knows
+them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftcache.cache.ops import Delete, Expire, Get, Incr, Result, Set, Status
+from raftcache.native import core
+from raftcache.server.memcached.backend import Backend
+from raftcache.server.memcached.connection import Call
+from raftcache.server.memcached.operations import MAX_KEY_BYTES
+from raftcache.server.memcached.parser import Parser
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.fastpath import Front
+
+_OPERATIONS: Final = (Get(b""), Set(b"", b""), Delete(b""), Incr(b""), Expire(b"", 0))
+"""An operation of each kind, by its tag."""
+_RESULTS: Final = (
+    (Result(Status.OK, 1, b""),),
+    (Result(Status.CREATED, 1),),
+    (Result(Status.NOT_FOUND),),
+    (Result(Status.PRECONDITION_FAILED, 1),),
+)
+"""Results with an ordinary reply, as ``MemcachedCounters`` tells them apart."""
+
+
+class MemcachedFront(Front):
+    """The usual commands of all memcached clients of a node."""
+
+    def __init__(self, context: ServerContext, backend: Backend) -> None:
+        super().__init__(context, MAX_KEY_BYTES)
+        self._backend, self._counters = backend, backend.counters
+
+    def count(self, kind: int, count: int, seconds: float) -> None:
+        commands = core.MEMCACHED_COMMANDS
+        if kind < len(commands):
+            self._counters.observe(commands[kind][0], 200, seconds, count)
+            return
+        kind, status = divmod(kind - len(commands), len(_RESULTS))
+        name, tag = commands[kind]
+        self._counters.count_keys(
+            name.encode(), name == "cas", (_OPERATIONS[tag],), _RESULTS[status], count
+        )
+
+    def reply_of(self, client: Any, text: bytes, results: list[Result]) -> bytes:
+        parser = Parser(len(text), len(text))
+        parser.feed(text)
+        command = parser.next()
+        assert command is not None
+        call = Call(self._backend, command)
+        call.take(results)
+        self._counters.observe(call.name.decode(), call.code, self.seconds)
+        return b"".join(call.reply or ())

@@ -1,0 +1,12 @@
+"""Connection handling that all client protocols share.
+
+- ``listener``: accepts connections, closes idle ones, and drains at shutdown.
+- ``tls``: the server certificate, handshakes, and the encrypting transport.
+- ``connection``: the base class of client connections: reading, fairness, memory and closing.
+- ``output_buffer``: writes replies no faster than the client reads them.
+- ``limits``: limits on the number of clients and on their memory.
+- ``fastpath``: batches common commands from all connections of a listener in C.
+- ``arrival``: the arrival times of commands, from which deadlines are measured.
+- ``cross_protocol``: detects input in another protocol, such as a TLS handshake.
+- ``context``: the node and the objects that all listeners share.
+"""

@@ -1,0 +1,322 @@
+"""``ACL``: users and their rights (``server.acl``).
+
+Questions are answered from this node's copy of the users. Changes go through the log
+(``cluster.metadata.users``), and are answered when all connected nodes go by them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import structlog
+
+from raftcache.cache.commands.arguments import integer_argument
+from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import Finish
+from raftcache.cluster.metadata.users import MAX_BYTES
+from raftcache.server.acl import User, rules
+from raftcache.server.acl.audit import Entry
+from raftcache.server.acl.categories import CATEGORIES
+from raftcache.server.acl.passwords import SALT_BYTES
+from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, Selector
+from raftcache.server.resp import permissions
+from raftcache.server.resp.commands.admin.command import names_in, set_of
+from raftcache.server.resp.replies import (
+    BUG,
+    NULL,
+    OK,
+    RedisError,
+    array,
+    bulk,
+    checked,
+    error,
+    integer,
+    mapping,
+)
+from raftcache.server.resp.table import (
+    MAX_NAMES,
+    SERVER,
+    TABLE,
+    Later,
+    Plan,
+    Session,
+    Steps,
+    declare,
+)
+
+MAX_PASSWORD_BITS: Final = 4096
+DESCRIBED_AT_ONCE: Final = 128
+"""Users that ``ACL LIST`` describes in one turn of the event loop."""
+_NO_FILE: Final = (
+    "ERR This instance is not configured to use an ACL file. Its users are in the log of the"
+    " cluster, unless the setting users_file is given."
+)
+_FROM_FILE: Final = (
+    "ERR The users of this node are those of its users_file. Change that file on all nodes; they"
+    " read it again by themselves, or after ACL LOAD."
+)
+
+_log = structlog.get_logger("raftcache.server.resp")
+
+
+@declare(
+    "server",
+    "acl",
+    -2,
+    SERVER,
+    most=MAX_NAMES,
+    values=3,
+    secret_at=2,
+    subcommands={
+        "cat": -2,
+        "deluser": -3,
+        "dryrun": -4,
+        "genpass": -2,
+        "getuser": 3,
+        "list": 2,
+        "load": 2,
+        "log": -2,
+        "save": 2,
+        "setuser": -3,
+        "users": 2,
+        "whoami": 2,
+    },
+    admin="deluser dryrun getuser list load log save setuser users",
+)
+def acl(session: Session, args: list[bytes]) -> Plan:
+    users = session.backend.context.access.users
+    match [args[1].upper(), *args[2:]]:
+        case [b"WHOAMI"]:
+            return bulk(session.user.name)
+        case [b"USERS"]:
+            return array(map(bulk, sorted(users)))
+        case [b"LIST"]:
+            return _list([users[name] for name in sorted(users)])
+        case [b"GETUSER", name]:
+            return _described(users[name], session.resp3) if name in users else NULL[session.resp3]
+        case [b"SETUSER", name, *words]:
+            return _set_user(session, name, words)
+        case [b"DELUSER", *names]:
+            return _delete_users(session, names)
+        case [b"DRYRUN", name, *words]:
+            return _dry_run(session, name, words)
+        case [b"CAT"]:
+            return array(bulk(each.encode()) for each in CATEGORIES)
+        case [b"CAT", category]:
+            return _category(category.decode(errors="replace"))
+        case [b"GENPASS", *bits] if len(bits) <= 1:
+            return _new_password(session, integer_argument(bits[0]) if bits else 256)
+        case [b"LOG", *count] if len(count) <= 1:
+            return _entries(session, count[0] if count else b"10")
+        case [b"LOAD"]:
+            return _load(session)
+        case [b"SAVE"]:
+            return OK  # every change is saved before it is answered
+    raise RedisError(
+        f"ERR unknown subcommand or wrong number of arguments for '{args[1].decode()}'. Try ACL"
+        " HELP."
+    )
+
+
+# -- questions
+
+
+def _list(users: list[User]) -> Plan:
+    def in_turns() -> Steps:
+        lines: list[bytes] = []
+        for start in range(0, len(users), DESCRIBED_AT_ONCE):
+            lines += map(rules.describe, users[start : start + DESCRIBED_AT_ONCE])
+            yield None
+        return array(map(bulk, lines))
+
+    few = len(users) <= DESCRIBED_AT_ONCE
+    return array(bulk(rules.describe(each)) for each in users) if few else in_turns()
+
+
+def _described(user: User, resp3: bool) -> bytes:
+    first, *others = map(_rights, user.selectors)
+    flags = [b"on" if user.enabled else b"off", *[b"nopass"] * user.no_password]
+    fields = {
+        "flags": set_of([*map(bulk, flags)], resp3),
+        "passwords": array(map(bulk, user.passwords)),
+        **first,
+        "selectors": array(mapping(each, resp3) for each in others),
+    }
+    fields["databases"] = fields.pop("databases")  # last: some libraries go by Redis's places
+    if user.certificates:
+        fields["certificates"] = array(map(bulk, user.certificates))
+    return mapping(fields, resp3)
+
+
+def _rights(selector: Selector) -> dict[str, bytes]:
+    return {
+        "commands": bulk(rules.commands_of(selector)),
+        "keys": bulk(rules.keys_of(selector)),
+        "channels": bulk(rules.channels_of(selector)),
+        "databases": bulk(rules.databases_of(selector)),
+    }
+
+
+def _dry_run(session: Session, name: bytes, args: list[bytes]) -> bytes:
+    user = session.backend.context.access.users.get(name)
+    if user is None:
+        raise RedisError(f"ERR User '{name.decode(errors='replace')}' not found")
+    unknown = f"ERR Command '{args[0][:128].decode(errors='replace')}' not found"
+    if (command := TABLE.get(args[0][:128].upper())) is None:
+        raise RedisError(unknown)
+    if not command.accepts(len(args)):
+        raise RedisError(f"ERR wrong number of arguments for '{command.name}' command")
+    try:
+        command.check_subcommand(args)
+    except RedisError as refusal:
+        raise RedisError(str(refusal) if "wrong number" in str(refusal) else unknown) from None
+    command.check_lengths(session, args)
+    denial = permissions.denial_of(user, command, args, session.database)
+    return (
+        OK if denial is None else bulk(permissions.explained(user, denial, verbose=True).encode())
+    )
+
+
+def _category(name: str) -> bytes:
+    if name.lower() not in CATEGORIES:
+        raise RedisError(f"ERR Unknown category '{name}'")
+    return array(bulk(each.encode()) for each in names_in(name.lower()))
+
+
+def _new_password(session: Session, bits: int) -> bytes:
+    if not 0 < bits <= MAX_PASSWORD_BITS:
+        raise RedisError(
+            "ERR ACL GENPASS argument must be the number of bits for the output password, a"
+            f" positive number up to {MAX_PASSWORD_BITS}"
+        )
+    return bulk(_random_digits(session, (bits + 3) // 4))
+
+
+def _random_digits(session: Session, count: int) -> bytes:
+    return session.backend.service.runtime.random.randbytes(count).hex()[:count].encode()
+
+
+def _entries(session: Session, count: bytes) -> bytes:
+    audit = session.backend.context.audit
+    if count.upper() == b"RESET":
+        audit.reset()
+        return OK
+    most = min(max(0, integer_argument(count)), len(audit.entries))
+    return array(_entry(session, each) for each in islice(audit.entries, most))
+
+
+def _entry(session: Session, entry: Entry) -> bytes:
+    age = b"%.3f" % max(0.0, session.backend.service.wall() - entry.updated)
+    fields = {
+        "count": integer(entry.count),
+        "reason": bulk(entry.reason.encode()),
+        "context": bulk(entry.context.encode()),
+        "object": bulk(entry.object),
+        "username": bulk(entry.username),
+        "age-seconds": b",%b\r\n" % age if session.resp3 else bulk(age),
+        "client-info": bulk(entry.client_info.encode()),
+        "entry-id": integer(entry.number),
+        "timestamp-created": integer(int(entry.created * 1000)),
+        "timestamp-last-updated": integer(int(entry.updated * 1000)),
+    }
+    return mapping(fields, session.resp3)
+
+
+# -- changes
+
+
+def _set_user(session: Session, name: bytes, words: list[bytes]) -> Steps:
+    backend = session.backend
+    salt = _random_digits(session, 2 * SALT_BYTES)
+    hashing = rules.Hashing(salt, backend.context.access.configured)
+    new = DEFAULT_USER if name == DEFAULT else replace(User(name), identity=backend.service.draw())
+
+    def edit(users: dict[bytes, User]) -> bytes:
+        rules.check_name(name)
+        users[name] = rules.with_rules(users.get(name, new), words, hashing)
+        return OK
+
+    return _change(session, "acl|setuser", [name], edit)
+
+
+def _delete_users(session: Session, names: list[bytes]) -> Steps:
+    if DEFAULT in names:
+        raise RedisError("ERR The 'default' user cannot be removed")
+
+    def edit(users: dict[bytes, User]) -> bytes:
+        return integer(sum(users.pop(name, None) is not None for name in names))
+
+    return _change(session, "acl|deluser", names, edit)
+
+
+def _change(
+    session: Session, action: str, names: list[bytes], edit: Callable[[dict[bytes, User]], bytes]
+) -> Steps:
+    """Have ``edit`` change the users in the log, and make the reply. It is called in a thread,
+    since hashes are slow, and again if the users have changed meanwhile."""
+    backend, who, reply = session.backend, session.user.name, b""
+    if backend.context.access.reload is not None:
+        raise RedisError(_FROM_FILE)
+
+    def edited(before: bytes) -> bytes:
+        nonlocal reply
+        users = rules.unpack_all(before)
+        reply = edit(users)
+        return rules.pack_all(users)
+
+    def new(before: bytes) -> Awaitable[bytes]:
+        return backend.service.runtime.in_thread(partial(edited, before))
+
+    async def change(deadline: float) -> bytes:
+        result = await backend.service.users.change(new, deadline)
+        if result.status in (Status.OK, Status.UNKNOWN) and session.connection is not None:
+            for name in names:
+                backend.context.audit.change(session.connection, who, action, target=name)
+        checked(result, TOO_LARGE=f"ERR all users together have at most {MAX_BYTES} bytes")
+        return reply
+
+    return (yield from _awaiting(session, change))
+
+
+def _load(session: Session) -> Steps:
+    context, who = session.backend.context, session.user.name
+    if (reload := context.access.reload) is None:
+        raise RedisError(_NO_FILE)
+
+    async def load(deadline: float) -> bytes:
+        try:
+            await reload()
+        except (OSError, ValueError) as wrong:
+            raise RedisError(
+                f"ERR {wrong}. WARNING: ACL errors detected, no change to the previously active ACL"
+                " rules was performed"
+            ) from None
+        if session.connection is not None:
+            context.audit.change(session.connection, who, "acl|load")
+        return OK
+
+    return (yield from _awaiting(session, load))
+
+
+def _awaiting(session: Session, work: Callable[[float], Awaitable[bytes]]) -> Steps:
+    """Steps whose reply is that of ``work``, which gets a deadline."""
+
+    async def run(deadline: float, finish: Finish) -> None:
+        try:
+            reply = await work(deadline)
+        except RedisError as refusal:
+            reply = error(str(refusal))
+        except rules.RuleError as wrong:
+            reply = error(f"ERR {wrong}")
+        except Exception:
+            _log.exception("command failed")
+            reply = BUG
+        finish((Result(Status.OK, value=reply),))
+
+    spawn = session.backend.service.runtime.spawn
+    (result,) = yield Later(lambda deadline, finish: spawn(run(deadline, finish), "ACL"))
+    return result.value or b""

@@ -1,0 +1,307 @@
+"""``INFO``, ``CONFIG`` and what else clients and people ask about a server."""
+
+from __future__ import annotations
+
+import os
+import platform
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from raftcache import __version__
+from raftcache.cache.keyspace.eviction import name_for_redis
+from raftcache.cluster.messages import Topic
+from raftcache.cluster.service import GroupStatus
+from raftcache.native import ENABLED
+from raftcache.runtime.counters import Histogram
+from raftcache.runtime.process import resident_bytes, system_bytes
+from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.commands.admin.sentinel import role
+from raftcache.server.resp.replies import (
+    EMPTY,
+    REDIS_VERSION,
+    RedisError,
+    array,
+    bulk,
+    encode,
+    integer,
+    verbatim,
+)
+from raftcache.server.resp.table import CONNECTION, SERVER, Plan, Session, declare
+
+_command = partial(declare, "server")
+
+ON_DEMAND: Final = ("Commandstats", "Latencystats")
+"""Sections that are shown only when asked for, by name or with ``all``."""
+PERCENTILES: Final = (50.0, 99.0, 99.9)
+RATE_S: Final = 1.0
+"""Shortest time over which a rate such as ``instantaneous_ops_per_sec`` is taken."""
+
+
+@_command("info", -1, "loading stale")
+def info(session: Session, args: list[bytes]) -> Plan:
+    asked = {arg.decode(errors="replace").lower() for arg in args[1:]}
+    usual = not asked or "default" in asked
+    everything = bool(asked & {"all", "everything"})
+    sections = _sections(session)
+    lines: list[str] = []
+    for name, fields in sections.items():
+        if everything or (usual and name not in ON_DEMAND) or name.lower() in asked:
+            lines += [f"# {name}", *(f"{field}:{value}" for field, value in fields.items()), ""]
+    return verbatim("\r\n".join(lines).encode(), session.resp3)
+
+
+def _sections(session: Session) -> dict[str, dict[str, object]]:
+    """The sections of ``INFO``. Fields that would mean nothing are left out."""
+    backend = session.backend
+    counters = backend.counters
+    status = backend.service.status()
+    uptime = int(backend.now() - backend.started)
+    shown_groups = session.groups()
+    return {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "raftcache_version": __version__,
+            "raftcache_native": int(ENABLED),
+            "redis_mode": "standalone",
+            "os": f"{platform.system()} {platform.release()} {platform.machine()}",
+            "arch_bits": 64 if sys.maxsize > 2**32 else 32,
+            "process_id": os.getpid(),
+            "run_id": backend.run_id,
+            "tcp_port": backend.counters.port,
+            "server_time_usec": int(backend.service.wall() * 1e6),
+            "uptime_in_seconds": uptime,
+            "uptime_in_days": uptime // 86400,
+        },
+        "Clients": _clients(session),
+        "Memory": _memory(backend, status.groups, status.policy),
+        "Persistence": _persistence(backend, status.groups),
+        "Stats": _statistics(backend, status.groups),
+        "Replication": _replication(session)
+        | {
+            "connected_slaves": 0,
+            "master_failover_state": "no-failover",
+            "master_replid": backend.run_id,
+            "master_repl_offset": sum(group.commit_index for group in status.groups),
+            "raft_groups": len(status.groups),
+            "raft_groups_led": sum(group.role == "leader" for group in status.groups),
+        },
+        "CPU": {
+            f"used_cpu_{name}": f"{seconds:.6f}"
+            for name, seconds in zip(
+                ("user", "sys", "user_children", "sys_children"), os.times(), strict=False
+            )
+        },
+        "Modules": {},
+        "Commandstats": {
+            f"cmdstat_{name}": _command_stats(histogram)
+            for name, histogram in counters.seconds.items()
+        },
+        "Errorstats": {
+            f"errorstat_{word}": f"count={count}" for word, count in counters.errors.items()
+        },
+        "Latencystats": {
+            f"latency_percentiles_usec_{name}": ",".join(
+                f"p{percent:g}={histogram.quantile(percent / 100) * 1e6:.3f}"
+                for percent in PERCENTILES
+            )
+            for name, histogram in counters.seconds.items()
+        },
+        # Tools that look like one on one Redis keep to that; ``redis-cli --cluster`` and older
+        # cluster clients, which name no library, look here before they ask for the layout.
+        "Cluster": {"cluster_enabled": int(session.cluster_aware or not session.library)},
+        "Keyspace": _keyspace([g for g in status.groups if g.id in shown_groups]),
+    }
+
+
+def _clients(session: Session) -> dict[str, object]:
+    sessions = session.backend.sessions()
+    watching = [len(each.watched) for each in sessions if each.watched]
+    return {
+        "connected_clients": len(sessions),
+        "maxclients": session.backend.context.clients.most,
+        "blocked_clients": sum(1 for each in sessions if each.blocked),
+        "tracking_clients": sum(1 for each in sessions if each.tracker),
+        "pubsub_clients": sum(1 for each in sessions if each.subscriber),
+        "watching_clients": len(watching),
+        "total_watched_keys": sum(watching),
+    }
+
+
+def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dict[str, object]:
+    """``used_memory`` is what entries take, which ``maxmemory`` limits; ``used_memory_rss`` is the
+    memory of the whole process."""
+    used = sum(group.bytes for group in groups)
+    limit = sum(group.budget_bytes for group in groups)
+    sizes = {
+        "used_memory": used,
+        "used_memory_rss": resident_bytes(),
+        "total_system_memory": system_bytes(),
+        "maxmemory": limit,
+    }
+    shown: dict[str, object] = {}
+    for name, size in sizes.items():
+        if size is not None:
+            shown |= {name: size, f"{name}_human": human(size)}
+    resident = sizes["used_memory_rss"]
+    if used and resident is not None:
+        shown["mem_fragmentation_ratio"] = f"{resident / used:.2f}"
+    return shown | {
+        "used_memory_dataset": used,
+        "maxmemory_policy": name_for_redis(policy),
+        "mem_clients_normal": backend.context.clients.memory.held,
+        "number_of_cached_scripts": len(backend.service.scripts),
+    }
+
+
+def human(size: int) -> str:
+    """A size as Redis writes it for people: ``1.50M``."""
+    if size < 1024:
+        return f"{size}B"
+    power = min((size.bit_length() - 1) // 10, 5)
+    return f"{size / 1024**power:.2f}{'BKMGTP'[power]}"
+
+
+def _persistence(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object]:
+    """A log on disk is what Redis calls an append-only file. Nothing waits to be saved then."""
+    fields: dict[str, object] = {"loading": 0, "aof_enabled": int(backend.service.durable)}
+    if backend.service.durable:
+        fields |= {
+            "rdb_changes_since_last_save": 0,
+            "rdb_bgsave_in_progress": 0,
+            "rdb_last_save_time": int(backend.service.wall()),
+            "rdb_last_bgsave_status": "ok",
+            "aof_rewrite_in_progress": 0,
+            "aof_last_write_status": "ok" if all(group.has_room for group in groups) else "err",
+        }
+    return fields
+
+
+def _statistics(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object]:
+    counters = backend.counters
+    topics = backend.service.channels.subscriptions.topics
+    commands, received, sent = backend.shared(Rates).per_second()
+    return {
+        "total_connections_received": counters.accepted,
+        "total_commands_processed": counters.commands,
+        "instantaneous_ops_per_sec": round(commands),
+        "total_net_input_bytes": counters.received_bytes,
+        "total_net_output_bytes": counters.sent_bytes,
+        "instantaneous_input_kbps": f"{received / 1024:.2f}",
+        "instantaneous_output_kbps": f"{sent / 1024:.2f}",
+        "rejected_connections": counters.rejected,
+        "total_error_replies": sum(counters.errors.values()),
+        **_denied(backend),
+        "expired_keys": sum(group.expirations for group in groups),
+        "evicted_keys": sum(group.evictions for group in groups),
+        "evicted_clients": backend.context.clients.memory.evicted,
+        "keyspace_hits": sum(group.hits for group in groups),
+        "keyspace_misses": sum(group.misses for group in groups),
+        "pubsub_channels": len(topics[Topic.CHANNEL]),
+        "pubsub_patterns": len(topics[Topic.PATTERN]),
+        "pubsubshard_channels": len(topics[Topic.SHARD_CHANNEL]),
+    }
+
+
+def _denied(backend: Backend) -> dict[str, int]:
+    """Wrong passwords and refusals at all ports, by Redis's names."""
+    names = {"": "auth", "command": "cmd", "key": "key", "channel": "channel", "database": "db"}
+    found = dict.fromkeys(names, 0)
+    for (event, _, reason), count in backend.context.audit.counts.items():
+        if event in ("failure", "refusal") and reason in found:
+            found[reason] += count
+    return {f"acl_access_denied_{names[reason]}": count for reason, count in found.items()}
+
+
+class Rates:
+    """Recent commands per second, and bytes from and to clients.
+
+    Counts are noted every few seconds (``RespServer``) and when somebody asks; a rate is taken
+    since the latest ones that are ``RATE_S`` old."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._last = self._before = self._counts()
+
+    def _counts(self) -> tuple[float, int, int, int]:
+        counters = self._backend.counters
+        counters.add_bytes()
+        sizes = counters.received_bytes, counters.sent_bytes
+        return self._backend.now(), counters.commands, *sizes
+
+    def note(self) -> None:
+        """Remember the present counts."""
+        counts = self._counts()
+        if counts[0] >= self._last[0] + RATE_S:
+            self._before, self._last = self._last, counts
+
+    def per_second(self) -> list[float]:
+        """Commands, bytes received, bytes sent."""
+        now, *counts = self._counts()
+        then, *earlier = self._last if now >= self._last[0] + RATE_S else self._before
+        self.note()
+        # Less than before after ``CONFIG RESETSTAT``.
+        passed_s = max(now - then, RATE_S)
+        return [max(0, new - old) / passed_s for new, old in zip(counts, earlier, strict=True)]
+
+
+def _command_stats(seconds: Histogram) -> str:
+    """Times are from a command's coming to its reply, and so include what it waited for."""
+    calls, microseconds = seconds.count, seconds.total * 1e6
+    each = microseconds / calls if calls else 0.0
+    return f"calls={calls},usec={microseconds:.0f},usec_per_call={each:.2f}"
+
+
+def _keyspace(groups: Sequence[GroupStatus]) -> dict[str, object]:
+    """The section ``Keyspace`` for some groups of which this node has a replica."""
+    entries, expiring = Counter[int](), Counter[int]()
+    for group in groups:
+        for database, number, expires in group.databases:
+            entries[database] += number
+            expiring[database] += expires
+    return {
+        f"db{database}": f"keys={entries[database]},expires={expiring[database]}"
+        for database in sorted(entries)
+    }
+
+
+@_command("time", 1, "loading stale fast")
+def time_(session: Session, args: list[bytes]) -> Plan:
+    service = session.backend.service
+    if service.cut_off():
+        raise RedisError("CLUSTERDOWN this node is cut off, and does not hear the cluster's time")
+    wall = service.wall()
+    seconds, rest = divmod(int(wall * 1_000_000), 1_000_000)
+    return array([bulk(b"%d" % seconds), bulk(b"%d" % rest)])
+
+
+def _replication(session: Session) -> dict[str, object]:
+    name, host, port = role(session)
+    if name == "master":
+        return {"role": name}
+    return {
+        "role": name,
+        "master_host": host,
+        "master_port": port,
+        "master_link_status": "down",
+    }
+
+
+@_command("role", 1, CONNECTION)
+def role_(session: Session, args: list[bytes]) -> Plan:
+    name, host, port = role(session)
+    if name == "master":
+        return array([bulk(b"master"), integer(0), EMPTY])
+    return encode([name, host, port, "connect", -1], session.resp3)
+
+
+@_command("lastsave", 1, "loading stale fast")
+def lastsave(session: Session, args: list[bytes]) -> Plan:
+    return integer(int(session.backend.service.wall()))
+
+
+@_command("shutdown", -1, f"admin {SERVER}")
+def shutdown(session: Session, args: list[bytes]) -> Plan:
+    raise RedisError("ERR stop the node's process instead (SIGTERM)")

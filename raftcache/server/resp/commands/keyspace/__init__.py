@@ -1,0 +1,9 @@
+"""Commands on keys of any type, and on keys of several groups.
+
+- ``keys``: existence, expiration, renaming and deletion.
+- ``scan``: ``SCAN``, ``KEYS`` and other commands on all keys.
+- ``dump``: ``DUMP`` and ``RESTORE``.
+- ``sort``: ``SORT`` with patterns.
+- ``blocking``: ``BLPOP`` and the other blocking commands.
+- ``cross_group``: pops and moves whose keys are in several groups.
+"""

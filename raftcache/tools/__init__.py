@@ -1,0 +1,9 @@
+"""Client-side administration tools, used by the command line, tests and benchmarks.
+
+- ``http_client``: sends HTTP requests to nodes.
+- ``ca``: a certificate authority.
+- ``formatting``: formats counts, lists and rebalancing progress.
+- ``backup``: creates, verifies and restores backups.
+- ``migrate``: copies data between Redis-compatible servers.
+- ``loadgen``: the load generator.
+"""

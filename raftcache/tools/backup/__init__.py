@@ -1,0 +1,10 @@
+"""Creation, verification and restoration of backups (docs/backups.md).
+
+- ``create``: freezes the groups of a cluster and writes their pages.
+- ``restore``: validates a backup against a cluster, then stores its pages.
+- ``file``: the file format.
+- ``storage``: local files, pipes and URLs.
+- ``nodes``: HTTP requests with failover between nodes.
+- ``progress``: the progress display.
+- ``errors``: ``BackupError``.
+"""

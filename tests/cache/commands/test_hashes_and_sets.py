@@ -1,0 +1,106 @@
+"""What a comparison with Valkey cannot show of hashes and sets: order, chance, limits."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftcache.cache import Machine
+from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
+from raftcache.cache.types.btree import Elements
+from raftcache.cache.types.member_map import PAGE_MEMBERS, page
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply
+
+
+def texts(server: Server, *words: bytes | str | int) -> list[bytes]:
+    return Reply.of(server.call(*words)).texts
+
+
+def encoding(server: Server, key: bytes = b"k") -> str:
+    return server.machine.cache.table.get(key).value.encoding()
+
+
+def names(count: int, start: int = 0) -> list[bytes]:
+    return [b"m%d" % number for number in range(start, start + count)]
+
+
+def test_a_small_set_keeps_the_order_of_arrival_behind_its_first_integers() -> None:
+    server = Server()
+    server.call("SADD", "k", 10, -2, 3)
+    assert (texts(server, "SMEMBERS", "k"), encoding(server)) == ([b"-2", b"3", b"10"], "intset")
+    server.call("SADD", "k", "z", 1, "a")
+    assert texts(server, "SMEMBERS", "k") == [b"-2", b"3", b"10", b"z", b"1", b"a"]
+
+
+@pytest.mark.parametrize(
+    ("fitting", "more", "small"),
+    [
+        (["SADD", "k", *range(512)], ["SADD", "k", 512], "intset"),
+        (["SADD", "k", *range(128)], ["SADD", "k", "a"], "intset"),
+        (["SADD", "k", *names(128)], ["SADD", "k", "a"], "listpack"),
+        (["SADD", "k", "a" * 64], ["SADD", "k", "a" * 65], "listpack"),
+        (["HSET", "k", *names(1024)], ["HSET", "k", "a", 1], "listpack"),
+        (["HSET", "k", "a", "v" * 64], ["HSET", "k", "a", "v" * 65], "listpack"),
+    ],
+)
+def test_the_encoding_changes_where_that_of_redis_does(fitting, more, small) -> None:
+    server = Server()
+    server.call(*fitting)
+    server.call(*fitting)
+    assert encoding(server) == small
+    server.call(*more)
+    assert encoding(server) == "hashtable"
+
+
+def test_an_iteration_goes_on_at_another_replica_whatever_is_written_meanwhile() -> None:
+    server, staying = Server(), names(600)
+    server.call("SADD", "k", *staying)
+    found, cursor, calls = [], b"", 0
+    while cursor != b"0":
+        cursor, *members = texts(server, "SSCAN", "k", cursor or 0, "COUNT", 100)
+        found += members
+        calls += 1
+        server.call("SREM", "k", *names(200, 1000 * calls - 200))
+        server.call("SADD", "k", *names(200, 1000 * calls + 800))
+        server = Server(Machine.restore(b"".join(server.machine.snapshot())))
+    assert calls > 5
+    assert len(set(found)) == len(found) and set(found) >= set(staying)
+
+
+def test_members_with_the_same_hash_are_on_the_same_page() -> None:
+    elements = Elements()
+    for key in (b"\0\0\0\1a", b"\0\0\0\1b", b"\0\0\0\2c"):
+        elements.put(key)
+    assert page(elements, 0, 1) == ([(b"a", b""), (b"b", b"")], 2)
+    assert page(elements, 2, 1) == ([(b"c", b"")], 0)
+    assert page(elements, 2**64 - 1, 1) == ([], 0)
+
+
+def test_a_page_is_bounded_whatever_count_says() -> None:
+    server = Server()
+    server.call("SADD", "k", *names(2 * PAGE_MEMBERS))
+    cursor, *members = texts(server, "SSCAN", "k", 0, "COUNT", 10**9)
+    assert cursor != b"0" and len(members) == PAGE_MEMBERS
+
+
+@pytest.mark.parametrize("asked", [["SRANDMEMBER", "k"], ["SRANDMEMBER", "k", 2], ["SPOP", "k", 3]])
+def test_every_member_is_drawn_about_as_often(asked: list[str | int]) -> None:
+    server, drawn = Server(), Counter[bytes]()
+    for _ in range(400):
+        server.call("SADD", "k", *names(5))
+        drawn.update(texts(server, *asked))
+    assert len(drawn) == 5 and max(drawn.values()) < 1.5 * min(drawn.values())
+
+
+def test_a_command_that_goes_through_too_many_members_changes_nothing() -> None:
+    server, half = Server(), MAX_COMMAND_ELEMENTS // 2 + 1
+    server.call("SADD", "a", *names(half))
+    server.call("SADD", "small", "m1", "other")
+    server.call("SADD", "to", "old")
+    assert b"max_command_elements" in server.call("SUNIONSTORE", "to", "a", "a")
+    assert texts(server, "SMEMBERS", "to") == [b"old"]
+    # These go through the small one only.
+    assert texts(server, "SINTER", "a", "a", "small") == [b"m1"]
+    assert texts(server, "SDIFF", "small", "a", "a") == [b"other"]

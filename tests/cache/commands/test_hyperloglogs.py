@@ -1,0 +1,69 @@
+"""HyperLogLogs: the same bytes and counts as Valkey's at every size, and strings that are none."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache.cache.ops import Get, Set
+from raftcache.cache.types import hyperloglog
+from tests.support.cache.commands import Server
+from tests.support.valkey import Reply, running
+
+
+def test_bytes_and_counts_are_those_of_valkey_from_sparse_to_dense() -> None:
+    server, forms, added = Server(), set(), 0
+    with running() as valkey:
+        for count in (0, 1, 9, 90, 900, *[100] * 9, 8000, 8000):
+            elements = [b"element %d" % number for number in range(added, added + count)][::-1]
+            added += count
+            for words in (
+                ("PFADD", "all", *elements[:5000]),
+                ("PFADD", "other", *elements[::2]),
+                ("PFMERGE", "merged", "all", "other"),
+                ("GETRANGE", "all", 0, -1),
+                ("GETRANGE", "merged", 0, 7),
+                ("GETRANGE", "merged", 16, -1),
+                ("PFCOUNT", "all", "other"),
+                ("PFCOUNT", "merged"),
+            ):
+                assert Reply.of(server.call(*words)) == valkey.ask(*words), (added, words[:4])
+            forms.add(server.call("GETRANGE", "all", 4, 4))
+    assert len(forms) == 2
+
+
+def test_an_addition_keeps_the_expiry() -> None:
+    server = Server()
+    server.apply(Set(b"h", hyperloglog.EMPTY, 5000))
+    assert server.call("PFADD", "h", "a") == b":1\r\n"
+    assert server.call("PFMERGE", "h", "none") == b"+OK\r\n"
+    assert server.apply(Get(b"h")).ttl_ms == 5000
+
+
+HEADER = hyperloglog.EMPTY[:16]
+
+
+@pytest.mark.parametrize(
+    ("value", "code"),
+    [
+        (b"", b"WRONGTYPE"),
+        (b"HYLL\0" + bytes(100), b"WRONGTYPE"),
+        (b"HYLL\2" + hyperloglog.EMPTY[5:], b"WRONGTYPE"),
+        (HEADER, b"INVALIDOBJ"),
+        (HEADER + b"\x7f", b"INVALIDOBJ"),
+        (HEADER + b"\x7f\xfe", b"INVALIDOBJ"),
+        (HEADER + b"\x7f\xff" * 2, b"INVALIDOBJ"),
+        (HEADER + b"\x7f\xff" * 200_000, b"INVALIDOBJ"),  # runs that overflow an int of C
+    ],
+    ids=range(8),
+)
+def test_a_damaged_value_is_refused(value: bytes, code: bytes) -> None:
+    server = Server()
+    server.apply(Set(b"h", value))
+    for words in (("PFADD", "h", "a"), ("PFCOUNT", "h"), ("PFMERGE", "to", "h")):
+        assert server.call(*words).startswith(b"-" + code)
+
+
+def test_registers_that_no_hash_gives_are_counted() -> None:
+    server = Server()
+    server.apply(Set(b"h", b"HYLL\0" + bytes(11) + b"\xff" * 12288))
+    assert server.call("PFCOUNT", "h") == b":%d\r\n" % (2**63 - 1)

@@ -1,0 +1,141 @@
+"""What the machine does with values of any type: snapshots, the budget, long replies."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache.cache import Machine, Restoring
+from raftcache.cache.commands import NAMED, operation_for
+from raftcache.cache.engine.snapshot import PIECE_BYTES
+from raftcache.cache.keyspace.table import BEST, Table
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Call,
+    Configure,
+    Decide,
+    Delete,
+    Expire,
+    Export,
+    Get,
+    Import,
+    Incr,
+    Once,
+    Prepare,
+    Set,
+    Status,
+)
+from raftcache.cache.types.collection import type_name
+from raftcache.runtime.cluster_version import LEVEL
+from tests.support.cache.commands import Server
+from tests.support.cache.data_types import ADD, each_type
+from tests.support.cache.strategies import image
+
+
+def op(line: str) -> Call:
+    name, *words = line.encode().split()
+    return operation_for(NAMED[name.decode().lower()], words)
+
+
+def started(budget: int = 0, table: type[Table] = BEST) -> Server:
+    server = Server(Machine(table_type=table))
+    server.apply(Configure(budget, "lru", 10_000, 10, level=LEVEL))
+    return server
+
+
+def fill(server: Server, kind: str, count: int, start: int = 0) -> None:
+    for number in range(start, start + count):
+        assert server.call(*ADD[kind].format(f"member{number}").split())[:1] != b"-"
+
+
+@each_type
+def test_a_snapshot_is_of_its_moment_and_the_same_for_both_tables(kind: str) -> None:
+    servers = started(), started(table=Table)
+    for server in servers:
+        fill(server, kind, 1100)
+    before, pieces = image(servers[1].machine), servers[0].machine.snapshot()
+    fill(servers[0], kind, 50, start=2000)
+    assert b"".join(pieces) == before != image(servers[0].machine)
+    restoring = Restoring(Table)
+    for at in range(0, len(before), 1000):
+        restoring.add(before[at : at + 1000])
+    restored = Server(restoring.finish())
+    fill(restored, kind, 50, start=2000)
+    assert image(restored.machine) == image(servers[0].machine)
+
+
+def test_a_large_collection_is_in_small_frames() -> None:
+    server = started()
+    for _ in range(4):
+        server.call("RPUSH", "k", *[bytes(500)] * 1000)
+    assert max(map(len, server.machine.snapshot())) < PIECE_BYTES
+
+
+@each_type
+def test_a_vote_keeps_its_collections_through_a_snapshot(kind: str) -> None:
+    server = started()
+    fill(server, kind, 3)
+    part = Atomic((op(ADD[kind].format("new")),))  # type: ignore[arg-type]
+    assert server.apply(Prepare(b"txn", ((0, 5000),), 5000, part)).status is Status.OK
+    restored = Server(Machine.restore(image(server.machine)))
+    for each in (server, restored):
+        each.apply(Decide(b"txn", 5000, True))
+        assert len(each.machine.cache.table.get(b"k").value) == 4  # type: ignore[union-attr]
+    assert image(restored.machine) == image(server.machine)
+
+
+@each_type
+def test_operations_on_strings_leave_other_types_alone(kind: str) -> None:
+    server = started()
+    fill(server, kind, 2)
+    before = server.apply(Export(b"k"))
+    for refused in (Incr(b"k"), Append(b"k", b"x", 9), Set(b"k", b"", get=True), Get(b"k")):
+        assert server.apply(refused).status is Status.WRONG_TYPE
+    assert server.apply(Delete(b"k", get=True)).status is Status.WRONG_TYPE
+    assert server.apply(Export(b"k")) == before and type_name(before.flags) == kind
+    assert server.apply(Import(b"copy", before.value or b"")).status is Status.CREATED
+    assert server.apply(Export(b"copy")).value == before.value
+    assert server.apply(Import(b"k", b"\x91\x94\x63\x00\x90\x90")).status is Status.INVALID
+
+
+@each_type
+def test_elements_count_in_the_budget_and_queues_are_not_evicted(kind: str) -> None:
+    server = started(budget=4000)
+    table = server.machine.cache.table
+    fill(server, kind, 20)
+    for number in range(60):
+        server.apply(Set(b"%d" % number, bytes(20)))
+        assert table.used <= 4000
+    assert (b"k" in table) == (kind in ("list", "stream"))
+    results = [server.apply(op(ADD[kind].format(f"more{number}"))) for number in range(400)]
+    assert results[-1].status is Status.TOO_LARGE and len(table) == 1 and table.used <= 4000
+    server.apply(Expire(b"k", 60_000))
+    assert server.apply(Set(b"large", bytes(3000))).status is Status.CREATED and b"k" not in table
+
+
+def test_a_write_that_only_queues_could_make_room_for_is_refused() -> None:
+    server = started(budget=4000)
+    server.call("RPUSH", "a", bytes(3000))
+    for write in (Set(b"b", bytes(1000)), op("RPUSH b " + "x" * 1000)):
+        assert server.apply(write).status is Status.OUT_OF_MEMORY  # type: ignore[arg-type]
+    assert len(server.call("LPOP", "a")) > 3000
+
+
+def test_a_long_reply_is_of_its_moment_unless_it_has_to_be_kept() -> None:
+    server = started()
+    for _ in range(7):
+        server.call("RPUSH", "k", *range(10_000))
+    both = Atomic((op("LRANGE k 0 -1"), op("LTRIM k 0 0")), True)  # type: ignore[arg-type]
+    refused = server.apply(Once(b"session", 1, Atomic(both.ops[:1], True))).parts[0]
+    assert b"max_command_elements" in (refused.value or b"")
+    read = server.apply(both).parts[0].value or b""
+    assert read.startswith(b"*70000\r\n") and read.count(b"$") == 70_000
+    assert server.call("LLEN", "k") == b":1\r\n"
+
+
+@pytest.mark.parametrize("line", ["LINDEX k 0", "LMOVE k k LEFT RIGHT"])
+def test_a_transaction_copies_only_so_much_for_its_replies(line: str) -> None:
+    server = started()
+    server.call("RPUSH", "k", bytes(2**22))
+    parts = server.apply(Atomic((op(line),) * 20, True)).parts  # type: ignore[arg-type]
+    assert [part.status is Status.OK for part in parts] == [True] * 8 + [False] * 12

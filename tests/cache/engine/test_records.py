@@ -1,0 +1,136 @@
+"""``records``: values of any size become pages, and ``Restore`` makes the same values of these."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftcache.cache.engine import records
+from raftcache.cache.engine.records import (
+    HashRecord,
+    ListRecord,
+    SortedSetRecord,
+    StreamConsumer,
+    StreamEntry,
+    StreamHeader,
+    StreamPending,
+    StreamRecord,
+    StringRecord,
+    decode_page,
+    encode_page,
+    pages,
+)
+from raftcache.cache.ops import Configure, Delete, Get, Restore, Status
+from tests.support.cache.commands import Server
+from tests.support.cache.records import contents, filled, pages_of
+
+ID = bytes(15) + b"\1"
+
+
+def store(server: Server, given: Iterable[bytes], evict: bool = False) -> list[tuple[Status, int]]:
+    results = [server.apply(Restore(b"", page, evict)) for page in given]
+    return [(result.status, result.number) for result in results]
+
+
+@pytest.mark.parametrize("count", [3, 1500])
+def test_all_types_come_back_as_they_were(count: int) -> None:
+    source, target = filled(count), Server()
+    assert len(contents(source)) == 9
+    assert {*store(target, pages_of(source))} == {(Status.OK, 0)}
+    assert contents(target) == contents(source)
+    assert target.machine.cache.table.used == source.machine.cache.table.used
+
+
+def test_a_page_that_comes_twice_changes_nothing() -> None:
+    source, target = filled(1500), Server()
+    assert {*store(target, [x for page in pages_of(source) for x in (page, page)])} == {(0, 0)}
+    assert contents(target) == contents(source)
+
+
+def test_no_page_is_longer_than_its_limits_unless_it_has_one_row() -> None:
+    server = Server()
+    server.call("RPUSH", "list", *[bytes(200_000)] * 5, bytes(600_000), *range(3000))
+    counts = [(len(page), len(decode_page(page)[0].rows)) for page in pages_of(server)]
+    assert [count for _, count in counts] == [2, 2, 1, 1, 1024, 1024, 952]
+    assert all(size <= records.PAGE_BYTES or count == 1 for size, count in counts)
+    assert [*pages([None] * 3000)] == [encode_page([])] * 2
+
+
+def test_what_has_expired_meanwhile_does_not_come_back() -> None:
+    source, target = filled(3), Server()
+    target.time_ms = 10_000
+    store(target, pages_of(source))
+    assert target.call("HKEYS", "hash") == b"*1\r\n$2\r\nf2\r\n"
+    assert target.apply(Get(b"string")).ttl_ms == 40_000
+    late = Server()
+    late.time_ms = 50_000
+    store(late, pages_of(source))
+    assert b"string" not in contents(late)
+
+
+def test_a_hash_whose_first_fields_have_all_expired_keeps_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(records, "PAGE_ROWS", 1)
+    source, target = Server(), Server()
+    source.call("HSET", "hash", "a", 1, "b", 2, "c", 3, "d", 4)
+    source.call("HPEXPIRE", "hash", 10, "FIELDS", 2, "a", "b")
+    target.time_ms += 10
+    assert {*store(target, pages_of(source))} == {(Status.OK, 0)}
+    assert target.call("HKEYS", "hash") == b"*2\r\n$1\r\nc\r\n$1\r\nd\r\n"
+
+
+@pytest.mark.parametrize("key", [b"list", b"set", b"hash", b"zset", b"stream"])
+def test_the_rest_of_a_key_that_has_gone_is_left_out_and_counted(key: bytes) -> None:
+    value, target = contents(filled(1100))[key][0], Server()
+    first, *others = pages([(key, value, 0, 0)])
+    store(target, [first])
+    target.apply(Delete(key))
+    assert {*store(target, others)} == {(Status.OK, 1)}
+    assert not contents(target)
+
+
+def test_nothing_is_evicted_unless_that_is_allowed() -> None:
+    server = Server()
+    server.apply(Configure(1000, "lru", 0, 0))
+    old, new = ([encode_page([StringRecord(key, 0, bytes(600))])] for key in (b"old", b"new"))
+    assert store(server, old * 2 + new) == [(0, 0), (0, 0), (Status.OUT_OF_MEMORY, 0)]
+    assert [*contents(server)] == [b"old"]
+    assert store(server, new, evict=True) == [(Status.OK, 0)]
+    assert [*contents(server)] == [b"new"]
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        SortedSetRecord(b"k", 0, 0, 0, [(b"m", float("nan"))]),
+        HashRecord(b"k", 0, 0, 0, [(b"f", b"v", -1)]),
+        ListRecord(b"k", 0, 0, 0, [b""] * records.MAX_ROWS),
+        StreamRecord(b"k", 0, 0, 0, [StreamEntry(ID, [b"f", b"v"])]),
+        StreamRecord(b"k", 0, 0, 0, [StreamHeader(ID, ID, 1), StreamEntry(ID, [b"f", b"v", b"f"])]),
+        StreamRecord(b"k", 0, 0, 0, [StreamHeader(bytes(16), ID, 1), StreamEntry(ID, [b"", b""])]),
+        StreamRecord(b"k", 0, 0, 0, [StreamHeader(ID, ID, 1), StreamConsumer(b"g", b"c", 0, 0)]),
+        StreamRecord(b"k", 0, 0, 0, [StreamHeader(ID, ID, 1), StreamPending(b"g", b"c", ID, 0, 0)]),
+    ],
+)
+def test_a_page_with_rows_that_no_value_has_changes_nothing(record: records.Record) -> None:
+    server = Server()
+    page = encode_page([StringRecord(b"fine", 0, b""), record])
+    assert store(server, [page]) == [(Status.INVALID, 0)]
+    assert not contents(server)
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.lists(st.tuples(st.integers(0, 999), st.integers(0, 255)), min_size=1, max_size=3))
+def test_a_damaged_page_is_refused_or_makes_values_that_can_be_read(
+    damage: list[tuple[int, int]],
+) -> None:
+    (page,), server = map(bytearray, pages_of(filled(3))), Server()
+    for place, byte in damage:
+        page[place % len(page)] = byte
+    store(server, [bytes(page)])
+    pages_of(server)
+    server.call("XINFO", "STREAM", "stream", "FULL")

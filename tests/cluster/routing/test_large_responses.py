@@ -1,0 +1,123 @@
+"""Answers that are larger than one message, or than one answer may be."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftcache.cache.command_batch import weight_of
+from raftcache.cache.ops import Append, Atomic, Get, Result, Set, Status
+from raftcache.cache.result_size import trimmed
+from raftcache.cluster.routing.forwarder import PART_BYTES
+from tests.support.cluster.stage import Stage
+
+VALUES = st.one_of(st.none(), st.integers(0, 30).map(bytes))
+PLAIN = st.builds(Result, st.just(Status.OK), st.integers(1, 9), VALUES)
+COMPOUND = st.builds(lambda parts: Result(Status.OK, parts=tuple(parts)), st.lists(PLAIN))
+
+
+@given(st.lists(st.one_of(PLAIN, COMPOUND)), st.integers(1, 60))
+def test_what_is_told_keeps_to_the_limit_and_to_the_order(
+    results: list[Result], limit: int
+) -> None:
+    told = trimmed(results, limit)
+    assert weight_of(told) <= max(limit, 30)
+    flat = [part for result in results for part in (result.parts or (result,))]
+    found = [part for result in told for part in (result.parts or (result,))]
+    assert len(told) == len(results)
+    assert len(found) == len(flat)
+    for before, after in zip(flat, found, strict=True):
+        assert after == before or (after.status is Status.ANSWER_TOO_LARGE and before.value)
+    if weight_of(results) <= limit:
+        assert told == results
+
+
+VALUE = bytes(1024 * 1024)
+
+
+def filled() -> tuple[Stage, str, list[bytes]]:
+    """Five nodes, one that has nothing of a group, and that group's keys with large values."""
+    stage = Stage(size=5, groups=5, replication=3, durable=False)
+    name = stage.cluster.names[0]
+    group = next(g for g in range(5) if g not in stage.node(name).replicas)
+    keys = [stage.key_of(group, number) for number in range(6)]
+    for key in keys:
+        assert stage.write(Set(key, VALUE), stage.leader(group)).status is Status.CREATED
+    return stage, name, keys
+
+
+def test_a_node_without_a_group_reads_any_number_of_large_values_from_it() -> None:
+    """One message has at most ``max_frame`` bytes: who sends a longer one cuts off a node."""
+    stage, name, keys = filled()
+    count = 12 * PART_BYTES // len(VALUE)
+    node = stage.node(name)
+    connected = node.peers.incarnation_of("n2")
+    some = node.batch([Get(key) for key in keys * (count // len(keys))], node.now() + 5.0)
+    one = node.read(keys[0], node.now() + 5.0)
+    assert {result.value for result in stage.result(some)} == {VALUE}
+    assert stage.result(one).value == VALUE
+    assert node.peers.incarnation_of("n2") == connected
+
+
+def test_a_leader_that_is_lost_in_the_middle_of_its_answer_is_replaced() -> None:
+    stage, name, keys = filled()
+    node, group = stage.node(name), stage.slots.group_of(keys[0])
+    asked = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    leader = stage.leader(group)
+    stage.wait(0.02)
+    assert not asked.done()
+    stage.cluster.crash(leader, power=False)
+    assert {result.value for result in stage.result(asked)} == {VALUE}
+
+
+def test_of_writes_as_much_is_told_as_one_answer_has() -> None:
+    """They cannot be asked again for the rest."""
+    stage, name, keys = filled()
+    write = Atomic(tuple(Get(keys[0]) for _ in range(50)), independent=True)
+    result = stage.write(write, name)
+    limit = stage.node(name).router.limits.max_answer_bytes
+    told = [part.value for part in result.parts if part.status is Status.OK]
+    assert told == [VALUE] * (limit // len(VALUE))
+    left = result.parts[len(told) :]
+    assert {part.status for part in left} == {Status.ANSWER_TOO_LARGE}
+    edits = [Append(key, b"x", 2 * PART_BYTES) for key in keys]
+    node = stage.node(name)
+    both = stage.result(node.batch([*edits, *map(Get, keys)], node.now() + 5.0))
+    assert [each.number for each in both[:6]] == [len(VALUE) + 1] * 6
+    assert [each.value for each in both[6:]] == [VALUE + b"x"] * 6
+
+
+def test_an_answer_in_parts_is_of_one_moment() -> None:
+    """What a request reads of one group is: half of an atomic write is never seen."""
+    stage, name, keys = filled()
+    node, writer = stage.node(name), stage.node(stage.leader(stage.slots.group_of(keys[0])))
+    asked = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    written = [
+        writer.write(Atomic(tuple(Set(key, value * len(VALUE)) for key in keys)), node.now() + 5.0)
+        for value in (b"a", b"b", b"c", b"d")
+    ]
+    assert len({result.value for result in stage.result(asked)}) == 1
+    assert all(stage.result(each).status is Status.OK for each in written)
+    again = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    assert {result.value for result in stage.result(again)} == {b"d" * len(VALUE)}
+
+
+@pytest.mark.parametrize("groups", [1, 2])
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_request_that_no_message_can_carry_is_refused_and_cuts_nobody_off(
+    groups: int, leads: bool
+) -> None:
+    """In the log it would have deposed each leader, which could replicate nothing any more."""
+    stage = Stage(groups=2, durable=False, max_frame=33 * 1024 * 1024)
+    leader = stage.leader(0)
+    name = leader if leads else stage.followers(0)[0]
+    node = stage.node(name)
+    incarnations = [node.peers.incarnation_of(other) for other in stage.cluster.names]
+    value = bytes(8 * 1024 * 1024)
+    ops = [Set(stage.key_of(number % groups, number), value) for number in range(5 * groups)]
+    results = stage.result(node.batch(ops, node.now() + 5.0, atomic=True))
+    assert results[0].status is Status.TOO_LARGE
+    assert stage.set(stage.key_of(0), b"v", name).status is Status.CREATED
+    assert stage.leader(0) == leader
+    assert [node.peers.incarnation_of(other) for other in stage.cluster.names] == incarnations

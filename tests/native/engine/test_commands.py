@@ -1,0 +1,218 @@
+"""The commands on collections that C knows do what their functions in Python do."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftcache.cache import Machine, Restoring
+from raftcache.cache.command_batch import CommandBatch, decode_commands, encode_entry
+from raftcache.cache.commands import NAMED, NUMBERED, operation_for
+from raftcache.cache.commands.replies import with_replies
+from raftcache.cache.keyspace.eviction import RULES
+from raftcache.cache.keyspace.table import Table
+from raftcache.cache.ops import Call, Configure, Delete, Expire, Op, Query, Result, Set
+from raftcache.cache.types.btree import PythonElements
+from raftcache.cache.types.collection import pack
+from raftcache.native import core
+from tests.support.native.memory import blocks
+
+EPOCH_MS = 1_800_000_000_000
+USUAL = {
+    "hset": "f v",
+    "hget": "f",
+    "hdel": "f",
+    "lpush": "a b",
+    "rpush": "a",
+    "lpop": "",
+    "rpop": "",
+    "sadd": "a",
+    "srem": "a",
+    "zadd": "-1.5 a",
+    "zrem": "a",
+    "xadd": "MAXLEN ~ 1000 * f v",
+}
+"""The commands that C knows, each with arguments of a usual form."""
+SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
+IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (EPOCH_MS + 9_000, 2**64 - 3)]
+TRIMS = [b""] * 6 + [b"MAXLEN 3", b"maxlen ~ 2", b"MAXLEN ~ 0", b"MAXLEN = 90", b"MAXLEN -1"]
+
+
+def call(name: str, key: bytes, *words: bytes, resp3: bool = True) -> Op:
+    return operation_for(NAMED[name], (key, *words), 0, resp3)
+
+
+class Draws:
+    """Random operations. Members are few or many, short or long, numbers or not, so that
+    collections pass the limits of their small forms."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = random = Random(seed)
+        self._members = random.choice((5, 200, 2000))
+        self._most = random.choice((1, 3, 140))
+        self._words, self._long = random.choice((0, 0.001, 0.5)), random.choice((0, 0.001, 0.1))
+
+    def member(self) -> bytes:
+        random = self.random
+        if random.random() < self._long:
+            return random.choice((b"", b"x" * 64, b"x" * 65, b"y" * 5000))
+        number = random.randrange(self._members) - 3
+        if random.random() < self._words:
+            return random.choice((b"m%d", b"0%d")) % number
+        return b"%d" % (number if number else -(2**63))
+
+    def words(self, name: str) -> list[bytes]:
+        random = self.random
+        count = random.randint(1, self._most)
+        if name == "zadd":
+            scores = SCORES.split()[: random.choice((10, 10, 10, None))]
+            return [x for _ in range(count) for x in (random.choice(scores), self.member())]
+        if name == "xadd":
+            return [*random.choice(TRIMS).split(), random.choice(IDS), b"f", self.member()]
+        count = {"hset": 2 * count, "hget": 1, "lpop": 0, "rpop": 0}.get(name, count)
+        return [self.member() for _ in range(count + (random.random() < 0.03))]
+
+    def key(self, family: str) -> bytes:
+        family = family if self.random.random() < 0.97 else self.random.choice("hlszx")
+        return family.encode() + self.random.choice((b"", b"", b"", b"1", b"2"))
+
+    def operation(self) -> Op:
+        random = self.random
+        if random.random() < 0.04:
+            key, ttl_ms = self.key(random.choice("hlszx")), random.choice((0, 3, 50, 100_000))
+            expiry = call("hpexpire", key, b"%d" % ttl_ms, b"FIELDS", b"1", self.member())
+            others = Delete(key), Set(key, b"v", 5), Set(b"%d" % random.randrange(50), bytes(200))
+            return random.choice((Expire(key, ttl_ms), Expire(key, ttl_ms), expiry, *others))
+        name = random.choice([*USUAL, "hset", "sadd", "zadd", "xadd"])
+        key = self.key(name[0].replace("r", "l"))
+        return call(name, key, *self.words(name), resp3=random.random() < 0.5)
+
+
+def apply(machine: Machine, now_ms: int, *ops: Op, leads: bool = True) -> list[Result]:
+    batches = [CommandBatch(ops)]
+    entry = encode_entry(now_ms, (), batches, EPOCH_MS)
+    results = machine.apply_payload(entry, batches if leads else None)
+    return [*results[0]] if leads else []
+
+
+def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bool]:
+    results, due = machine.query(decode_commands(CommandBatch(ops).encode()), now_ms)
+    return [with_replies(result, ()) for result in results], due
+
+
+def compare(seed: int, entries: int) -> None:
+    """A leader and a follower in C, and a leader in Python."""
+    draws = Draws(seed)
+    random, now_ms = draws.random, 1
+    native, follower, plain = machines = Machine(), Machine(), Machine(table_type=Table)
+    held: list[tuple[Any, bytes]] = []
+    snapshots: list[tuple[Iterator[bytes], bytes]] = []
+    for number in range(entries):
+        ops = [draws.operation() for _ in range(random.randint(1, 12))]
+        if number % 100 == 0:
+            budget, keep = random.choice((0, 0, 6_000, 60_000)), random.choice(((), (b"h",)))
+            ops.append(Configure(budget, random.choice([*RULES]), 1000, 10, keep=keep))
+        now_ms += random.choice((0, 0, 1, 20))
+        assert apply(native, now_ms, *ops) == apply(plain, now_ms, *ops), (seed, number)
+        apply(follower, now_ms, *ops, leads=False)
+        reads = [op for op in ops if type(op) is Query]
+        assert read(native, now_ms + 5, reads) == read(plain, now_ms + 5, reads)
+        assert native.stats == plain.stats, (seed, number)
+        if number % 10 == 0 and (
+            entry := native.cache.table.get(draws.key("hlszx"[number % 7 % 5]))
+        ):
+            if type(entry.value) is not bytes:
+                held.append((entry.value, pack(entry.value)))
+            del entry
+        if number % 40 == 20:
+            snapshots.append((native.snapshot(), b"".join(plain.snapshot())))
+        elif number % 40 == 25:
+            pieces, then = snapshots.pop()
+            assert b"".join(pieces) == then, (seed, number)
+    assert all(pack(value) == then for value, then in held)
+    assert len({b"".join(machine.snapshot()) for machine in machines}) == 1, seed
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_results_and_snapshots_are_the_same(seed: int) -> None:
+    compare(seed, 120)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16, 216))
+def test_results_and_snapshots_are_the_same_exhaustive(seed: int) -> None:
+    compare(seed, 400)
+
+
+@pytest.mark.parametrize(("count", "size"), [(250, 1), (250, 100), (9, 5000), (10_150, 1)])
+def test_a_stream_is_trimmed_in_the_same_steps(count: int, size: int) -> None:
+    native = Machine()
+    apply(native, 1, *[call("xadd", b"x", b"*", b"f", bytes(size))] * count)
+    restoring = Restoring(Table)
+    restoring.add(b"".join(native.snapshot()))
+    ops = call("xadd", b"x", *b"MAXLEN ~ 5 * f v".split()), call("xlen", b"x")
+    results = apply(native, 1, *ops)
+    assert results == apply(restoring.finish(), 1, *ops)
+    assert int((results[1].value or b"")[1:]) < count
+
+
+def test_python_is_not_asked_for_the_usual_forms(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Except for the first queue, from which on the cache keeps some entries."""
+    machine, asked = Machine(), Counter[str]()
+    apply(machine, 1, call("lpush", b"first", b"a"))
+    for number, known in NUMBERED.items():
+        counting = known._replace(function=lambda _, args, *more: asked.update([args.name]))
+        monkeypatch.setitem(NUMBERED, number, counting)
+    ops = [
+        call(name, name[0].replace("r", "l").encode(), *words.encode().split())
+        for name, words in USUAL.items()
+    ]
+    apply(machine, 1, *ops, call("hlen", b"h"))
+    read(machine, 1, [op for op in ops if isinstance(op, Call) and type(op) is Query])
+    assert asked == {"hlen": 1}
+    assert {*USUAL} == {
+        name for name in core.REDIS_COMMANDS if name in NAMED and NAMED[name].takes_elements
+    }
+
+
+def test_a_value_is_changed_in_place_only_if_nobody_can_tell() -> None:
+    machine = Machine()
+
+    def value() -> Any:
+        entry = machine.cache.table.get(b"h")
+        assert entry is not None
+        return entry.value
+
+    def is_replaced_by_a_write() -> bool:
+        before = id(value())
+        apply(machine, 1, call("hset", b"h", b"%d" % len(value()), b"v"))
+        return id(value()) != before
+
+    apply(machine, 1, call("hset", b"h", b"f", b"v"))
+    assert not is_replaced_by_a_write()
+    for holder in value, lambda: value().small, machine.snapshot:
+        held = holder()
+        assert is_replaced_by_a_write()
+        del held
+
+
+def test_the_table_in_python_has_its_elements_in_python() -> None:
+    machine, restoring = Machine(table_type=Table), Restoring(Table)
+    apply(machine, 1, call("rpush", b"l", b"a"))
+    restoring.add(b"".join(machine.snapshot()))
+    for each in machine, restoring.finish():
+        entry = each.cache.table.get(b"l")
+        assert entry is not None and type(entry.value.items) is PythonElements
+
+
+def test_all_memory_is_given_back() -> None:
+    machine, draws = Machine(), Draws(1)
+    before = blocks()
+    apply(machine, 1, *(draws.operation() for _ in range(300)))
+    assert blocks() > before
+    del machine
+    assert blocks() <= before

@@ -1,0 +1,53 @@
+"""Changes of parts of values, in C and in Python."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftcache.cache import Machine
+from raftcache.cache.keyspace.table import BEST, Table
+from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set, SetRange
+from tests.support.cache.long_values import bit, do
+from tests.support.cache.strategies import image
+from tests.support.native.settings import EXAMPLES
+
+long_edits = st.one_of(
+    st.builds(Set, st.just(b"a"), st.integers(4000, 4200).map(bytes), st.integers(0, 9)),
+    st.builds(Set, st.just(b"b"), st.integers(0, 5000).map(bytes)),
+    st.builds(Append, st.sampled_from([b"a", b"b"]), st.binary(max_size=200), st.just(9000)),
+    st.builds(
+        SetRange, st.sampled_from([b"a", b"b"]), st.integers(0, 9000), st.binary(), st.just(9000)
+    ),
+    st.builds(bit, st.sampled_from([b"a", b"b"]), st.integers(0, 40_000), st.integers(0, 1)),
+    st.builds(Get, st.sampled_from([b"a", b"b"])),
+)
+
+
+@settings(deadline=None, max_examples=EXAMPLES)
+@given(
+    st.sampled_from(["lru", "lfu", "s3fifo", "volatile-ttl", "noeviction"]),
+    st.sampled_from([0, 9_000, 14_000]),
+    st.lists(st.one_of(long_edits, st.lists(long_edits, max_size=3)), max_size=20),
+    st.integers(0, 20),
+)
+def test_both_tables_agree_on_edits_of_any_length_while_a_snapshot_is_taken(
+    policy: str, budget: int, edits: list[Any], moment: int
+) -> None:
+    machines = [Machine(table_type=each) for each in (Table, BEST)]
+    images, snapshots, kept = [], [], []
+    for machine in machines:
+        do(machine, Configure(budget, policy, 1000, 10))
+    for number, edit in enumerate(edits):
+        if number == moment:
+            images = [image(machine) for machine in machines]
+            snapshots = [machine.snapshot() for machine in machines]
+        op = Atomic(tuple(edit), independent=True) if isinstance(edit, list) else edit
+        first, second = (machine.apply(LogCommand(number, (), (op,))) for machine in machines)
+        assert first == second
+        assert image(machines[0]) == image(machines[1])
+        kept += [(each.value, bytearray(each.value or b"")) for each in first]
+    assert all((value or b"") == copy for value, copy in kept)
+    assert [b"".join(each) for each in snapshots] == images

@@ -1,0 +1,174 @@
+"""A cluster changes to a release with the next level, one node after the other."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import redis
+
+import raftcache
+from raftcache.runtime.cluster_version import LEVEL, RELEASES
+from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready
+from tests.support.processes.cluster import Writer, missing
+from tests.support.waiting import until
+
+OLD, NEW = raftcache.__version__, "99.1.0"
+REPORTS_S = 1.0
+"""Several times as long as the controller takes to raise the level when it may."""
+NEW_COMMAND = f"""
+from raftcache.cache.commands import Changed, command
+
+
+@command("string", "reverse", 2, "write", number=1_000_000, level={LEVEL + 1})
+def reverse(value, args):
+    return Changed(len(value), value[::-1])
+"""
+"""A write command that replicas with the old release could not apply."""
+SCRIPT = "return redis.call('REVERSE', KEYS[1])"
+
+
+def next_release(directory: Path) -> Path:
+    """Copy the package into ``directory``, as a release with one more level and a new command."""
+    package = directory / "raftcache"
+    shutil.copytree(Path(raftcache.__file__).parent, package)
+    for file, old, new in (
+        ("__init__.py", f'"{OLD}"', f'"{NEW}"'),
+        (
+            "runtime/cluster_version.py",
+            "RELEASES: Final = {",
+            f'RELEASES: Final = {{{LEVEL + 1}: "99.1", ',
+        ),
+    ):
+        text = (package / file).read_text()
+        assert text.count(old) == 1
+        (package / file).write_text(text.replace(old, new))
+    (package / "cache" / "commands" / "next_release.py").write_text(NEW_COMMAND)
+    return directory
+
+
+class Operator:
+    """Stops and starts the nodes of a cluster that begins with the old release."""
+
+    def __init__(self, directory: Path, http: aiohttp.ClientSession) -> None:
+        self._paths = {OLD: Path(raftcache.__file__).parents[1], NEW: next_release(directory)}
+        self._environment = {"PYTHONPATH": str(self._paths[OLD]), "PYTHONSAFEPATH": "1"}
+        self._http = http
+        self.data = directory / "data"
+        self.cluster = Cluster(
+            Plan(nodes=3, groups=3, port=0, directory=self.data, environment=self._environment)
+        )
+        self.written: dict[str, str] = {}
+
+    def stop(self, position: int) -> None:
+        process = self.cluster.nodes[position].process
+        process.terminate()
+        assert process.wait(60) == 0
+
+    def launch(self, position: int, release: str) -> None:
+        self._environment["PYTHONPATH"] = str(self._paths[release])
+        self.cluster.restart(position)
+
+    def start(self, position: int, release: str) -> None:
+        self.launch(position, release)
+        node = self.cluster.nodes[position]
+        until(lambda: node.ended or is_ready(node.url), f"{node.id} is ready")
+        assert node.ended is None, node.log.read_text()
+        assert self.status(position)["version"] == release
+
+    def status(self, position: int) -> Any:
+        return cluster_status(self.cluster.urls[position])
+
+    def execute(self, position: int, *arguments: str) -> Any:
+        """Send a Redis command to a node and return the reply."""
+        with redis.Redis.from_url(f"redis://{self.cluster.resp[position]}") as client:
+            return client.execute_command(*arguments)
+
+    @contextlib.asynccontextmanager
+    async def writing(self, *positions: int) -> AsyncIterator[None]:
+        """Clients write at these nodes meanwhile, and get no error."""
+        writers = [
+            Writer(self._http, [self.cluster.urls[each]], f"{len(self.written)}-{each}")
+            for each in positions
+        ]
+        tasks = [asyncio.create_task(writer.run()) for writer in writers]
+        try:
+            yield
+        finally:
+            for writer in writers:
+                writer.stopped = True
+            await asyncio.gather(*tasks)
+        for writer in writers:
+            assert writer.errors == []
+            assert writer.acknowledged
+            self.written |= writer.acknowledged
+
+    async def restart(self, position: int, release: str) -> None:
+        async with self.writing(*{0, 1, 2} - {position}):
+            await asyncio.to_thread(self.stop, position)
+            await asyncio.to_thread(self.start, position, release)
+
+    def refusal(self, position: int) -> str:
+        """The last words of a node that is started with the old release."""
+        self.launch(position, OLD)
+        node = self.cluster.nodes[position]
+        assert node.process.wait(60) == 1
+        return node.log.read_text().splitlines()[-1]
+
+
+async def test_rolling_upgrade_allows_rollback_until_the_level_rises(
+    tmp_path: Path, http: aiohttp.ClientSession
+) -> None:
+    operator = Operator(tmp_path, http)
+    with operator.cluster as cluster:
+        cluster.wait_until_ready()
+        await operator.restart(0, NEW)
+        await operator.restart(1, NEW)
+
+        # A mixed cluster rejects the new command, also in scripts.
+        operator.execute(0, "SET", "word", "abc")
+        rejection = f"'reverse' needs release 99.1 on all nodes: .*n3 runs {OLD}"
+        for arguments in (("REVERSE", "word"), ("EVAL", SCRIPT, "1", "word")):
+            with pytest.raises(redis.ResponseError, match=rejection):
+                operator.execute(0, *arguments)
+        assert operator.execute(2, "GET", "word") == b"abc"
+
+        # All nodes that run have the new release, but one with the old one is down.
+        async with operator.writing(0, 1):
+            await asyncio.to_thread(operator.stop, 2)
+            await asyncio.sleep(REPORTS_S)
+        assert operator.status(0)["level"] == LEVEL
+        operator.stop(0)
+        operator.start(0, OLD)
+
+        async with operator.writing(0, 1):
+            await asyncio.to_thread(operator.start, 2, NEW)
+            await asyncio.sleep(REPORTS_S)
+        assert [each["release"] for each in operator.status(1)["members"]] == [OLD, NEW, NEW]
+        assert operator.status(1)["level"] == LEVEL
+
+        await operator.restart(0, NEW)
+        async with operator.writing(0, 1, 2):
+            await asyncio.to_thread(
+                until,
+                lambda: {operator.status(each)["level"] for each in range(3)} == {LEVEL + 1},
+                "the level has risen",
+            )
+
+        assert operator.execute(0, "REVERSE", "word") == 3
+        assert operator.execute(2, "GET", "word") == b"cba"
+
+        # Rollback is rejected now, with the node's data and with an empty directory.
+        sentence = f"raftcache serve: n3 runs release {RELEASES[LEVEL]}, this cluster needs 99.1"
+        operator.stop(2)
+        assert operator.refusal(2) == sentence
+        shutil.rmtree(operator.data / "n3")
+        assert operator.refusal(2) == sentence
+        operator.start(2, NEW)
+        assert missing(cluster.urls[2], operator.written) == []

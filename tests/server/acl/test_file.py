@@ -1,0 +1,160 @@
+"""``users_file``, and redis-py's methods, at the ports of a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+from redis.exceptions import AuthenticationError, NoPermissionError, ResponseError
+
+from raftcache.config import Member, Settings
+from raftcache.node import Node
+from raftcache.runtime.effects import AsyncioRuntime
+from raftcache.runtime.file_watcher import UnusableFileError
+from raftcache.server.acl import Access
+from raftcache.server.acl.file import watch_users
+from raftcache.server.acl.rules import parse_file
+from raftcache.server.frontends import FrontEnds
+from raftcache.testing.ports import free_ports
+from tests.support.docs.pages import blocks
+from tests.support.resp.wire import Wire
+
+OK = b"+OK\r\n"
+ADMIN = "user admin on >a ~* &* +@all\n"
+
+
+@asynccontextmanager
+async def serving(**more: Any) -> AsyncIterator[tuple[int, Wire]]:
+    """The Redis port of a node with these settings, and a client of it."""
+    peer, http, resp = (f"127.0.0.1:{port}" for port in free_ports(3))
+    member = Member(id="n1", peer=peer, http=http, resp=resp)
+    settings = Settings(node="n1", members=(member,), memory=True, founding_delay=0, **more)
+    runtime, port = AsyncioRuntime(), int(resp.partition(":")[2])
+    node = Node(settings, runtime)
+    try:
+        front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
+        await node.start()
+        await front_ends.start()
+        wire = await Wire.open(port)
+        yield port, wire
+        wire.close()
+        await front_ends.close()
+    finally:
+        node.close()
+        runtime.close()
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "users").write_text(f"{ADMIN}\n# an application\nuser app on >b ~a* +@all\n")
+    return tmp_path / "users"
+
+
+async def test_users_of_a_file_change_with_it(file: Path) -> None:
+    async with serving(users_file=file, reload_interval=0.02) as (_, app):
+        assert await app.line("AUTH app b") == await app.line("SET a 1") == OK
+        assert b"users_file" in await app.line("ACL SETUSER app ~*")
+        file.write_text(f"{ADMIN}user app on >b ~b* +@all")
+        async with asyncio.timeout(30):
+            while await app.line("SET a 1") == OK:
+                await asyncio.sleep(0.01)
+        assert await app.line("SET b 1") == OK
+        file.write_text(ADMIN)
+        assert await app.ended() == b""
+
+
+async def test_a_wrong_file_changes_nothing(file: Path) -> None:
+    async with serving(users_file=file) as (_, admin):
+        assert await admin.line("AUTH admin a") == OK
+        file.write_text(f"{ADMIN}user new on >sesame +nothing")
+        told = await admin.line("ACL LOAD")
+        assert b"users:2: Error in rule '+nothing'" in told and b"sesame" not in told
+        assert b"app" in await admin.line("ACL USERS")
+        with pytest.raises(UnusableFileError, match="users:2"):
+            async with serving(users_file=file):
+                pass
+        file.write_text(f"{ADMIN}user new")
+        assert await admin.line("ACL LOAD") == OK and b"new" in await admin.line("ACL USERS")
+
+
+@pytest.mark.parametrize(
+    ("line", "settings", "is_open"),
+    [
+        ("", {}, False),
+        ("", {"open": True}, True),
+        ("", {"password": "sesame"}, False),
+        ("user default on nopass +@all", {}, True),
+        ("user default on nopass +@all", {"password": "sesame"}, False),
+    ],
+)
+async def test_a_file_leaves_default_open_only_if_that_is_wanted(
+    file: Path, line: str, settings: dict[str, Any], is_open: bool
+) -> None:
+    file.write_text(ADMIN + line)
+    async with serving(users_file=file, **settings) as (_, client):
+        assert (await client.line("PING")).startswith(b"+PONG" if is_open else b"-NOAUTH")
+        assert (await client.line("AUTH default sesame") == OK) == bool(line or settings)
+
+
+def test_the_file_shown_is_accepted() -> None:
+    (shown,) = (x.text for x in blocks("docs/redis.md", "text") if x.text.startswith("user "))
+    assert parse_file(shown.encode(), "shown").keys() == {b"default", b"admin", b"shop"}
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_the_methods_of_redis_py_work(protocol: int) -> None:
+    digest = hashlib.sha256(b"other").hexdigest()
+    async with serving() as (port, _):
+        how: dict[str, Any] = {"port": port, "protocol": protocol, "decode_responses": True}
+        admin: Any = Redis(**how)
+        assert await admin.acl_setuser(
+            "app",
+            enabled=True,
+            reset=True,
+            passwords=["+sesame"],
+            hashed_passwords=[f"+{digest}"],
+            categories=["+@read"],
+            commands=["+set", "-mget"],
+            keys=["app:*"],
+            channels=["news"],
+            selectors=[("+del", "%W~tmp:*")],
+        )
+        told = await admin.acl_getuser("app")
+        assert told["enabled"] and told["passwords"][1] == digest and told["selectors"]
+        assert told["commands"] == ["+set", "-mget"] and told["categories"] == ["-@all", "+@read"]
+        assert await admin.acl_users() == ["app", "default"] and len(await admin.acl_list()) == 2
+        app: Any = Redis(username="app", password="sesame", **how)
+        assert await app.set("app:1", 1) and await app.delete("tmp:1") == 0
+        with pytest.raises(NoPermissionError):
+            await app.get("other")
+        (entry,) = await admin.acl_log(1)
+        assert entry["object"] == "other" and "app" in str(entry["client-info"])
+        assert await admin.acl_log_reset() and await admin.acl_save()
+        assert await admin.acl_dryrun("app", "get", "app:1") == "OK"
+        assert "get" in await admin.acl_cat("read") and len(await admin.acl_genpass()) == 64
+        assert await admin.acl_whoami() == "default" and await admin.acl_help()
+        with pytest.raises(ResponseError, match="not configured to use an ACL file"):
+            await admin.acl_load()
+        assert await admin.acl_deluser("app") == 1
+        with pytest.raises(AuthenticationError):
+            await admin.auth("sesame", "app")
+        await app.aclose()
+        await admin.aclose()
+
+
+@pytest.mark.parametrize("more", [{}, {"open": True}, {"password": "sesame"}, {"http_bind": None}])
+async def test_a_file_that_redis_has_saved_opens_no_node_to_other_machines(
+    more: dict[str, Any], tmp_path: Path
+) -> None:
+    (file := tmp_path / "users.acl").write_text(ADMIN + "user default on nopass ~* &* +@all\n")
+    member = Member(id="n1", peer="127.0.0.1:1", http="127.0.0.1:2")
+    given = {"users_file": file, "http_bind": "0.0.0.0:2"} | more
+    settings = Settings(node="n1", members=(member,), memory=True, **given)
+    with nullcontext() if more else pytest.raises(UnusableFileError, match="set open = true"):
+        watch_users(AsyncioRuntime(), settings, Access())

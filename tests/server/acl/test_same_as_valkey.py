@@ -1,0 +1,263 @@
+"""Rules, replies and errors are those of a real Valkey."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from raftcache.server.acl import ANY, READ, WRITE
+from raftcache.server.acl.categories import CATEGORIES, CATEGORIES_OF
+from raftcache.server.resp.table import TABLE
+from tests.support.acl.simulated_client import OK, Client, set_user, words
+from tests.support.cluster.stage import Stage
+from tests.support.valkey import Reply, Valkey, running
+
+DIGEST = "148de9c5a7a44d19e56cd9ae1a554bf67847afb0c58f6e12fa29ac7ddfca9940"
+RULES = rf"""
+on #{DIGEST} ~a* %R~b* %W~c* %W~b* &x* +get +@hash -hset +client|list +select|1 db=1,0,5
+(+set ~z db=2) () (allkeys allchannels allcommands) '(+get__~a_)
+(+get) clearselectors nopass
+resetdbs +@all -@dangerous +client -client|kill +get -get +get -@read +@read
++client|list +client|id -client +client|kill +CONFIG|GET +select|1 +select|2 -select +debug|x
+~a resetkeys ~b &a resetchannels &b &b db=1 alldbs ON NOCOMMANDS -cluster|failover +psync
+%rw~a %WR~b ~a ~[a-c]?\* allchannels db=1 DB=02,2 skip-sanitize-payload
+#{DIGEST} #{DIGEST} nopass
+nopass #{DIGEST}
+#{DIGEST} <p
+#{DIGEST} resetpass
+>p !{DIGEST}
+>p >p >q <p <q
+on ~* +@all reset
+db=
+db=1,
+db=x
+db=-1
+~* ~a
+&* &a
+%~a
+%RR~a
+%X~a
+'~a_b
++nope
++@nope
++client|nope
+-select|1
++get|
++client|list|x
++get|a|x
+#x
+!x
+!{DIGEST}
+(+get
+(on)
+((+get))
++get)
+on +get foo
+"""
+QUESTIONS = """
+ACL DELUSER default
+ACL DELUSER x y
+ACL SETUSER 'a_b
+ACL GETUSER nobody
+ACL GETUSER default
+ACL DRYRUN x get a
+ACL DRYRUN default foo a
+ACL DRYRUN default get
+ACL DRYRUN default client foo x
+ACL GENPASS 0
+ACL GENPASS x
+ACL GENPASS 1 2
+ACL CAT nope
+ACL CAT a b
+ACL LOG a b
+ACL LOG x
+ACL LOG -1
+ACL WHOAMI
+CLIENT LIST USER x
+CLIENT KILL USER x
+AUTH x
+AUTH nobody x
+AUTH default x
+HELLO 2 AUTH nobody x
+"""
+USERS = (
+    "+@all ~a* &c* db=1,2",
+    "+@all -@dangerous +sort %R~a* %W~b* ~[c-d]?x &c &d*",
+    "+@read +@transaction +@scripting +select|1 +client|id +acl|whoami ~a* (+set +copy ~b* db=0)",
+    "+@all -get -multi -publish %R~* %W~* allchannels",
+    "-@all",
+)
+CALLS = """
+GET a
+GET b
+SET a 1
+SET b 1
+SET b 2 GET
+SET cax 1 GET
+INCR b
+EXISTS b
+MGET a b
+MSET a 1 b 2
+DEL b
+BITFIELD a1 GET u8 0
+BITFIELD a1 SET u8 0 1
+COPY a b
+RENAME a2 b
+LMPOP 2 a3 b3 LEFT
+ZUNIONSTORE b4 2 a4 a5
+ZUNIONSTORE a4 2 b4 a5
+XREAD STREAMS a6 b6 0 0
+PING
+CLIENT ID x
+CLIENT GETNAME
+ACL WHOAMI
+ACL USERS
+CONFIG GET nothing
+PUBLISH c x
+PUBLISH dx x
+SUBSCRIBE e
+PSUBSCRIBE dd*
+WATCH b
+UNWATCH
+SELECT 3
+SELECT x
+SELECT 99
+SELECT 1
+GET a
+MOVE a7 3
+MOVE a7 2
+COPY a7 a8 DB 3
+COPY a7 a8 DB 2 DB 3
+SORT a9 BY x*
+SORT a9 BY x
+SORT a9 GET x*
+SORT a9 STORE b9
+EVAL return(1) 1 b
+EVAL_RO return(1) 1 a
+EVAL return(redis.call('get','b')) 0
+EVAL return(redis.call('get',KEYS[1])) 1 a
+EVAL return(redis.pcall('set','a','1')) 0
+EVAL return(redis.call('publish','e','x')) 0
+EVAL return(redis.acl_check_cmd('get','b')) 0
+EVAL return(redis.acl_check_cmd('get','a')) 0
+MULTI
+SELECT 0
+GET a
+EXEC
+RESET
+ACL WHOAMI
+"""
+
+
+@pytest.fixture(scope="module")
+def valkey() -> Iterator[Valkey]:
+    with running() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def stage() -> Stage:
+    return Stage(size=1, durable=False, native=True)
+
+
+def same(ours: Client, theirs: Valkey, line: str) -> None:
+    """Valkey does not say a script's hash in its errors; Redis does."""
+    our = Reply.of(re.sub(rb"script: [0-9a-f]{40}, ", b"script: ", ours.ask(line)))
+    if "GETUSER" in line and our.items:  # its field ``databases`` stands behind Redis's here
+        our = our._replace(items=our.items[:10] + our.items[12:] + our.items[10:12])
+    assert our == theirs.ask(*words(line)), line
+
+
+@pytest.mark.parametrize("rules", RULES.strip().splitlines())
+def test_rules_make_the_same_user(stage: Stage, valkey: Valkey, rules: str) -> None:
+    ours = Client(stage)
+    for line in (f"ACL SETUSER u {rules}", "ACL GETUSER u", "ACL LIST", "ACL DELUSER u"):
+        same(ours, valkey, line)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_questions_get_the_same_answers(stage: Stage, valkey: Valkey, protocol: int) -> None:
+    ours = Client(stage)
+    with contextlib.closing(Valkey(valkey.path)) as theirs:
+        ours.ask(f"HELLO {protocol}")
+        theirs.ask("HELLO", protocol)
+        for line in QUESTIONS.strip().splitlines():
+            same(ours, theirs, line)
+
+
+@pytest.mark.parametrize("rights", USERS)
+def test_the_same_calls_are_refused_in_the_same_words(
+    stage: Stage, valkey: Valkey, rights: str
+) -> None:
+    admin, ours = Client(stage), Client(stage)
+    for line in ("FLUSHALL", f"ACL SETUSER u on nopass {rights}", "ACL LOG RESET"):
+        same(admin, valkey, line)
+    with contextlib.closing(Valkey(valkey.path)) as theirs:
+        for line in ("AUTH u x", *CALLS.strip().splitlines()):
+            if not ("SUBSCRIBE" in line and "allchannels" in rights):
+                same(ours, theirs, line)
+    for line in ("get b", "set a 1", "publish e x", "select 3", "client list"):
+        if "db=1" not in rights or line[:3] not in ("get", "set"):  # it names no database there
+            same(admin, valkey, f"ACL DRYRUN u {line}")
+    same(admin, valkey, "ACL DELUSER u")
+
+
+@pytest.mark.parametrize("withdrawn", ["-set", "resetkeys", "resetchannels", "db=2", "-exec"])
+def test_exec_goes_by_the_rights_of_its_time(stage: Stage, valkey: Valkey, withdrawn: str) -> None:
+    admin, ours = Client(stage), Client(stage)
+    for line in ("FLUSHALL", "ACL SETUSER u on nopass +@all ~* &*"):
+        same(admin, valkey, line)
+    with contextlib.closing(Valkey(valkey.path)) as theirs:
+        for line in ("AUTH u x", "MULTI", "SET a 1", "PUBLISH c x", "SELECT 2", "SET b 1"):
+            same(ours, theirs, line)
+        same(admin, valkey, f"ACL SETUSER u {withdrawn}")
+        same(ours, theirs, "EXEC")
+    for line in ("GET a", "ACL DELUSER u"):
+        same(admin, valkey, line)
+
+
+def test_acl_log_has_the_same_entries(stage: Stage, valkey: Valkey) -> None:
+    admin, ours = Client(stage), Client(stage)
+    for line in ("ACL SETUSER u on nopass +@all -del ~a", "ACL SETUSER v", "ACL LOG RESET"):
+        same(admin, valkey, line)
+    script = "EVAL return(redis.pcall('get','c')) 0"
+    with contextlib.closing(Valkey(valkey.path)) as theirs:
+        for line in ("AUTH v x", "AUTH u x", "GET b", "GET b", script, "MULTI", "DEL a", "DISCARD"):
+            same(ours, theirs, line)
+    logs = Reply.of(admin.ask("ACL LOG")), valkey.ask("ACL", "LOG")
+    our, their = ([(x.texts[:10], x.texts[::2]) for x in log.items] for log in logs)
+    assert our == their and len(our) == 4
+    same(admin, valkey, "ACL DELUSER u v")
+
+
+def test_commands_have_the_same_categories(stage: Stage, valkey: Valkey) -> None:
+    known = {name.decode() for name in valkey.ask("COMMAND", "LIST").texts}
+    ours = Client(stage)
+    offered = {x.decode() for x in Reply.of(ours.ask("COMMAND LIST")).texts} & known
+    offered.remove("wait")  # it does not block here
+    for category in CATEGORIES:
+        replies = Reply.of(ours.ask(f"ACL CAT {category}")), valkey.ask("ACL", "CAT", category)
+        our, their = ({name.decode() for name in reply.texts} & offered for reply in replies)
+        assert our == their, category
+    assert {name for name in known if not name.startswith("commandlog|")} <= CATEGORIES_OF.keys()
+
+
+@pytest.mark.parametrize("mode", [ANY, READ, WRITE])
+def test_keys_need_the_same_rights(stage: Stage, valkey: Valkey, mode: int) -> None:
+    """Of every command whose keys stand at fixed places."""
+    pattern = {ANY: "~other", READ: "%R~*", WRITE: "%W~*"}[mode]
+    set_user(stage, "u", f"+@all {pattern}")
+    assert valkey.ask("ACL", "SETUSER", "u", "+@all", pattern).text == OK[1:3]
+    ours, different = Client(stage), set()
+    for each in TABLE.values():
+        if each.keys_at[0] and not each.subcommands:
+            line = f"ACL DRYRUN u {each.name}" + " 1" * (abs(each.arity) - 1)
+            their = valkey.ask(*words(line))
+            if not their.is_error and Reply.of(ours.ask(line)) != their:
+                different.add(each.name)
+    same(ours, valkey, "ACL DELUSER u")
+    # These tell of values, so they read. Of ``PFMERGE`` with one key Valkey checks none.
+    assert different <= {"delifeq", "xclaim", "xautoclaim", "pfmerge"}
