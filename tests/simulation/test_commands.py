@@ -30,8 +30,10 @@ from raftcache.config import Member
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached import connection, meta, parser
 from raftcache.server.memcached.text import Kind
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import integer
-from raftcache.server.resp.table import TABLE, Plan, Session
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE
 
 
 def played(create: Callable[..., tester.Tester], seconds: float, python: bool = False) -> Cluster:

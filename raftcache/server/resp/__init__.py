@@ -7,7 +7,7 @@ The commands of a pipeline are submitted together, as one batch for each group.
 - ``parser``, ``replies``: decoding of commands, and encoding of replies and errors.
 - ``fastpath``: the commands that the C extension handles.
 - ``dispatch``: validates one command and returns its plan.
-- ``table``: command declarations, client sessions and plans.
+- ``table``: command declarations. ``plans``: what handlers return. ``session``: client state.
 - ``permissions``: the permissions that a command requires.
 - ``backend``: the interface of the node for commands.
 - ``internal_client``: a client without a socket, for commands that arrive over HTTP.

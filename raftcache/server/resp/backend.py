@@ -17,7 +17,7 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.resp.replies import RedisError
 
 if TYPE_CHECKING:
-    from raftcache.server.resp.table import Session
+    from raftcache.server.resp.session import Session
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 _COMMAND_OVERHEAD_BYTES: Final = 64 * 1024

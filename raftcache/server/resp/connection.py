@@ -36,6 +36,7 @@ from raftcache.server.resp.commands.pubsub import PUBLISHING, after_commit, may_
 from raftcache.server.resp.dispatch import late
 from raftcache.server.resp.dispatch import plan as plan_of
 from raftcache.server.resp.parser import Parser
+from raftcache.server.resp.plans import AcrossGroups, Ask, InGroups, Job, Later, Plan, Steps, Then
 from raftcache.server.resp.replies import (
     BUG,
     TOO_MANY,
@@ -46,19 +47,8 @@ from raftcache.server.resp.replies import (
     error,
 )
 from raftcache.server.resp.scripting.optimistic import Jobs
-from raftcache.server.resp.table import (
-    TABLE,
-    AcrossGroups,
-    Ask,
-    Command,
-    InGroups,
-    Job,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    Then,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE, Command
 
 MAX_BATCH_OPERATIONS: Final = 4096
 """A batch takes no more commands once it has so many operations."""

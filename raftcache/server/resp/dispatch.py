@@ -36,6 +36,7 @@ from raftcache.server.resp.commands.keyspace import dump, keys, scan, sort
 from raftcache.server.resp.commands.keyspace.blocking import plan_alone
 from raftcache.server.resp.commands.keyspace.cross_group import OVER_GROUPS
 from raftcache.server.resp.commands.transactions import across_groups, most_bytes, pairs_in_pieces
+from raftcache.server.resp.plans import PIECE_KEYS, Ask, Plan, Steps
 from raftcache.server.resp.replies import (
     BUG,
     QUEUED,
@@ -47,17 +48,8 @@ from raftcache.server.resp.replies import (
     error,
 )
 from raftcache.server.resp.scripting import functions, scripts
-from raftcache.server.resp.table import (
-    MAX_KEYS_AT_ONCE,
-    PAIRS,
-    PIECE_KEYS,
-    TABLE,
-    Ask,
-    Command,
-    Plan,
-    Session,
-    Steps,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, PAIRS, TABLE, Command
 
 FAMILIES: Final = (
     declared,

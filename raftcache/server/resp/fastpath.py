@@ -13,8 +13,9 @@ from raftcache.server.resp.commands.admin.slowlog import SlowLog
 from raftcache.server.resp.commands.transactions import plan_for_reply
 from raftcache.server.resp.connection import Answer, Connection, Planned
 from raftcache.server.resp.parser import Parser
+from raftcache.server.resp.plans import Ask
 from raftcache.server.resp.replies import FAILURES, Rendered, whole
-from raftcache.server.resp.table import TABLE, Ask
+from raftcache.server.resp.table import TABLE
 
 
 class RedisFront(Front):

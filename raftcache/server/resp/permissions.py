@@ -18,8 +18,10 @@ from raftcache.cache.commands.sorted_sets.members import ADD_OPTIONS
 from raftcache.server.acl import ALL_DATABASES, ANY, READ, WRITE, Denial, Need, User
 from raftcache.server.acl.categories import CATEGORIES_OF
 from raftcache.server.acl.user import closest
+from raftcache.server.resp.plans import PIECE_KEYS
 from raftcache.server.resp.replies import RedisError
-from raftcache.server.resp.table import PIECE_KEYS, Command, Session
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import Command
 
 _READ_AND_CHANGED: Final = "RW access update"
 _ON_DATA: Final = frozenset({"keyspace", "read", "write"})

@@ -10,8 +10,8 @@ import pytest
 
 from raftcache.config.limits import Limits
 from raftcache.server.resp.dispatch import plan
+from raftcache.server.resp.plans import Job
 from raftcache.server.resp.scripting.optimistic import Jobs
-from raftcache.server.resp.table import Job
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 

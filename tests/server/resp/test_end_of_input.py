@@ -13,7 +13,7 @@ from raftcache.server.net.connection import MAX_BACKLOG_BYTES
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.dispatch import plan
 from raftcache.server.resp.replies import UNAVAILABLE, error
-from raftcache.server.resp.table import Session
+from raftcache.server.resp.session import Session
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.wire import command
 

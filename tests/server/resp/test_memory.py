@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import Memory
-from raftcache.server.resp.table import Session
+from raftcache.server.resp.session import Session
 from tests.support.resp.server import Served
 from tests.support.resp.wire import command
 

@@ -10,14 +10,9 @@ import pytest
 
 from raftcache.cache.ops import Clear, Delete, Result, Status
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.server.resp.plans import PIECE_KEYS
 from raftcache.server.resp.replies import RedisError
-from raftcache.server.resp.table import (
-    MAX_KEYS,
-    MAX_KEYS_AT_ONCE,
-    MAX_OPTION_BYTES,
-    PIECE_KEYS,
-    TABLE,
-)
+from raftcache.server.resp.table import MAX_KEYS, MAX_KEYS_AT_ONCE, MAX_OPTION_BYTES, TABLE
 from tests.support.resp.server import SMALL, Served
 
 MANY = 4 * PIECE_KEYS + 10

@@ -12,8 +12,10 @@ from raftcache.cache.commands.arguments import SYNTAX
 from raftcache.cache.engine.draft import Draft
 from raftcache.cache.ops import Delete, Get, Set, Simple
 from raftcache.native import ENABLED, core
+from raftcache.server.resp.plans import Budget, Job, Plan
 from raftcache.server.resp.replies import RedisError, checked, error, integer
-from raftcache.server.resp.table import MAX_NAMES, WRITE, Budget, Job, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_NAMES, WRITE, declare
 
 _command = partial(declare, "bitmap")
 

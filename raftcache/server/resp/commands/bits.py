@@ -14,6 +14,7 @@ from raftcache.cache.ops import BitField, Bits, Change, Excess, Get, Result, Sta
 from raftcache.cache.types.bitfield import read_integer
 from raftcache.cache.types.integers import parse_integer
 from raftcache.native import ENABLED, core
+from raftcache.server.resp.plans import Ask, Plan
 from raftcache.server.resp.replies import (
     NULL,
     TOO_LONG,
@@ -22,7 +23,8 @@ from raftcache.server.resp.replies import (
     checked,
     integer,
 )
-from raftcache.server.resp.table import ONE_KEY, READ, WRITE, Ask, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import ONE_KEY, READ, WRITE, declare
 
 _command = partial(declare, "bitmap")
 MAX_BITS: Final = 2**32

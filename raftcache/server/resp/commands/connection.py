@@ -17,6 +17,7 @@ from raftcache.server.resp.commands.admin.monitor import Monitors
 from raftcache.server.resp.commands.admin.pause import LONGEST_PAUSE_MS, Pause
 from raftcache.server.resp.commands.admin.sentinel import role
 from raftcache.server.resp.commands.tracking import caching, redirect_of, tracking, tracking_info
+from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -31,17 +32,8 @@ from raftcache.server.resp.replies import (
     simple,
     verbatim,
 )
-from raftcache.server.resp.table import (
-    CONNECTION,
-    MAX_NAMES,
-    MAX_OPTION_BYTES,
-    SERVER,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import CONNECTION, MAX_NAMES, MAX_OPTION_BYTES, SERVER, declare
 
 _command = partial(declare, "connection")
 

@@ -9,6 +9,7 @@ from raftcache.cache.commands import COMMANDS, Args, DeclaredCommand, operation_
 from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.replies import encoded
 from raftcache.cache.ops import Get, Result, Status
+from raftcache.server.resp.plans import Ask, Plan
 from raftcache.server.resp.replies import (
     UNCOPIED_BYTES,
     RedisError,
@@ -16,7 +17,8 @@ from raftcache.server.resp.replies import (
     checked,
     value_or_null,
 )
-from raftcache.server.resp.table import ONE_KEY, Ask, Plan, Session, declare, stored_key
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import ONE_KEY, declare, stored_key
 
 
 def plan_of_call(known: DeclaredCommand, session: Session, args: list[bytes]) -> Ask:

@@ -16,8 +16,10 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.server.resp.commands.bitop import Calculation, Outcome
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import RedisError, array, bulk, integer, mapping
-from raftcache.server.resp.table import TWO_KEYS, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TWO_KEYS, declare
 
 MAX_CELLS: Final = 128 * 1024 * 1024
 """Numbers in the table of Redis, whose 4 bytes each have to fit ``proto-max-bulk-len``."""

@@ -22,6 +22,7 @@ from raftcache.server.acl import Need, User
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.sentinel import SWITCH_MASTER, Announcements
+from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     EMPTY,
     FAILURES,
@@ -34,16 +35,8 @@ from raftcache.server.resp.replies import (
     integer,
     pushed,
 )
-from raftcache.server.resp.table import (
-    MAX_NAMES,
-    SERVER,
-    TABLE,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
 _command = partial(declare, "pubsub")
 

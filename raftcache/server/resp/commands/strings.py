@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.result_size import trimmed
 from raftcache.cache.types.floats import is_float
+from raftcache.server.resp.plans import Ask, Plan, Render
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -44,6 +45,7 @@ from raftcache.server.resp.replies import (
     integer,
     value_or_null,
 )
+from raftcache.server.resp.session import Session
 from raftcache.server.resp.table import (
     ALL_KEYS,
     FAST_WRITE,
@@ -52,10 +54,6 @@ from raftcache.server.resp.table import (
     PAIRS,
     READ,
     WRITE,
-    Ask,
-    Plan,
-    Render,
-    Session,
     declare,
 )
 

@@ -35,6 +35,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.messages import Interest
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.pubsub import NOT_FOLLOWED
+from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -47,7 +48,8 @@ from raftcache.server.resp.replies import (
     mapping,
     pushed,
 )
-from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, Command, Later, Plan, Session, Steps
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, Command
 
 MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
 """Memory for the keys that all clients of a node track. Beyond that they are told to forget those

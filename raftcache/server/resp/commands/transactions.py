@@ -35,6 +35,17 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.pubsub import PUBLISHING, QueuedMessages
+from raftcache.server.resp.plans import (
+    PIECE_KEYS,
+    AcrossGroups,
+    Ask,
+    Budget,
+    Job,
+    Plan,
+    Steps,
+    Then,
+    Words,
+)
 from raftcache.server.resp.replies import (
     EMPTY,
     NULL_ARRAY,
@@ -49,22 +60,13 @@ from raftcache.server.resp.replies import (
     error,
     whole,
 )
+from raftcache.server.resp.session import Session
 from raftcache.server.resp.table import (
     ALL_KEYS,
     CONNECTION,
     MAX_KEYS_AT_ONCE,
     PAIRS,
-    PIECE_KEYS,
-    AcrossGroups,
-    Ask,
-    Budget,
     Command,
-    Job,
-    Plan,
-    Session,
-    Steps,
-    Then,
-    Words,
     declare,
 )
 

@@ -21,6 +21,7 @@ from raftcache.cache.ops import Result, Status
 from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import Finish
 from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.plans import Budget, Later, Plan, Steps
 from raftcache.server.resp.rdb.payload import Reader, check_footer, footer, string
 from raftcache.server.resp.replies import OK, RedisError, bulk, checked
 from raftcache.server.resp.scripting.libraries import (
@@ -38,15 +39,8 @@ from raftcache.server.resp.scripting.scripts import (
     Scripts,
     number_of_keys,
 )
-from raftcache.server.resp.table import (
-    MAX_KEYS_AT_ONCE,
-    Budget,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, declare
 
 _command = partial(declare, "scripting")
 _CALL: Final[dict[str, Any]] = {"counted": 2, "most": 2 * MAX_KEYS_AT_ONCE, "values": 1}

@@ -30,10 +30,11 @@ from raftcache.cluster.replica.lock_table import Hold
 from raftcache.runtime.buggify import mark
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.keyspace.scan import PAGE
+from raftcache.server.resp.plans import Budget, Job
 from raftcache.server.resp.replies import BUG, UNAVAILABLE, RedisError, checked, error
 from raftcache.server.resp.scripting.libraries import Libraries
 from raftcache.server.resp.scripting.shipping import Shipping
-from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, Budget, Job
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE
 
 MAX_READS: Final = 32
 """Times that a job runs again because it has used keys that this node has no replica of."""

@@ -25,6 +25,7 @@ from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.unsupported import why_not
 from raftcache.server.resp.commands.keyspace.scan import scan_options
+from raftcache.server.resp.plans import Ask, Budget, Job, Plan, Words
 from raftcache.server.resp.replies import (
     OK,
     REDIS_VERSION,
@@ -34,17 +35,12 @@ from raftcache.server.resp.replies import (
     error,
     integer,
 )
+from raftcache.server.resp.session import Session
 from raftcache.server.resp.table import (
     MAX_KEYS_AT_ONCE,
     MAX_NAMES,
     TABLE,
-    Ask,
-    Budget,
     Handler,
-    Job,
-    Plan,
-    Session,
-    Words,
     declare,
     stored_key,
 )

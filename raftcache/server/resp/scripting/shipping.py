@@ -24,9 +24,11 @@ from raftcache.server.acl.rules import pack, unpack
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.transactions import TransactionOnCopies, planned
+from raftcache.server.resp.plans import Ask, Job, Words
 from raftcache.server.resp.replies import FAILURES, RedisError, checked, error
 from raftcache.server.resp.scripting.scripts import Scripts
-from raftcache.server.resp.table import TABLE, Ask, Job, Session, Words
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE
 
 
 class Shipment(msgspec.Struct, array_like=True, frozen=True):

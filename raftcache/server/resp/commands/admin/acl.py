@@ -25,6 +25,7 @@ from raftcache.server.acl.passwords import SALT_BYTES
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, Selector
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands.admin.command import names_in, set_of
+from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     BUG,
     NULL,
@@ -37,16 +38,8 @@ from raftcache.server.resp.replies import (
     integer,
     mapping,
 )
-from raftcache.server.resp.table import (
-    MAX_NAMES,
-    SERVER,
-    TABLE,
-    Later,
-    Plan,
-    Session,
-    Steps,
-    declare,
-)
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
 MAX_PASSWORD_BITS: Final = 4096
 DESCRIBED_AT_ONCE: Final = 128

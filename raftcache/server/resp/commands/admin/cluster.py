@@ -17,6 +17,7 @@ from raftcache.cache.commands.arguments import integer_argument
 from raftcache.cluster.service import ClusterStatus, Service
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.keyspace import scan as iteration
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     RedisError,
@@ -27,7 +28,8 @@ from raftcache.server.resp.replies import (
     integer,
     verbatim,
 )
-from raftcache.server.resp.table import Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import declare
 
 _command = partial(declare, "cluster")
 

@@ -8,6 +8,7 @@ from raftcache.cache.commands.arguments import SYNTAX
 from raftcache.cache.keyspace.glob import glob
 from raftcache.server.acl.categories import CATEGORIES, CATEGORIES_OF
 from raftcache.server.resp.permissions import key_flags
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     RedisError,
@@ -18,7 +19,8 @@ from raftcache.server.resp.replies import (
     integer,
     simple,
 )
-from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, TABLE, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_KEYS_AT_ONCE, TABLE, declare
 
 _command = partial(declare, "server")
 

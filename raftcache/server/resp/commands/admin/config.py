@@ -24,8 +24,10 @@ from raftcache.runtime.process import allow_clients
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.slowlog import MOST_ENTRIES, SlowLog
 from raftcache.server.resp.permissions import note_change
+from raftcache.server.resp.plans import InGroups, Plan, Steps
 from raftcache.server.resp.replies import OK, RedisError, Reply, encode
-from raftcache.server.resp.table import SERVER, InGroups, Plan, Session, Steps, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import SERVER, declare
 
 _command = partial(declare, "server")
 

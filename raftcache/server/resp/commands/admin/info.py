@@ -19,6 +19,7 @@ from raftcache.runtime.counters import Histogram
 from raftcache.runtime.process import resident_bytes, system_bytes
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.sentinel import role
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     REDIS_VERSION,
@@ -29,7 +30,8 @@ from raftcache.server.resp.replies import (
     integer,
     verbatim,
 )
-from raftcache.server.resp.table import CONNECTION, SERVER, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import CONNECTION, SERVER, declare
 
 _command = partial(declare, "server")
 

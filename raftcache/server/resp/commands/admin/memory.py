@@ -12,6 +12,7 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.service import GroupStatus
 from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.plans import Ask, Plan
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -23,7 +24,8 @@ from raftcache.server.resp.replies import (
     of_any_type,
     verbatim,
 )
-from raftcache.server.resp.table import KEY_OF_SUBCOMMAND, Ask, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import KEY_OF_SUBCOMMAND, declare
 
 _command = partial(declare, "generic")
 

@@ -11,8 +11,10 @@ from typing import Final
 
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.slowlog import summary
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import OK, RedisError
-from raftcache.server.resp.table import SERVER, TABLE, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import SERVER, TABLE, declare
 
 _command = partial(declare, "server")
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.table import TABLE, Session
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE
 
 LONGEST_PAUSE_MS: Final = 24 * 60 * 60 * 1000
 

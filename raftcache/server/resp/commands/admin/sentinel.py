@@ -17,6 +17,7 @@ from raftcache.cluster.messages import Publication
 from raftcache.cluster.service import ask_groups
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.cluster import node_id
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     NULL_ARRAY,
     RedisError,
@@ -26,7 +27,8 @@ from raftcache.server.resp.replies import (
     mapping,
     simple,
 )
-from raftcache.server.resp.table import CONNECTION, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import CONNECTION, declare
 
 _command = partial(declare, "sentinel")
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from raftcache.runtime.counters import Histogram
 from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     OK,
@@ -24,7 +25,8 @@ from raftcache.server.resp.replies import (
     integer,
     verbatim,
 )
-from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
 _command = partial(declare, "server")
 

@@ -6,11 +6,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     RedisError,
 )
-from raftcache.server.resp.table import SERVER, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import SERVER, declare
 
 _command = partial(declare, "server")
 

@@ -25,8 +25,10 @@ from raftcache.cache.ops import Atomic, Result, Simple, Status
 from raftcache.cluster.batches import Finish
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands.keyspace.cross_group import NOTHING, OVER_GROUPS, Attempt, Doing
+from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import NULL_ARRAY, UNAVAILABLE, RedisError, error
-from raftcache.server.resp.table import TABLE, Later, Plan, Session, Steps
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE
 
 MAX_AWAITED_KEYS: Final = 1024
 """Keys of a command that waits."""

@@ -23,6 +23,7 @@ from raftcache.cluster.batches import Finish
 from raftcache.cluster.txn.coordinator import each_of
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.declared import reply_of_call
+from raftcache.server.resp.plans import Later
 from raftcache.server.resp.replies import (
     NULL,
     NULL_ARRAY,
@@ -34,7 +35,8 @@ from raftcache.server.resp.replies import (
     of_any_type,
     whole,
 )
-from raftcache.server.resp.table import Later, Session, stored_key
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import stored_key
 
 NOTHING: Final = frozenset((*NULL, *NULL_ARRAY))
 """Replies of a command that has found nothing."""

@@ -12,6 +12,7 @@ from raftcache.cache.commands.arguments import SYNTAX, expiry, integer_argument
 from raftcache.cache.engine.draft import Draft
 from raftcache.cache.ops import Condition, Export, Get, Import, Match, Result, Set, Status
 from raftcache.cache.types.collection import pack, unpack
+from raftcache.server.resp.plans import Ask, Budget, Job, Plan
 from raftcache.server.resp.rdb.payload import STRING, STRING_WORK, Reader, check_footer, dumped
 from raftcache.server.resp.rdb.values import dump_of, read_collection
 from raftcache.server.resp.replies import (
@@ -25,7 +26,8 @@ from raftcache.server.resp.replies import (
     error,
     of_any_type,
 )
-from raftcache.server.resp.table import ONE_KEY, WRITE, Ask, Budget, Job, Plan, Session, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import ONE_KEY, WRITE, declare
 
 _command = partial(declare, "generic")
 SMALL_BYTES: Final = 4096

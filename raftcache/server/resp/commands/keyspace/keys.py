@@ -31,6 +31,7 @@ from raftcache.cache.types.collection import type_name
 from raftcache.cache.types.integers import parse_integer
 from raftcache.server.resp.commands.keyspace.scan import delete_all
 from raftcache.server.resp.permissions import note_change
+from raftcache.server.resp.plans import Ask, InGroups, Plan, Steps
 from raftcache.server.resp.replies import (
     NULL,
     OK,
@@ -43,6 +44,7 @@ from raftcache.server.resp.replies import (
     of_any_type,
     simple,
 )
+from raftcache.server.resp.session import Session
 from raftcache.server.resp.table import (
     ALL_KEYS,
     KEY_OF_SUBCOMMAND,
@@ -51,12 +53,7 @@ from raftcache.server.resp.table import (
     READ,
     TWO_KEYS,
     WRITE,
-    Ask,
     Handler,
-    InGroups,
-    Plan,
-    Session,
-    Steps,
     declare,
     stored_key,
 )

@@ -23,8 +23,10 @@ from raftcache.cache.commands.sampling import cursor_argument
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import Delete, RandomKey, Result, Scan, Status, decode_keys
 from raftcache.cluster.replica.scans import MAX_COUNT
+from raftcache.server.resp.plans import PIECE_KEYS, InGroups, Plan, Steps
 from raftcache.server.resp.replies import NULL, OK, RedisError, array, bulk, checked, integer
-from raftcache.server.resp.table import PIECE_KEYS, InGroups, Plan, Session, Steps, declare
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import declare
 
 _command = partial(declare, "generic")
 

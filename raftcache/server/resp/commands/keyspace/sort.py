@@ -13,8 +13,10 @@ from raftcache.cache.engine.draft import Draft
 from raftcache.cache.ops import Delete, Get, Import, Status
 from raftcache.cache.types.collection import pack
 from raftcache.server.resp.commands.declared import plan_of_call
+from raftcache.server.resp.plans import Budget, Job, Plan
 from raftcache.server.resp.replies import RedisError, checked, error, integer
-from raftcache.server.resp.table import TABLE, Budget, Job, Plan, Session, stored_key
+from raftcache.server.resp.session import Session
+from raftcache.server.resp.table import TABLE, stored_key
 
 
 class SortByPatterns(Job):

@@ -18,7 +18,7 @@ from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.config.limits import Limits
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.resp.commands.keyspace.scan import PLACE_BITS, _scan
-from raftcache.server.resp.table import InGroups
+from raftcache.server.resp.plans import InGroups
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire, command, strings
 
