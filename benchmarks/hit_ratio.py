@@ -14,9 +14,15 @@ from pathlib import Path
 from cachetools import LRUCache
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "cache"))
+sys.path.insert(0, str(ROOT))
 
-from cache_trace import Trace, load_trace, machine_hits, reference_hits, served_hits  # noqa: E402
+from tests.support.cache.access_trace import (  # noqa: E402
+    Trace,
+    load_trace,
+    machine_hits,
+    reference_hits,
+    served_hits,
+)
 
 PAGE = ROOT / "docs" / "policies.md"
 BEGIN, END = "<!-- table: benchmarks/hit_ratio.py --write -->", "<!-- end of table -->"
