@@ -10,6 +10,7 @@
 - ``migrate``: import from and export to Redis-compatible servers.
 - ``bench``: measures throughput and latency.
 - ``certs``: creates a CA and certificates.
+- ``options``: options that several commands share.
 
 Reusable code is in ``raftcache.tools`` and ``raftcache.testing``. Commands import their
 dependencies when they run, so ``raftcache get`` does not load the server.
@@ -52,6 +53,7 @@ def build(command: str | None) -> typer.Typer:
         status,
     )
     from raftcache.cli.migrate import command as migration
+    from raftcache.cli.options import reports_usage_errors
 
     def root(
         version: bool = typer.Option(
@@ -81,6 +83,9 @@ def build(command: str | None) -> typer.Typer:
     migration.add_to(app)
     bench.add_to(app)
     certs.add_to(app)
+    for registered in app.registered_commands:
+        assert registered.callback is not None
+        registered.callback = reports_usage_errors(registered.callback)
     return app
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.keys import Urls
+from raftcache.cli.options import Urls, reads_settings
 from raftcache.cli.remove_node import fail
 from raftcache.tools import http_client
 from raftcache.tools.backup.errors import BackupError
@@ -34,8 +34,8 @@ Wait = Annotated[
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    app.command("backup")(http_client.reads_settings(backup))
-    app.command("restore")(http_client.reads_settings(restore))
+    app.command("backup")(reads_settings(backup))
+    app.command("restore")(reads_settings(restore))
     app.command("verify-backup")(verify_backup)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftcache.cli.options import reads_settings
 from raftcache.tools import http_client
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("bench")(http_client.reads_settings(bench))
+    app.command("bench")(reads_settings(bench))
 
 
 def bench(

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 import typer
 
+from raftcache.cli.options import reads_settings
 from raftcache.cli.remove_node import PATIENCE_S, RefusedError, Removal, fail
 from raftcache.cli.status import ASK_AGAIN_S, Status, ask_cluster, replica_of, views
 from raftcache.tools import http_client
@@ -50,7 +51,7 @@ class Rescue(NamedTuple):
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("force-recovery")(http_client.reads_settings(force_recovery))
+    app.command("force-recovery")(reads_settings(force_recovery))
 
 
 def force_recovery(

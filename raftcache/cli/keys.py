@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 
 import typer
 
+from raftcache.cli.options import Urls, reads_settings
 from raftcache.config.units import parse_duration_ms
 from raftcache.tools import http_client
 
@@ -21,17 +22,6 @@ _PANEL = "Keys"
 NEVER = "never"
 """The time to live of a key that does not expire."""
 
-Urls = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--url",
-        "-u",
-        metavar="URL",
-        help=http_client.URLS_HELP + " Default: RAFTCACHE_URLS (comma-separated), or "
-        f"{http_client.DEFAULT_URL}.",
-        show_default=False,
-    ),
-]
 Timeout = Annotated[
     str, typer.Option("--timeout", metavar="DURATION", help="Maximum time to wait: 500ms, 5s, 1m.")
 ]
@@ -62,7 +52,7 @@ def add_to(app: typer.Typer) -> None:
         text = command.__doc__ or ""
         page = f"{text}\n\nExample: {example}\n\n{EXITS}"
         app.command(name, rich_help_panel=_PANEL, short_help=text, help=page)(
-            http_client.reads_settings(command)
+            reads_settings(command)
         )
 
 

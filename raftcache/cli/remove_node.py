@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import typer
 
-from raftcache.cli.keys import Urls
+from raftcache.cli.options import Urls, reads_settings
 from raftcache.cli.status import ASK_AGAIN_S, Status, ask_cluster
 from raftcache.tools import formatting, http_client
 from raftcache.tools.formatting import counted, listing
@@ -31,7 +31,7 @@ class RefusedError(Exception):
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("remove-node")(http_client.reads_settings(remove_node))
+    app.command("remove-node")(reads_settings(remove_node))
 
 
 def remove_node(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.cli.keys import Urls
+from raftcache.cli.options import Urls, reads_settings
 from raftcache.tools import formatting, http_client
 from raftcache.tools.formatting import counted, listing
 
@@ -29,7 +29,7 @@ WRONG_CLOCK_S = 1.0
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("status")(http_client.reads_settings(status))
+    app.command("status")(reads_settings(status))
 
 
 def status(

@@ -3,6 +3,7 @@
 - ``http_client``: sends HTTP requests to nodes.
 - ``ca``: a certificate authority.
 - ``formatting``: formats counts, lists and rebalancing progress.
+- ``errors``: ``UsageError``.
 - ``backup``: creates, verifies and restores backups.
 - ``migrate``: copies data between Redis-compatible servers.
 - ``loadgen``: the load generator.

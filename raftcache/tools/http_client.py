@@ -13,22 +13,20 @@ from __future__ import annotations
 import base64
 import functools
 import http.client
-import inspect
 import json
 import os
 import re
 import socket
 import ssl
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Final, get_type_hints
+from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-import typer
-
 from raftcache.runtime.addresses import why_not
+from raftcache.tools.errors import UsageError
 
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
 NODE_SETTINGS: Final = Path("/etc/raftcache/node.toml")
@@ -37,19 +35,6 @@ NOBODY_THERE: Final = (
     "is a cluster running? `raftcache demo` starts one on this machine; --url or RAFTCACHE_URLS say"
     " where another one is"
 )
-URLS_HELP: Final = (
-    "Base URL of a node (http://, https:// or unix:/PATH); repeat it to name others to try when"
-    " that one fails."
-)
-_OPTIONS: Final = {
-    "config": ("CONFIG", "Find the cluster, its password and its CA in the settings of a node."),
-    "cacert": ("TLS_CA_FILE", "Trust these CAs, and not those of the system."),
-    "cert": ("TLS_CERT_FILE", "Show this certificate to nodes that ask for one."),
-    "key": ("TLS_KEY_FILE", "The private key of --cert."),
-    "crl": ("TLS_CRL_FILE", "Refuse nodes whose certificates are on this revocation list."),
-    "user": ("USER", "The user to log in as; its password is in RAFTCACHE_PASSWORD."),
-}
-"""The flags of ``reads_settings``, each with the end of its variable's name, and its help."""
 _NODES_OWN: Final = "RAFTCACHE_TLS_NODE_FILES"
 """The variable with the files of a node's settings that are trusted beside the system's CAs."""
 
@@ -102,38 +87,6 @@ class OutcomeUnknownError(Exception):
     """The request was sent and no answer came."""
 
 
-def reads_settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options that say how to reach a cluster: ``--config``, the file of a
-    node's settings, and those for TLS and the user."""
-
-    @functools.wraps(command)
-    def configured(**given: Any) -> None:
-        for flag, (variable, _) in _OPTIONS.items():
-            if (value := given.pop(f"{flag}_option", None)) is not None:
-                os.environ[f"RAFTCACHE_{variable}"] = value
-        command(**given)
-
-    kinds = get_type_hints(command, include_extras=True)
-    parameters = [*inspect.signature(command).parameters.values()]
-    for flag, (variable, text) in _OPTIONS.items():
-        option = typer.Option(
-            f"--{flag}",
-            metavar="NAME" if flag == "user" else "FILE",
-            envvar=f"RAFTCACHE_{variable}",
-            help=text,
-            show_default=f"{NODE_SETTINGS}, if there is one" if flag == "config" else False,
-            rich_help_panel="Reaching the cluster",
-        )
-        name = f"{flag}_option"  # commands have a ``key`` of their own
-        kinds[name] = Annotated[str | None, option]
-        parameters.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None))
-    configured.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-        [each.replace(annotation=kinds[each.name]) for each in parameters]
-    )
-    configured.__annotations__ = kinds
-    return configured
-
-
 def _variable(name: str) -> str | None:
     return os.environ.get(f"RAFTCACHE_{name}") or None
 
@@ -144,7 +97,7 @@ def _content(variable: str) -> bytes | None:
     try:
         return None if path is None else Path(path).read_bytes()
     except OSError as error:
-        raise typer.BadParameter(f"{path}: {error.strerror}") from None
+        raise UsageError(f"{path}: {error.strerror}") from None
 
 
 def user_given() -> str | None:
@@ -181,7 +134,7 @@ def ssl_context() -> ssl.SSLContext:
     try:
         return _context(os.environ.get(_NODES_OWN, ""), *files)
     except (ValueError, OSError) as error:
-        raise typer.BadParameter(f"TLS: {error}") from None
+        raise UsageError(f"TLS: {error}") from None
 
 
 @functools.lru_cache(maxsize=1)
@@ -219,12 +172,12 @@ def with_settings(protocol: str, given: Sequence[str], default: str) -> list[str
         members = [*dict.fromkeys(_members(settings, protocol))]
     except FileNotFoundError as error:
         if named:
-            raise typer.BadParameter(f"{named}: {error.strerror}") from None
+            raise UsageError(f"{named}: {error.strerror}") from None
     except OSError as error:
         if named or not given:
-            raise typer.BadParameter(f"{named or NODE_SETTINGS}: {error.strerror}") from None
+            raise UsageError(f"{named or NODE_SETTINGS}: {error.strerror}") from None
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise typer.BadParameter(f"{named or NODE_SETTINGS}: {error}") from None
+        raise UsageError(f"{named or NODE_SETTINGS}: {error}") from None
     known = {url.partition("://")[2]: url for url in members}
     urls = [_checked(known.get(url, url)) for url in given or members or [default]]
     if members and set(urls) <= set(members) and password_given() is None:
@@ -284,9 +237,9 @@ def _checked(url: str) -> str:
         usable = None
     if "@" in url:
         # Neither accepted nor printed: every user of a machine can read command lines.
-        raise typer.BadParameter("a URL has no password here; set RAFTCACHE_PASSWORD instead")
+        raise UsageError("a URL has no password here; set RAFTCACHE_PASSWORD instead")
     if not usable:
-        raise typer.BadParameter(f"{url!r}; it should be a base URL such as {DEFAULT_URL}")
+        raise UsageError(f"{url!r}; it should be a base URL such as {DEFAULT_URL}")
     return f"{parts.scheme}://{parts.netloc}"
 
 

@@ -11,7 +11,9 @@ from typer.testing import CliRunner
 
 from raftcache.cli import build
 from raftcache.tools import http_client
+from raftcache.tools.errors import UsageError
 from raftcache.tools.http_client import password_given
+from tests.support.cli.runner import invoke
 
 SETTINGS = """
 node = "n2"
@@ -58,7 +60,7 @@ def test_a_file_that_is_named_has_to_be_there(environment: dict[str, str]) -> No
 @pytest.mark.parametrize("text", ["members", "members = [1]", "members = [{id = 1}]"])
 def test_a_file_with_other_things_in_it_is_named(text: str) -> None:
     http_client.NODE_SETTINGS.write_text(text)
-    with pytest.raises(typer.BadParameter, match=r"node\.toml"):
+    with pytest.raises(UsageError, match=r"node\.toml"):
         http_client.base_urls(None)
 
 
@@ -76,6 +78,23 @@ def test_a_node_that_has_joined_is_asked_before_the_members() -> None:
 
 @pytest.mark.parametrize("scheme", ["http://", "rediss://", ""])
 def test_a_password_in_a_url_is_refused_and_not_repeated(scheme: str) -> None:
-    with pytest.raises(typer.BadParameter, match="has no password here") as refusal:
+    with pytest.raises(UsageError, match="has no password here") as refusal:
         http_client.base_urls([f"{scheme}default:s3cret@127.0.0.1:6379"])
     assert "s3cret" not in str(refusal.value)
+
+
+def test_every_command_that_reaches_a_cluster_has_the_flags() -> None:
+    for name, command in typer.main.get_command(build(None)).commands.items():
+        flags = {flag for each in command.params for flag in each.opts}
+        if flags & {"--url", "--address"}:
+            assert {"--cacert", "--cert", "--key", "--config"} <= flags, name
+
+
+def test_usage_error_exits_with_status_2() -> None:
+    for arguments in (
+        ["get", "k", "--url", "http://u:p@host"],
+        ["verify-backup", "s3://u:p@bucket/k"],
+    ):
+        result = invoke(*arguments)
+        assert result.exit_code == 2, result.output
+        assert "Invalid value: a URL has no password" in result.output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 import socket
 import subprocess
@@ -10,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.cli import process
+from raftcache.config import load
 from raftcache.config.reference import rows
+from raftcache.runtime.effects import AsyncioRuntime
 from tests.support.cli.runner import TIMEOUT_S, clean_environment, raftcache
 
 
@@ -158,3 +162,17 @@ def test_a_node_asks_for_the_open_files_that_its_clients_need(
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.split() == [b"%d" % limit, b"%d" % told]
+
+
+async def test_a_node_whose_own_name_does_not_exist_ends_with_that_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process, "OWN_NAMES_S", 0.0)
+    members = "n1=cache-0.cache.invalid:1/127.0.0.1:2"
+    settings = load(
+        {"node": "n1", "members": members, "memory": True, "open": True, "secret": "s" * 16}
+    )
+    runtime = AsyncioRuntime()
+    with pytest.raises(OSError, match="the name cache-0"):
+        await process._until_named(settings, runtime, asyncio.Event())
+    runtime.close()

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.cli import process
-from raftcache.config import load
-from raftcache.runtime.effects import AsyncioRuntime
 from tests.support.cluster.stage import Stage
 
 
@@ -59,17 +54,3 @@ def test_a_node_that_has_died_is_one_where_nothing_listens(name: str, other: str
     reason = members.pop(other)
     assert reason is not None and reason.startswith(f"nothing listens at {other}:")
     assert [*members.values()] == [None, None]
-
-
-async def test_a_node_whose_own_name_does_not_exist_ends_with_that_name(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(process, "OWN_NAMES_S", 0.0)
-    members = "n1=cache-0.cache.invalid:1/127.0.0.1:2"
-    settings = load(
-        {"node": "n1", "members": members, "memory": True, "open": True, "secret": "s" * 16}
-    )
-    runtime = AsyncioRuntime()
-    with pytest.raises(OSError, match="the name cache-0"):
-        await process._until_named(settings, runtime, asyncio.Event())
-    runtime.close()

@@ -21,9 +21,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization import PrivateFormat as Format
 from cryptography.x509.verification import PolicyBuilder, Store
 from structlog.testing import capture_logs
-from typer.testing import CliRunner
 
-from raftcache.cli import build
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED
@@ -35,6 +33,7 @@ from raftcache.server.frontends import FrontEnds
 from raftcache.server.net.connection import ClientConnection
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools.ca import Directory
+from tests.support.cli.runner import invoke
 from tests.support.processes.tls import (
     GREETING,
     HELLO,
@@ -54,7 +53,7 @@ from tests.support.waiting import LIMIT_S
 
 
 def certs(directory: Path, *arguments: str) -> tuple[int, str]:
-    done = CliRunner().invoke(build("certs"), ["certs", *arguments, "--dir", str(directory)])
+    done = invoke("certs", *arguments, "--dir", directory)
     return done.exit_code, done.output
 
 

@@ -12,14 +12,11 @@ from pathlib import Path
 
 import pytest
 import redis
-import typer.main
 from pymemcache.client.base import Client as Memcached
-from typer.testing import CliRunner
 
-from raftcache.cli import build
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
-from tests.support.cli.runner import terminal
+from tests.support.cli.runner import invoke, terminal
 from tests.support.clients import packages
 from tests.support.processes.tls import GREETING, PASSWORD, RAFTCACHE, Secured, changed, run
 from tests.support.programs import program
@@ -141,7 +138,7 @@ def raftcache(environment: dict[str, str], *words: object, **more: str) -> tuple
     """Run a command in this process."""
     before = dict(environment)
     environment.update({f"RAFTCACHE_{name}": value for name, value in more.items()})
-    done = CliRunner().invoke(build(str(words[0])), [*map(str, words)])
+    done = invoke(*words)
     environment.clear()
     environment.update(before)
     return done.exit_code, " ".join(done.output.split())
@@ -187,13 +184,6 @@ def test_bench_speaks_tls(secured: Secured, environment: dict[str, str], protoco
     assert "name its CA with --cacert" in raftcache(environment, *bench, "-a", at)[1]
     code, said = raftcache(environment, *bench, "-a", at, *secured.flags[:2], "-s", "0.5")
     assert code and "asks for a certificate" in said
-
-
-def test_every_command_that_reaches_a_cluster_has_the_flags() -> None:
-    for name, command in typer.main.get_command(build(None)).commands.items():
-        flags = {flag for each in command.params for flag in each.opts}
-        if flags & {"--url", "--address"}:
-            assert {"--cacert", "--cert", "--key", "--config"} <= flags, name
 
 
 def test_a_refused_write_says_why_and_that_nothing_was_done(

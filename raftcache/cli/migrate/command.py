@@ -8,8 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.keys import Urls
-from raftcache.tools import http_client
+from raftcache.cli.options import Urls, reads_settings
 
 EXIT_STILL_WRITTEN: Final = 4
 """The source was written to the end, so that the target may lack its latest changes."""
@@ -84,8 +83,8 @@ KeyFile = Annotated[Path | None, _file("--redis-key", "The private key of --redi
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    app.command("import")(http_client.reads_settings(import_))
-    app.command("export")(http_client.reads_settings(export))
+    app.command("import")(reads_settings(import_))
+    app.command("export")(reads_settings(export))
 
 
 def import_(

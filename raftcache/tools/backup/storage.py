@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
-import typer
-
 from raftcache.tools.backup.errors import BackupError
+from raftcache.tools.errors import UsageError
 
 STANDARD: Final = "-"
 _UPLOADS: Final = ("s3", "s3a", "gs", "gcs")
@@ -54,7 +53,7 @@ def _explained(place: str) -> Iterator[None]:
     """Errors of the storage as ``BackupError``. Each kind of URL has exceptions of its own."""
     try:
         yield
-    except (BackupError, typer.BadParameter):
+    except (BackupError, UsageError):
         raise
     except ImportError as error:
         raise BackupError(f"{shown(place)}: {error}; {_INSTALL}") from None
@@ -67,7 +66,7 @@ def _explained(place: str) -> Iterator[None]:
 
 def _file_system(url: str) -> tuple[Any, str]:
     if urlsplit(url).password is not None:
-        raise typer.BadParameter("a URL has no password here: every user can read command lines")
+        raise UsageError("a URL has no password here: every user can read command lines")
     import fsspec
 
     system, path = fsspec.core.url_to_fs(url)
@@ -87,7 +86,7 @@ def writing(place: str) -> Iterator[Write]:
     """A function that appends to a new backup. That counts if this context ends without an
     error."""
     if place.startswith(("http://", "https://")):
-        raise typer.BadParameter("a backup is not written by HTTP; --url says where the cluster is")
+        raise UsageError("a backup is not written by HTTP; --url says where the cluster is")
     place = place.removeprefix("file://")
     opened = _stream if is_stream(place) else _upload if _is_url(place) else _file
     with contextlib.ExitStack() as stack:
@@ -109,7 +108,7 @@ def _stream(place: str) -> Iterator[IO[bytes]]:
     file = open(sys.stdout.fileno() if standard else place, "wb", closefd=not standard)  # noqa: SIM115
     with _closing(file):
         if file.isatty():
-            raise typer.BadParameter("a backup is not written to a terminal; name a file")
+            raise UsageError("a backup is not written to a terminal; name a file")
         yield file
 
 

@@ -1,4 +1,4 @@
-"""Run the command line in a subprocess or on a pseudo-terminal."""
+"""Run the command line in this process, in a subprocess or on a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -12,8 +12,17 @@ import sys
 import time
 from collections.abc import Iterator
 
+from typer.testing import CliRunner, Result
+
+from raftcache.cli import build
+
 PYTHON = sys.executable
 TIMEOUT_S = 60
+
+
+def invoke(*arguments: object) -> Result:
+    """Run a command in this process."""
+    return CliRunner().invoke(build(str(arguments[0])), [*map(str, arguments)])
 
 
 def raftcache(

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
 
 from raftcache.cache.engine.records import StringRecord, encode_page
 from raftcache.cache.ops import Restore, Status
 from raftcache.tools.backup import storage
 from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import MAGIC, Head, Reader, SavedUser, Writer
+from raftcache.tools.errors import UsageError
 from tests.support.cache.commands import Server
 from tests.support.cache.records import contents, filled, pages_of
 from tests.support.cli.runner import raftcache
@@ -139,6 +139,6 @@ def test_only_its_owner_may_read_a_backup(tmp_path: Path) -> None:
     ],
 )
 def test_a_place_that_cannot_be_written_is_explained(place: str, reason: str) -> None:
-    errors = BackupError, typer.BadParameter
+    errors = BackupError, UsageError
     with pytest.raises(errors, match=reason), storage.writing(place) as write:
         write(b"data")

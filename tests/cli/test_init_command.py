@@ -12,17 +12,16 @@ from typing import Any
 
 import pytest
 import redis
-from typer.testing import CliRunner
 
-from raftcache.cli import build, init
+from raftcache.cli import init
 from raftcache.config import load
 from raftcache.testing.ports import free_ports
-from tests.support.cli.runner import clean_environment, raftcache
+from tests.support.cli.runner import clean_environment, invoke, raftcache
 from tests.support.docs.pages import shell_lines
 
 
 def run_init(directory: Path, *arguments: str) -> Any:
-    return CliRunner().invoke(build("init"), ["init", "--dir", str(directory), *arguments])
+    return invoke("init", "--dir", directory, *arguments)
 
 
 def files(directory: Path) -> dict[Path, bytes]:
