@@ -14,6 +14,8 @@ VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' raftcache/__init__.py)
 NO_COMPILER := --only-binary :all: --no-binary pysyncobj
 quietly = $(1) >$(LOG) 2>&1 || { cat $(LOG); exit 1; }
 install = $(call quietly,$(BIN)/python -m pip --disable-pip-version-check install --editable $(1))
+pytest = $(BIN)/python -m pytest --numprocesses $(TEST_JOBS) -m '$(1)' $(PYTEST_FLAGS)
+TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
 SIM_FLAGS ?= --seeds 1000 --jobs 2
@@ -23,10 +25,10 @@ MUTANTS_FLAGS ?= --jobs 2
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow sim mutants lint format bench wheel dist docs clean
+.PHONY: help demo test test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  DEMO_FLAGS="--nodes 5 --port 0", PYTEST_FLAGS="-k partition" and'
 	@echo '  SIM_FLAGS="--seeds 200 --nodes 5 --faults disk,crash" are passed on.'
@@ -35,11 +37,17 @@ demo: $(VENV)/installed ## Start a three-node cluster on this machine; Ctrl-C st
 	@# Job control gives the demo the terminal: Ctrl-C stops it, and make sees a normal end.
 	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS)
 
-test: $(VENV)/installed-dev ## Run the tests that find most mistakes
-	@$(BIN)/python -m pytest --numprocesses 2 -m 'not slow' $(PYTEST_FLAGS)
+test: $(VENV)/installed-dev ## Run the default tests (about 3 minutes)
+	@$(call pytest,not (integration or e2e or nightly))
 
-test-slow: $(VENV)/installed-dev ## Run the others: more seeds, real clusters, containers, controls
-	@$(BIN)/python -m pytest --numprocesses 2 -m slow $(PYTEST_FLAGS)
+test-integration: $(VENV)/installed-dev ## Run the tests with real processes, longer simulations and the C sanitizers
+	@$(call pytest,integration)
+
+test-e2e: $(VENV)/installed-dev ## Run the tests that need containers, root or third-party clients
+	@$(call pytest,e2e)
+
+test-nightly: $(VENV)/installed-dev ## Run the exhaustive tests
+	@$(call pytest,nightly)
 
 sim: $(VENV)/installed ## Simulate many clusters with faults, from many seeds
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)

@@ -1,11 +1,12 @@
-"""Distribution of all tests over the workers of pytest-xdist.
+"""Test tiers, distribution over pytest-xdist workers, and Hypothesis settings.
 
-``make test`` runs what finds most mistakes in a few minutes, ``make test-slow`` the rest: what is
-marked ``slow``, here or where it stands.
+Every test belongs to exactly one tier (CONTRIBUTING.md). A test without a tier marker belongs to
+the default tier, which ``make test`` runs.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 from typing import Any, Final
 
@@ -13,69 +14,44 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
-SLOW: Final = (
-    ("tests/docker/", "tests/benchmarks/"),
-    ("tests/live/", "tests/cli/", "tests/server/resp/test_budgets.py"),
-    ("tests/processes/",),
-)
-"""Tests that start clusters of real processes, or keep a processor busy. Those of a line are for
-one worker, one after the other. The first two are long; the last is for whichever has time."""
-SINGLE: Final = "tests/simulation/test_seeds.py"
-"""The file whose tests go to whichever worker has time. Those of any other file stay together, as
-do their fixtures."""
-UNHURRIED: Final = (
-    "tests/cache/",
-    "tests/cluster/",
-    "tests/guards/",
-    "tests/mutants/",
-    "tests/native/",
-    "tests/raft/",
-    "tests/simulation/",
-    "tests/storage/",
-)
-"""Tests that compute, in virtual time or without any. ``.ci/run`` gives them the processor time
-that the others leave, which may be a tenth of a processor for a while."""
-REAL_TIME: Final = (
-    "tests/runtime/test_threads.py",
-    "tests/native/test_wal_writer.py",
-    "tests/raft/transport/test_peers.py",
-    "tests/simulation/test_command.py",
-    "tests/storage/test_group_log.py",
-)
-"""The exceptions: files there that wait for a thread, a socket or a process, with a deadline."""
+pytest.register_assert_rewrite("tests.support")
 
-# A busy machine is no failure: no test of ours says how long an example may take.
+TIERS: Final = frozenset({"integration", "e2e", "nightly"})
+SHARED_FIXTURES: Final = ("tests/docker/", "tests/packages/", "tests/tls/", "tests/tools/migrate/")
+"""Directories whose tests share an expensive fixture, and therefore run on one worker."""
+
 settings.register_profile(
-    "patient",
+    "raftcache",
+    # A busy machine must not fail a test.
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    # A change is judged by the same examples each time; everybody else looks for new ones.
+    # CI uses the same examples in every run; local runs search for new ones.
     derandomize="CI" in os.environ,
 )
-settings.load_profile("patient")
+settings.load_profile("raftcache")
 
 
 class Scheduling(LoadScopeScheduling):
-    """Gives a worker all that belongs together, the largest part first."""
+    """Sends each file, or each directory in ``SHARED_FIXTURES``, to one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
-        for line in SLOW:
-            if path.startswith(line):
-                return "+".join(line)
-        return nodeid if path == SINGLE else path
+        return next((each for each in SHARED_FIXTURES if path.startswith(each)), path)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling:
-    """Whatever ``--dist`` says."""
+    """Use ``Scheduling`` regardless of ``--dist``."""
     return Scheduling(config, log)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what is slow, and what is unhurried."""
-    slow = tuple(path for line in SLOW for path in line)
-    for item in items:
-        if item.nodeid.startswith(slow):
-            item.add_marker(pytest.mark.slow)
-        if item.nodeid.startswith(UNHURRIED) and not item.nodeid.startswith(REAL_TIME):
-            item.add_marker(pytest.mark.unhurried)
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Reject a test that has the markers of several tiers."""
+    tiers = TIERS & {marker.name for marker in item.iter_markers()}
+    if len(tiers) > 1:
+        raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected modules from garbage collection, which many tests trigger."""
+    gc.collect()
+    gc.freeze()

@@ -50,6 +50,7 @@ def examples() -> dict[str, str]:
     return dict(re.findall(r"^```(\w+)\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL))
 
 
+@pytest.mark.e2e
 def test_the_firewall_shown_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "raftcache.nft"
     path.write_text(examples()["nft"])
@@ -93,6 +94,7 @@ def page(cluster: Cluster, path: str, method: str = "GET") -> bytes:
     return found
 
 
+@pytest.mark.integration
 def test_who_knows_the_password_may_do_everything(cluster: Cluster) -> None:
     """With everybody's entries, with other clients' connections and with the cluster."""
     with pytest.raises(redis.AuthenticationError):
@@ -108,6 +110,7 @@ def test_who_knows_the_password_may_do_everything(cluster: Cluster) -> None:
     assert other.dbsize() == 0
 
 
+@pytest.mark.integration
 def test_neither_secret_is_ever_told(cluster: Cluster) -> None:
     asked = client(cluster)
     asked.execute_command("AUTH", PASSWORD)
@@ -125,6 +128,7 @@ def test_neither_secret_is_ever_told(cluster: Cluster) -> None:
         assert str(secret) not in str(answer)
 
 
+@pytest.mark.integration
 def test_scripts_reach_nothing_but_the_cache(cluster: Cluster) -> None:
     asked = client(cluster)
     for name in ("os", "io", "require", "package", "dofile", "loadfile", "debug", "coroutine"):
@@ -132,6 +136,7 @@ def test_scripts_reach_nothing_but_the_cache(cluster: Cluster) -> None:
             asked.eval(f"return {name}", 0)
 
 
+@pytest.mark.integration
 def test_data_on_disk_can_be_read(cluster: Cluster) -> None:
     client(cluster).set("a", VALUE)
     files = [path for path in (cluster.directory / "n1").rglob("*") if path.is_file()]

@@ -21,7 +21,6 @@ from raftcache.tools.backup.progress import Progress
 from tests.support.cli.runner import raftcache
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
 LIBRARY = "#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 ELEMENTS = 30_000
 """More than a command may copy."""
@@ -125,6 +124,7 @@ class Killing(Progress):
         self.said.append(line)
 
 
+@pytest.mark.integration
 def test_everything_goes_into_another_cluster_and_back_while_the_asked_node_dies(
     four: Cluster, one: Cluster, tmp_path: Path
 ) -> None:
@@ -157,6 +157,7 @@ def test_everything_goes_into_another_cluster_and_back_while_the_asked_node_dies
     assert contents(one) == before
 
 
+@pytest.mark.integration
 def test_a_cluster_with_keys_or_functions_has_to_be_replaced_or_merged(
     one: Cluster, tmp_path: Path
 ) -> None:
@@ -180,6 +181,7 @@ def test_a_cluster_with_keys_or_functions_has_to_be_replaced_or_merged(
     assert (keys.keys(), keys.function_list()) == ([b"both"], [])
 
 
+@pytest.mark.integration
 def test_nothing_is_deleted_for_a_backup_that_is_damaged_or_does_not_fit(
     one: Cluster, tmp_path: Path
 ) -> None:
@@ -208,6 +210,7 @@ def test_nothing_is_deleted_for_a_backup_that_is_damaged_or_does_not_fit(
         keys.config_set("maxmemory", 0)
 
 
+@pytest.mark.integration
 def test_users_are_restored_if_that_is_asked_for(one: Cluster, tmp_path: Path) -> None:
     keys, path = resp(one), tmp_path / "backup"
     keys.execute_command("ACL SETUSER ann on >secret cert=ann ~a:* +get", "(~b:* +set)")
@@ -230,6 +233,7 @@ def test_users_are_restored_if_that_is_asked_for(one: Cluster, tmp_path: Path) -
         keys.acl_deluser("ann", "bob")
 
 
+@pytest.mark.integration
 def test_restored_users_do_not_open_a_cluster(
     one: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +250,7 @@ def test_restored_users_do_not_open_a_cluster(
         keys.execute_command("ACL SETUSER default nopass")
 
 
+@pytest.mark.integration
 def test_a_backup_has_no_hashes_and_a_restore_does_nothing_without_the_rights(
     one: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,6 +272,7 @@ def test_a_backup_has_no_hashes_and_a_restore_does_nothing_without_the_rights(
         keys.acl_deluser("ann")
 
 
+@pytest.mark.integration
 def test_a_node_of_another_cluster_is_never_asked_instead(four: Cluster, one: Cluster) -> None:
     with Nodes([four.urls[0], one.urls[0]], 60) as nodes:
         cluster_id = nodes.done("GET", "/v1/cluster").json["cluster_id"]
@@ -275,6 +281,7 @@ def test_a_node_of_another_cluster_is_never_asked_instead(four: Cluster, one: Cl
         assert nodes.done("GET", "/v1/cluster").json["cluster_id"] == cluster_id
 
 
+@pytest.mark.integration
 def test_requests_that_are_no_part_of_a_backup_are_refused(one: Cluster) -> None:
     def status(method: str, path: str, body: bytes | None = None) -> int:
         return http_client.ask(one.urls[0], method, path, body).status
@@ -288,7 +295,8 @@ def test_requests_that_are_no_part_of_a_backup_are_refused(one: Cluster) -> None
     assert status("PUT", "/v1/restore/users", b"{") == 400
 
 
-def test_exhaustive_a_backup_goes_to_s3_and_comes_back(
+@pytest.mark.nightly
+def test_a_backup_goes_to_s3_and_comes_back(
     one: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Needs ``pip install s3fs 'moto[s3]' flask-cors``."""

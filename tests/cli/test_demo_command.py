@@ -20,6 +20,8 @@ import pytest
 from tests.support.cli.runner import PYTHON, TIMEOUT_S, clean_environment, raftcache, terminal
 from tests.support.waiting import alive, until
 
+pytestmark = pytest.mark.integration
+
 SHELL = f"alias raftcache='{PYTHON} -m raftcache'\n"
 DEMO = ("demo", "--port", "0")
 

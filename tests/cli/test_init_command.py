@@ -103,8 +103,8 @@ def test_it_prints_the_commands_of_the_page(tmp_path: Path) -> None:
         assert command in printed
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("tls", [True, pytest.param(False, id="exhaustive")])
+@pytest.mark.integration
+@pytest.mark.parametrize("tls", [True, False])
 def test_a_cluster_starts_from_exactly_these_files(tls: bool, tmp_path: Path) -> None:
     """By the commands that are printed."""
     ports = free_ports(4)

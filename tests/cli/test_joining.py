@@ -8,6 +8,8 @@ from raftcache.testing.local_cluster import Cluster, Plan, is_ready
 from raftcache.tools import http_client
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 
 def test_who_knows_the_secret_joins_and_needs_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(nodes=1, groups=1, port=0, memory=True, settings={"password": "of the clients"})

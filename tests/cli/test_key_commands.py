@@ -12,6 +12,8 @@ from raftcache.cli import build
 from tests.support.cli.runner import PYTHON, raftcache, terminal
 from tests.support.cli.stub import StubFactory
 
+pytestmark = pytest.mark.integration
+
 KEYS = "/v1/keys/"
 
 

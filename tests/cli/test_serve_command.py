@@ -18,6 +18,7 @@ from raftcache.runtime.effects import AsyncioRuntime
 from tests.support.cli.runner import TIMEOUT_S, clean_environment, raftcache
 
 
+@pytest.mark.integration
 def test_help_shows_every_setting_but_secrets() -> None:
     shown = raftcache("serve", "--help", COLUMNS="200").stdout.decode()
     for row in rows():
@@ -26,6 +27,7 @@ def test_help_shows_every_setting_but_secrets() -> None:
     assert "--until-stdin-closes" not in shown
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["", "serve", "demo", "status", "get", "set", "del", "incr"])
 def test_every_command_has_help(command: str) -> None:
     done = raftcache(*filter(None, [command]), "--help")
@@ -33,6 +35,7 @@ def test_every_command_has_help(command: str) -> None:
     assert b"Usage: raftcache" in done.stdout
 
 
+@pytest.mark.integration
 def test_wrong_settings_exit_2_with_a_line_for_each(tmp_path: Path) -> None:
     config = tmp_path / "config.toml"
     config.write_text('max_memory = "lots"\n')
@@ -45,10 +48,12 @@ def test_wrong_settings_exit_2_with_a_line_for_each(tmp_path: Path) -> None:
     assert all(line.startswith("raftcache serve: ") for line in lines)
 
 
+@pytest.mark.integration
 def test_without_any_settings_it_says_where_to_begin() -> None:
     assert b"`raftcache demo` starts a cluster" in raftcache("serve").stderr
 
 
+@pytest.mark.integration
 def test_secrets_that_others_can_read_are_warned_about_at_start(tmp_path: Path) -> None:
     config = tmp_path / "n1.toml"
     config.write_text('password = "sesame"\ndata_dir = "/dev/null/none"\nnode = "n1"\n')
@@ -59,12 +64,14 @@ def test_secrets_that_others_can_read_are_warned_about_at_start(tmp_path: Path) 
     assert b"chmod 6" in done.stderr and b"sesame" not in done.stderr
 
 
+@pytest.mark.integration
 def test_the_version_is_shown() -> None:
     from raftcache import __version__
 
     assert raftcache("--version").stdout.decode() == f"raftcache {__version__}\n"
 
 
+@pytest.mark.integration
 def test_an_address_that_is_taken_is_told_without_a_traceback() -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
@@ -81,6 +88,7 @@ def test_an_address_that_is_taken_is_told_without_a_traceback() -> None:
     )
 
 
+@pytest.mark.integration
 def test_a_data_directory_that_cannot_be_used_is_told_without_a_traceback(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     done = raftcache(
@@ -126,6 +134,7 @@ for number in range(20):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("flooded", [0, 1, 2], ids=["http", "redis", "memcached"])
 def test_silent_connections_keep_nobody_out(flooded: int) -> None:
     """Clients of any port, nor the node from its files."""
@@ -142,6 +151,7 @@ def test_silent_connections_keep_nobody_out(flooded: int) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("hard", "max_clients", "limit", "told"),
     [(4096, 1500, 2500, 1500), (4096, 10_000, 4096, 3096), (1024, 10_000, 1024, 512)],

@@ -88,7 +88,7 @@ def test_a_start_is_told_again_when_systemd_had_no_room_for_it(manager: socket.s
     assert scene.told_in(2).count("READY=1") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("manager", ["path"], indirect=True)
 def test_a_real_node_tells_when_it_is_ready_alive_and_stopping(manager: socket.socket) -> None:
     def until_told(line: str) -> list[str]:

@@ -88,7 +88,7 @@ def slots_told(cluster: Cluster) -> set[int]:
     return {client.execute_command("CLUSTER", "KEYSLOT", "rq:a") for client in clients}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_together_of_the_cluster_overrides_that_of_a_joining_node(tmp_path: Path) -> None:
     plan = Plan(nodes=1, groups=3, port=0, directory=tmp_path, settings={"together": []})
     with Cluster(plan) as cluster:

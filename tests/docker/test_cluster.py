@@ -18,11 +18,11 @@ from tests.support.deploy.workload import Load, judge
 from tests.support.docs.pages import blocks
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.docker
 FAULT_S = 3.0
 MIB = 1024 * 1024
 
 
+@pytest.mark.e2e
 def test_five_healthy_nodes_hold_nine_groups_three_times(cluster: Cluster) -> None:
     for node in NODES:
         assert cluster.inspect(node)["State"]["Health"]["Status"] == "healthy"
@@ -37,6 +37,7 @@ def test_five_healthy_nodes_hold_nine_groups_three_times(cluster: Cluster) -> No
     assert "ready" in cluster.exec("n4", "raftcache", "status")
 
 
+@pytest.mark.e2e
 def test_both_protocols_are_published_by_every_node(cluster: Cluster) -> None:
     for node in NODES:
         client = redis.Redis(port=cluster.resp_port(node), decode_responses=True)
@@ -45,6 +46,7 @@ def test_both_protocols_are_published_by_every_node(cluster: Cluster) -> None:
             assert cluster.get(other, f"/v1/keys/from-{node}") == (200, node.encode())
 
 
+@pytest.mark.e2e
 def test_a_node_can_do_no_more_than_it_has_to(cluster: Cluster) -> None:
     host = cluster.inspect("n1")["HostConfig"]
     assert host["ReadonlyRootfs"]
@@ -61,6 +63,7 @@ def test_a_node_can_do_no_more_than_it_has_to(cluster: Cluster) -> None:
     assert "Read-only file system" in refused.stderr
 
 
+@pytest.mark.e2e
 def test_the_image_adds_little_to_its_base(cluster: Cluster) -> None:
     def size(image: str) -> int:
         return int(json.loads(cluster.engine.docker("image", "inspect", image))[0]["Size"])
@@ -73,13 +76,13 @@ def test_the_image_adds_little_to_its_base(cluster: Cluster) -> None:
         assert cluster.engine.run([*run, "-c", code]).returncode == 0, module
 
 
+@pytest.mark.e2e
 def test_the_image_has_the_parts_in_c(cluster: Cluster) -> None:
     assert "pure Python" not in cluster.exec("n1", "raftcache", "--version")
 
 
-def test_exhaustive_a_node_is_healthy_when_clients_need_certificates(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+@pytest.mark.nightly
+def test_a_node_is_healthy_when_clients_need_certificates(cluster: Cluster, tmp_path: Path) -> None:
     certs = Directory(tmp_path)
     certs.init()
     certs.issue("a", node=True)[1].chmod(0o644)
@@ -98,6 +101,7 @@ def test_exhaustive_a_node_is_healthy_when_clients_need_certificates(
         docker("rm", "--force", "--volumes", node)
 
 
+@pytest.mark.e2e
 def test_reads_and_writes_stay_right_when_a_node_is_killed(cluster: Cluster) -> None:
     with Load(cluster) as load:
         time.sleep(1)
@@ -110,6 +114,7 @@ def test_reads_and_writes_stay_right_when_a_node_is_killed(cluster: Cluster) -> 
     judge(load)
 
 
+@pytest.mark.e2e
 def test_reads_and_writes_stay_right_when_a_node_is_cut_off(cluster: Cluster) -> None:
     network, node = f"{cluster.project}_peers", cluster.container("n3")
     others = [each for each in NODES if each != "n3"]
@@ -132,6 +137,7 @@ def test_reads_and_writes_stay_right_when_a_node_is_cut_off(cluster: Cluster) ->
     judge(load)
 
 
+@pytest.mark.e2e
 def test_data_outlive_their_containers(cluster: Cluster) -> None:
     assert cluster.put("n1", "kept", "on the volumes") in (200, 201)
     # All at once and without notice; the containers are gone, the volumes are not.
@@ -180,6 +186,7 @@ def until_all_groups_work(cluster: Cluster, *nodes: str) -> None:
             )
 
 
+@pytest.mark.e2e
 def test_testcontainers_starts_the_image_as_its_page_says(cluster: Cluster) -> None:
     [block] = blocks("docs/testing.md", "py")
     # Our own engine has no default network, and no image of Testcontainers' reaper.

@@ -154,6 +154,7 @@ def test_every_metric_that_is_used_is_one_that_a_node_shows(cluster: Cluster) ->
     assert used - shown == {"raftcache_certificate_expiry_timestamp_seconds"}, "see tests/tls"
 
 
+@pytest.mark.e2e
 def test_prometheus_finds_something_for_every_panel(cluster: Cluster, tmp_path: Path) -> None:
     with prometheus(cluster, tmp_path) as url:
         # A rate needs two scrapes, and what it is the rate of between them.

@@ -15,7 +15,8 @@ from tests.support.deploy.compose import NODES, Cluster
 from tests.support.programs import program
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.docker
+pytestmark = pytest.mark.e2e
+
 PASSWORD = "open sesame 100%"
 IMAGE = """\
 FROM {base}

@@ -12,7 +12,8 @@ from tests.support.docs.pages import check, expected_end, shell_lines, showing_s
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.docker
+pytestmark = pytest.mark.e2e
+
 PAGE = "docker/README.md"
 UNDER_LOAD = ("Kill a node", "Cut a node off", "Restart one after the other")
 

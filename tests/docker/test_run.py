@@ -21,7 +21,8 @@ from tests.support.jepsen.schedules import write_schedule
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.docker
+pytestmark = pytest.mark.e2e
+
 COMMAND = [sys.executable, "-m", "jepsen_like", "run", "--system", "docker"]
 
 

@@ -17,6 +17,8 @@ from tests.support.paths import ROOT
 from tests.support.programs import program
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 ELSEWHERE = {
     "docker/README.md": "tests/docker/test_readme.py",
     "docs/moving.md": "tests/tools/migrate/test_page.py",

@@ -16,7 +16,8 @@ from tests.support.docs.pages import blocks, read, shell_lines
 from tests.support.paths import ROOT
 from tests.support.waiting import LIMIT_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
+
 PAGE = "docs/operations.md"
 
 

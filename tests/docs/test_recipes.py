@@ -223,6 +223,7 @@ def recipe(heading: str, language: str = "python") -> str:
     return text[OUTLIVES] + program
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("heading", "package", "use"),
     [
@@ -242,6 +243,7 @@ def test_a_python_recipe_works(heading: str, package: str, use: str, cluster: Cl
     run_python(cluster, recipe(heading) + use)
 
 
+@pytest.mark.integration
 def test_the_password_is_said_where_the_page_says(monkeypatch: pytest.MonkeyPatch) -> None:
     page = ROOT.joinpath(PAGE).read_text()
     assert 'write `"password": "..."` into both `once` and `again`' in page
@@ -263,7 +265,7 @@ def mortal() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("heading", "more"),
     [
@@ -286,6 +288,7 @@ def test_nobody_notices_that_a_node_is_killed(
     assert result.works, result.output
 
 
+@pytest.mark.e2e
 def test_express_keeps_a_session(cluster: Cluster, pytestconfig: pytest.Config) -> None:
     assert pytestconfig.cache is not None
     directory = pytestconfig.cache.mkdir("npm")
@@ -325,11 +328,13 @@ def install(directory: Path) -> None:
         pytest.skip(f"npm cannot install them: {done.stderr.strip()[-200:]}")
 
 
+@pytest.mark.integration
 def test_a_cluster_runs_for_the_time_of_a_command(tmp_path: Path, cluster: Cluster) -> None:
     (line,) = shell_lines(PAGE)
     run(cluster, line, tmp_path)
 
 
+@pytest.mark.integration
 def test_the_page_says_what_to_install_and_which_settings_there_are(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     members = '[[members]]\nid = "n1"\npeer = "127.0.0.1:1"\nhttp = "127.0.0.1:2"\n'

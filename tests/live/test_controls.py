@@ -95,6 +95,7 @@ def convicted_in_time(tmp_path: Path, system: str, *more: str, seconds: float) -
     pytest.fail(f"{ATTEMPTS} runs show nothing")
 
 
+@pytest.mark.e2e
 def test_etcd_is_acquitted(etcd_server: None, tmp_path: Path) -> None:
     ended = run(tmp_path / "out", "etcd", "--rate", "400", seconds=14.0, seed=3)
     assert_valid(ended, operations=500)
@@ -102,18 +103,21 @@ def test_etcd_is_acquitted(etcd_server: None, tmp_path: Path) -> None:
     assert set(ended.verdict["workloads"]) == {"register", "counter", "set", "txn"}
 
 
+@pytest.mark.e2e
 def test_etcd_is_acquitted_where_redis_is_convicted(etcd_server: None, tmp_path: Path) -> None:
     ended = run(tmp_path / "out", "etcd", *schedule("isolated-leader"), seconds=8.0)
     assert_valid(ended, operations=500)
     assert ended.verdict["faults"]["partition-leader"]["seconds"] > 4.0
 
 
+@pytest.mark.e2e
 def test_redis_with_sentinel_is_convicted_of_losing_writes(redis: None, tmp_path: Path) -> None:
     faults = schedule("isolated-leader")
     ended = convicted_in_time(tmp_path, "redis-replicated", *faults, seconds=8.0)
     assert_convicted(ended)
 
 
+@pytest.mark.e2e
 def test_redis_is_acquitted_when_nothing_happens(redis: None, tmp_path: Path) -> None:
     """A busy machine that stands still for half a second is something that happens: Sentinel fails
     over then, and writes are lost."""
@@ -122,22 +126,26 @@ def test_redis_is_acquitted_when_nothing_happens(redis: None, tmp_path: Path) ->
     assert_valid(ended, operations=500)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("mode", ["--durable", "--memory"])
 def test_pysyncobj_is_acquitted_when_nothing_happens(tmp_path: Path, mode: str) -> None:
     more = [mode, "--faults", "none", "--concurrency", "40", "--rate", "0"]
     assert_valid(run(tmp_path / "out", "pysyncobj", *more, seconds=3.0), operations=100)
 
 
+@pytest.mark.e2e
 def test_pysyncobjs_local_reads_are_convicted_of_stale_data(tmp_path: Path) -> None:
     more = ["--setting", "reads=local", "--faults", "none", "--concurrency", "40"]
     assert_convicted(run(tmp_path / "out", "pysyncobj", *more, seconds=3.0))
 
 
+@pytest.mark.e2e
 def test_pysyncobj_in_memory_is_convicted_of_losing_writes(tmp_path: Path) -> None:
     more = ["--memory", "--concurrency", "40", "--rate", "0", *schedule("amnesia")]
     assert_convicted(convicted_in_time(tmp_path, "pysyncobj", *more, seconds=15.5))
 
 
+@pytest.mark.integration
 def test_raftcache_in_memory_loses_nothing_where_pysyncobj_does(tmp_path: Path) -> None:
     more = ["--memory", "--rate", "400", *schedule("amnesia")]
     ended = run(tmp_path / "out", "local", *more, seconds=15.5)
@@ -145,12 +153,14 @@ def test_raftcache_in_memory_loses_nothing_where_pysyncobj_does(tmp_path: Path) 
     assert ended.verdict["faults"]["kill-one"]["times"] == 1
 
 
+@pytest.mark.e2e
 def test_pysyncobj_with_its_journal_is_convicted_of_losing_writes(tmp_path: Path) -> None:
     more = ["--concurrency", "60", "--rate", "0", "--setting", "compaction=20"]
     faults = schedule("refused-leader")
     assert_convicted(convicted_in_time(tmp_path, "pysyncobj", *more, *faults, seconds=16.0))
 
 
+@pytest.mark.e2e
 def test_in_network_namespaces_raftcache_is_acquitted(namespaces: None, tmp_path: Path) -> None:
     lines = [
         {"start": start, "seconds": seconds, "family": family, "seed": place}

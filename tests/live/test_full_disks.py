@@ -99,6 +99,7 @@ def test_a_run_without_full_disks_does_not_mention_them(tmp_path: Path) -> None:
     assert "disks were full" not in results.summary(facts)
 
 
+@pytest.mark.e2e
 def test_a_cluster_without_space_refuses_writes_and_answers_reads_and_recovers(
     tmp_path: Path,
 ) -> None:

@@ -23,6 +23,8 @@ from jepsen_like.live.systems.raftcache_processes import Raftcache, local
 from tests.support.jepsen.runs import COMMAND, nodes_of
 from tests.support.jepsen.schedules import write_schedule
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_short_run_with_faults_is_valid(tmp_path: Path) -> None:
     out = tmp_path / "report"

@@ -58,6 +58,7 @@ def machine(kind: FaultKind) -> Machine:
     return made
 
 
+@pytest.mark.integration
 def test_a_clock_jumps_and_comes_back_and_no_other_one_does(tmp_path: Path) -> None:
     made = machine(FaultKind.CLOCK)
     made.prepare(tmp_path, {})
@@ -76,6 +77,7 @@ def test_a_clock_jumps_and_comes_back_and_no_other_one_does(tmp_path: Path) -> N
             node.end()
 
 
+@pytest.mark.e2e
 async def test_a_disk_is_slow_until_the_fault_ends(tmp_path: Path) -> None:
     made = machine(FaultKind.SLOW_DISK)
     node = Asked(SYNCER, str(tmp_path / "file"), environment={})
@@ -128,6 +130,7 @@ asyncio.run(made.close())
 """
 
 
+@pytest.mark.e2e
 def test_a_disk_is_full_until_the_fault_ends_and_no_mount_is_left(tmp_path: Path) -> None:
     machine(FaultKind.FULL_DISK)
     command = [sys.executable, "-c", SCRIPT, str(tmp_path)]  # it changes its mount namespace

@@ -171,6 +171,7 @@ def test_members_and_releases_change_only_where_that_is_asked_for(tmp_path: Path
         local(Options(old=tmp_path))
 
 
+@pytest.mark.integration
 def test_a_short_run_in_which_a_node_leaves_and_returns_is_valid(tmp_path: Path) -> None:
     out = tmp_path / "report"
     played = write_schedule(tmp_path / "schedule.jsonl", [("members-return", 0.0, 1.0)])

@@ -19,6 +19,8 @@ from jepsen_like.live.system import HEALTHY, Link
 from jepsen_like.live.systems.namespaces import PROGRAMS, Namespaces, why_not
 from tests.support.programs import program
 
+pytestmark = pytest.mark.e2e
+
 NODES = ("n1", "n2", "n3")
 PACKETS = 400
 

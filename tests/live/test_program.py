@@ -31,11 +31,13 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.integration
 def test_a_program_is_told_where_the_nodes_are(capfd: pytest.CaptureFixture[str]) -> None:
     assert run("--command", "echo nodes: $FAKE_NODES") == 0
     assert "nodes: n1,n2,n3\n" in capfd.readouterr().out
 
 
+@pytest.mark.integration
 def test_the_status_is_that_of_the_program_if_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
     assert run("--command", "exit 7") == 7
     assert run("--command", "no-such-program") == 127
@@ -44,11 +46,13 @@ def test_the_status_is_that_of_the_program_if_it_fails(capfd: pytest.CaptureFixt
     assert "no-such-program" in output.err and "not found" in output.err
 
 
+@pytest.mark.integration
 def test_a_program_is_stopped_after_its_time(capfd: pytest.CaptureFixture[str]) -> None:
     assert run("--command", "sleep 600", "--seconds", "0.2") == 0
     assert "'sleep 600' was stopped at" in capfd.readouterr().out
 
 
+@pytest.mark.integration
 def test_own_clients_may_work_beside_the_program(capfd: pytest.CaptureFixture[str]) -> None:
     options = ("--workloads", "register", "--setting", "defect=stale read")
     assert run("--command", "sleep 1", *options) == 1
@@ -69,6 +73,7 @@ def test_what_was_broken_is_told_when_a_program_has_failed() -> None:
     assert len(about_program(ProgramEnd("pytest", 0, 5.0, None), faults, 0.0)) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_is_left_when_a_run_is_stopped(number: signal.Signals, directory: Path) -> None:
     """The shell, and what it has started in the background."""
@@ -102,6 +107,7 @@ def test_a_system_that_is_none_is_refused(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.e2e
 def test_the_examples_do_what_they_say(capfd: pytest.CaptureFixture[str]) -> None:
     examples = ROOT / "tests/live/examples"
     visits = f"{sys.executable} {examples / 'visits.py'}"

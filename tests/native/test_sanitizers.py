@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.integration
+
 SANITIZERS = ["-fsanitize=address,undefined", "-fno-sanitize-recover=undefined"]
 
 
@@ -30,7 +32,6 @@ def library(name: str) -> str:
     return found
 
 
-@pytest.mark.slow
 def test_no_memory_error_and_no_undefined_behaviour(tmp_path: Path) -> None:
     preloaded = f"{library('libasan.so')} {library('libubsan.so')}"
     for package in ("raftcache", "jepsen_like", "tests"):
@@ -51,7 +52,15 @@ def test_no_memory_error_and_no_undefined_behaviour(tmp_path: Path) -> None:
         "RAFTCACHE_EXAMPLES": "60",
     }
     # Not pytest's own capturing, which would lose what a sanitizer says last.
-    options = ["-q", "-n0", "-p", "no:cacheprovider", "--capture=no", "-m", "not slow"]
+    options = [
+        "-q",
+        "-n0",
+        "-p",
+        "no:cacheprovider",
+        "--capture=no",
+        "-m",
+        "not (integration or nightly)",
+    ]
     ended = subprocess.run(
         [sys.executable, "-m", "pytest", *options, "tests/native"],
         cwd=tmp_path,

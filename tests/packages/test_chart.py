@@ -18,7 +18,6 @@ from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
 CHART = ROOT / "docker" / "chart"
 KUBERNETES = "1.34"
 EVERYTHING = {
@@ -61,11 +60,13 @@ def everything() -> Objects:
     return rendered(EVERYTHING)
 
 
+@pytest.mark.e2e
 def test_helm_finds_no_fault() -> None:
     done = helm("lint", "--strict", CHART, values=EVERYTHING)
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.e2e
 def test_the_schemas_of_kubernetes_accept_all_objects(everything: Objects) -> None:
     """Kubernetes has none for the operator's ``ServiceMonitor``."""
     validator = pytest.importorskip("kubernetes_validate")
@@ -74,6 +75,7 @@ def test_the_schemas_of_kubernetes_accept_all_objects(everything: Objects) -> No
             validator.validate(each, KUBERNETES, strict=True)
 
 
+@pytest.mark.e2e
 def test_selectors_find_the_nodes_and_no_job(everything: Objects) -> None:
     nodes = only(everything, "StatefulSet")["spec"]
     pod = nodes["template"]
@@ -98,6 +100,7 @@ def test_selectors_find_the_nodes_and_no_job(everything: Objects) -> None:
     assert pod["spec"]["terminationGracePeriodSeconds"] > grace_s + 5
 
 
+@pytest.mark.e2e
 def test_other_settings_restart_pods_and_more_pods_do_not() -> None:
     def pod(values: Any) -> Any:
         return only(rendered(values), "StatefulSet")["spec"]["template"]
@@ -105,6 +108,7 @@ def test_other_settings_restart_pods_and_more_pods_do_not() -> None:
     assert pod({"replicaCount": 5}) == pod({}) != pod({"settings": {"policy": "lfu"}})
 
 
+@pytest.mark.e2e
 def test_no_secret_is_made_where_there_are_some() -> None:
     own = {"auth": {"existingSecret": "a"}, "tls": {"enabled": True, "existingSecret": "b"}}
     objects = rendered(own)
@@ -113,6 +117,7 @@ def test_no_secret_is_made_where_there_are_some() -> None:
     assert [x["secret"]["name"] for x in volume["projected"]["sources"][1:]] == ["a", "b"]
 
 
+@pytest.mark.e2e
 def test_the_longest_release_has_names_that_kubernetes_and_nodes_accept() -> None:
     objects = rendered({"backup": {"enabled": True, "url": "s3://a"}} | ALONE, "r" * 53)
     assert all(len(name) <= (63 if kind == "Service" else 52) for kind, name in objects)
@@ -120,6 +125,7 @@ def test_the_longest_release_has_names_that_kubernetes_and_nodes_accept() -> Non
     assert Settings(**given, node=given["members"][0]["id"]).memory
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("values", "said"),
     [
@@ -145,6 +151,7 @@ def members(pods: Pods) -> list[str]:
     return sorted(json.loads(status)["nodes"])
 
 
+@pytest.mark.e2e
 def test_the_pods_are_a_cluster_with_certificates_users_probes_and_backups(
     everything: Objects, tmp_path: Path
 ) -> None:
@@ -168,8 +175,9 @@ def test_the_pods_are_a_cluster_with_certificates_users_probes_and_backups(
         assert len([*(tmp_path / "job" / "backups").glob("cache-raftcache-2*Z.backup")]) == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("persistence", [True, False])
-def test_exhaustive_one_pod_becomes_three(persistence: bool, tmp_path: Path) -> None:
+def test_one_pod_becomes_three(persistence: bool, tmp_path: Path) -> None:
     """New pods start at once; then the first is restarted, with other ``members``."""
     values = {"persistence": {"enabled": persistence}}
     one = rendered(values | {"replicaCount": 1})

@@ -15,6 +15,8 @@ import pytest
 from raftcache.native import ENABLED
 from raftcache.native.installation import DIRECTORY, MARKER, OPT_IN
 
+pytestmark = pytest.mark.integration
+
 ROOT = DIRECTORY.parents[1]
 NATIVE = "raftcache/native"
 EXTENSION = f"{NATIVE}/_core{sysconfig.get_config_var('EXT_SUFFIX')}"

@@ -13,7 +13,8 @@ from tests.support.deploy.kubernetes import PAUSE, Kubernetes, kubernetes
 from tests.support.docs.pages import check, expected_end, shell_lines
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.docker]
+pytestmark = pytest.mark.nightly
+
 BUILD, PUSH, INSTALL, *LATER = shell_lines("docker/README.md", "In Kubernetes")
 
 
@@ -43,7 +44,7 @@ def cluster(
         yield running
 
 
-def test_exhaustive_the_chart_installs_grows_shrinks_and_restarts(cluster: Kubernetes) -> None:
+def test_the_chart_installs_grows_shrinks_and_restarts(cluster: Kubernetes) -> None:
     secrets = "kubectl get secret raftcache --output jsonpath={.data}"
     assert "redis://default:PASSWORD@raftcache.default.svc" in cluster.output(INSTALL)
     before, sizes = cluster.output(secrets), []
@@ -65,7 +66,7 @@ def test_exhaustive_the_chart_installs_grows_shrinks_and_restarts(cluster: Kuber
     cluster.output("helm uninstall raftcache")
 
 
-def test_exhaustive_pods_in_memory_with_client_certificates(cluster: Kubernetes) -> None:
+def test_pods_in_memory_with_client_certificates(cluster: Kubernetes) -> None:
     values = "persistence.enabled=false,tls.enabled=true,tls.authClients=yes"
     values += ",backup.enabled=true,backup.existingClaim=backups"
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -32,15 +32,15 @@ def test_the_changelog_the_levels_and_the_chart_know_this_version() -> None:
     assert {*re.findall(r"/raftcache:(\S+)", read("docker/README.md"))} == {__version__}
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 def test_the_workflow_of_releases_is_valid() -> None:
     subprocess.run(
         [from_conda_forge("actionlint", "actionlint"), ROOT / ".ci/release.yml"], check=True
     )
 
 
-@pytest.mark.slow
-def test_exhaustive_the_package_is_complete_and_has_a_bill_of_materials(dist: Path) -> None:
+@pytest.mark.nightly
+def test_the_package_is_complete_and_has_a_bill_of_materials(dist: Path) -> None:
     """``make dist`` has installed the wheel, and has tried it."""
     subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=dist, check=True)
     assert (dist / f"raftcache-{__version__}.tar.gz").exists()
@@ -59,10 +59,8 @@ def test_exhaustive_the_package_is_complete_and_has_a_bill_of_materials(dist: Pa
     assert str(checkout) not in text
 
 
-@pytest.mark.slow
-def test_exhaustive_pipx_runs_the_demo_where_there_is_no_compiler(
-    dist: Path, tmp_path: Path
-) -> None:
+@pytest.mark.nightly
+def test_pipx_runs_the_demo_where_there_is_no_compiler(dist: Path, tmp_path: Path) -> None:
     tools, empty = tmp_path / "tools", tmp_path / "empty"
     empty.mkdir()
     subprocess.run([sys.executable, "-m", "venv", tools], check=True)

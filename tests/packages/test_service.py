@@ -21,8 +21,6 @@ from tests.support.docs.pages import check, shell_lines
 from tests.support.programs import program
 from tests.support.waiting import LIMIT_S, until
 
-pytestmark = pytest.mark.slow
-
 
 def analyze(*arguments: str | Path) -> str:
     command = [program("systemd-analyze", "systemd"), *arguments]
@@ -31,6 +29,7 @@ def analyze(*arguments: str | Path) -> str:
     return done.stderr
 
 
+@pytest.mark.e2e
 def test_systemd_accepts_the_unit_and_finds_it_hardened(tmp_path: Path) -> None:
     unit, text = tmp_path / init.UNIT.name, init.UNIT.read_text()
     unit.write_text(text.replace("/opt/raftcache/bin/raftcache", sys.executable))
@@ -104,7 +103,8 @@ def machine(machines: Network, number: int, directory: Path) -> Iterator[Machine
             process.terminate()
 
 
-def test_exhaustive_three_machines_run_the_wheel_as_a_service(dist: Path, tmp_path: Path) -> None:
+@pytest.mark.nightly
+def test_three_machines_run_the_wheel_as_a_service(dist: Path, tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can start containers")
     program("curl", "curl")

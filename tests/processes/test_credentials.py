@@ -110,6 +110,7 @@ class Nodes(Cluster):
             self.written |= writer.acknowledged
 
 
+@pytest.mark.integration
 async def test_secret_and_ca_change_under_load_and_a_revoked_node_is_named(
     tmp_path: Path, http: aiohttp.ClientSession
 ) -> None:
@@ -144,8 +145,8 @@ async def test_secret_and_ca_change_under_load_and_a_revoked_node_is_named(
         assert not any(nodes.count("secret of the nodes") + nodes.count("PRIVATE KEY"))
 
 
-@pytest.mark.slow
-async def test_exhaustive_a_cluster_goes_from_a_secret_to_certificates_without_a_failed_request(
+@pytest.mark.nightly
+async def test_a_cluster_goes_from_a_secret_to_certificates_without_a_failed_request(
     tmp_path: Path, http: aiohttp.ClientSession
 ) -> None:
     ca, names = authority(tmp_path / "ca"), ("n1", "n2", "n3")
@@ -159,6 +160,7 @@ async def test_exhaustive_a_cluster_goes_from_a_secret_to_certificates_without_a
         assert missing(nodes.urls[0], nodes.written) == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setting", "content", "words"),
     [
@@ -183,6 +185,7 @@ async def test_a_node_does_not_start_with_a_file_that_it_cannot_use(
         NodeCredentials(AsyncioRuntime(), settings, print)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("setting", ["password_file", "users_file"])
 async def test_a_single_node_with_logins_and_no_secret_has_one_that_nobody_knows(
     setting: str, tmp_path: Path

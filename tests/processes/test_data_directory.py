@@ -18,6 +18,8 @@ from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, Identity, StorageError
 from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, serve_command
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def stopped(tmp_path: Path, http: aiohttp.ClientSession) -> Cluster:

@@ -30,6 +30,8 @@ from raftcache.tools import http_client
 from tests.support.processes.cluster import kill, missing, until_here, write
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 GROUPS = 6
 N1, N2, N3, N4, N5, N6 = range(6)
 """Positions of the nodes."""

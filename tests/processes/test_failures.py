@@ -56,6 +56,7 @@ async def test_every_acknowledged_write_survives_kill_9_of_the_busiest_leader(
         assert missing(url, expected) == []
 
 
+@pytest.mark.integration
 async def test_a_rolling_restart_shows_clients_no_error(
     durable_cluster: Cluster, http: aiohttp.ClientSession
 ) -> None:
@@ -78,6 +79,7 @@ async def test_a_rolling_restart_shows_clients_no_error(
     assert missing(cluster.urls[0], expected) == []
 
 
+@pytest.mark.integration
 async def test_all_nodes_killed_at_once_come_back_with_everything_acknowledged(
     durable_cluster: Cluster, http: aiohttp.ClientSession
 ) -> None:

@@ -14,6 +14,9 @@ import pytest
 from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
 from tests.support.processes.cluster import NODES, kill, missing
 
+pytestmark = pytest.mark.e2e
+
+
 SIZE_MIB = 24
 BALLAST_MIB = 8
 """Space that somebody else takes, and gives back."""

@@ -14,6 +14,8 @@ from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_re
 from tests.processes import golden
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 each_level = pytest.mark.parametrize("level", range(LOWEST_LEVEL, LEVEL + 1))
 
 

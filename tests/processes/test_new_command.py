@@ -5,11 +5,14 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
 import redis
 
 import raftcache
 from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.processes.cluster import kill, until_here
+
+pytestmark = pytest.mark.integration
 
 FAMILY = '''
 """Words."""

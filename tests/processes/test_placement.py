@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import aiohttp
+import pytest
 
 from raftcache.testing.local_cluster import Cluster, Plan
 from tests.support.processes.cluster import kill
+
+pytestmark = pytest.mark.integration
 
 KEYS = 120
 

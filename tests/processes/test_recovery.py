@@ -10,9 +10,13 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_ready
 from tests.support.processes.cluster import NODES, kill, missing, until_here, write
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
 
 ADVICE = r"(n1 and n2|n2 and n1).*raftcache force-recovery"
 

@@ -19,6 +19,8 @@ from raftcache.testing.local_cluster import Cluster, Plan, cluster_status, is_re
 from tests.support.processes.cluster import Writer, missing
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 OLD, NEW = raftcache.__version__, "99.1.0"
 REPORTS_S = 1.0
 """Several times as long as the controller takes to raise the level when it may."""

@@ -26,6 +26,7 @@ from raftcache.raft.group import RaftGroup
 from tests.support.jepsen.simulator import trace
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("durable", [True, False])
 def test_the_same_seed_gives_the_same_trace_to_the_byte(durable: bool) -> None:
     options = Options(seconds=2.0, durable=durable, clients=3)
@@ -34,6 +35,7 @@ def test_the_same_seed_gives_the_same_trace_to_the_byte(durable: bool) -> None:
     assert first == trace(3, options)
 
 
+@pytest.mark.integration
 def test_a_quiet_cluster_loses_nothing_and_answers_everything() -> None:
     outcome = run(1, Options(seconds=3.0, families=(), load=Load(rate=140.0)))
     assert outcome.violations == []
@@ -71,11 +73,13 @@ def test_reads_without_asking_a_majority_are_convicted() -> None:
     assert options.command(outcome.seed).endswith(" --without read-index")
 
 
+@pytest.mark.integration
 def test_a_guard_is_off_only_in_the_run_that_asks_for_it() -> None:
     assert run(0, Options(seconds=1.0, without=("pre-vote", "read-index"))).operations
     assert run(1, Options(seconds=4.0, families=expand(["partition"]))).violations == []
 
 
+@pytest.mark.integration
 def test_the_command_line_knows_the_guards(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "--list-guards"]) == 0
     assert "one-vote-per-voter   G3 " in capsys.readouterr().out
@@ -85,6 +89,7 @@ def test_the_command_line_knows_the_guards(capsys: pytest.CaptureFixture[str]) -
     assert main(command.split()[3:]) == 0
 
 
+@pytest.mark.integration
 def test_a_disk_that_does_not_sync_is_convicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -93,6 +98,7 @@ def test_a_disk_that_does_not_sync_is_convicted(
     assert convicted("an acknowledged entry is not on disk", range(1), options) is not None
 
 
+@pytest.mark.integration
 def test_stale_reads_without_asking_the_leader_are_convicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -110,6 +116,7 @@ def test_stale_reads_without_asking_the_leader_are_convicted(
     assert convicted("a stale read is too old", range(20), options) is not None
 
 
+@pytest.mark.integration
 def test_linearizable_reads_at_a_follower_without_asking_the_leader_are_convicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,6 +126,7 @@ def test_linearizable_reads_at_a_follower_without_asking_the_leader_are_convicte
     assert convicted("not linearizable", range(10), options) is not None
 
 
+@pytest.mark.integration
 def test_an_atomic_batch_that_is_applied_in_part_is_convicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -133,6 +141,7 @@ def test_an_atomic_batch_that_is_applied_in_part_is_convicted(
     assert convicted("not linearizable", range(3), options) is not None
 
 
+@pytest.mark.integration
 def test_an_exception_in_a_node_is_convicted(monkeypatch: pytest.MonkeyPatch) -> None:
     def on_timer(self: RaftGroup) -> None:
         raise ZeroDivisionError

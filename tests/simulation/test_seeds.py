@@ -30,7 +30,7 @@ def play(seed: int) -> tuple[Outcome, list[str]]:
     return outcome, [f"seed {seed}: {line}  [{options.command(seed)}]" for line in found]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_every_fault_has_an_effect_within_some_seeds() -> None:
     """Faults without an effect prove nothing. Nevertheless most operations succeed. More seeds are
     played only until all had one."""

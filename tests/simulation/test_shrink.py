@@ -42,7 +42,7 @@ def failing(options: Options) -> int:
     return next(seed for seed in range(50) if run(seed, options).violations)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_shrunk_run_is_smaller_and_fails_in_the_same_way() -> None:
     seed = failing(CRASHES)
     heard: list[int] = []
@@ -59,7 +59,7 @@ def test_a_run_that_does_not_fail_is_not_shrunk() -> None:
     assert shrink(1, Options(seconds=1.0, families=())) is None
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_shrinking_prints_a_command_that_replays_the_violation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

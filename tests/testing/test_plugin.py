@@ -19,7 +19,7 @@ from raftcache.testing.cluster import Cluster
 from tests.support.docs.pages import blocks
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.raftcache(groups=2)]
+pytestmark = [pytest.mark.integration, pytest.mark.raftcache(groups=2)]
 
 
 def connect(url: str, timeout_s: float = 20) -> redis.Redis:

@@ -208,6 +208,7 @@ async def test_a_file_that_is_missing_at_the_start_is_an_error(runtime: Any) -> 
 # -- at running nodes
 
 
+@pytest.mark.integration
 def test_passwords_change_without_a_restart_two_at_a_time(secured: Secured) -> None:
     def works(password: str) -> bool:
         options = secured.options | {"password": password, "retry": None}
@@ -226,6 +227,7 @@ def test_passwords_change_without_a_restart_two_at_a_time(secured: Secured) -> N
             assert b" 401 " in read(http, b"\r\n"), "also on a connection that has sent it before"
 
 
+@pytest.mark.integration
 def test_certificates_and_cas_change_without_a_restart_two_at_a_time(secured: Secured) -> None:
     old, new, port = secured.certs, secured.foreign, secured.strict.ports["resp"]
     both = old.ca.read_bytes() + new.ca.read_bytes()
@@ -246,6 +248,7 @@ def test_certificates_and_cas_change_without_a_restart_two_at_a_time(secured: Se
         assert days == {b"cert": 7, b"ca": 3650, b"crl": 3650}
 
 
+@pytest.mark.integration
 def test_a_certificate_without_its_key_is_logged_and_the_old_one_stays(secured: Secured) -> None:
     file, since = secured.certs.files("node")[0], len(secured.other.logged())
     before = file.read_bytes()
@@ -257,6 +260,7 @@ def test_a_certificate_without_its_key_is_logged_and_the_old_one_stays(secured: 
         file.write_bytes(before)
 
 
+@pytest.mark.integration
 def test_a_revoked_client_is_disconnected_and_cannot_resume(secured: Secured) -> None:
     port = secured.strict.ports["resp"]
     context = secured.context(secured.certs.issue("thief", node=False))

@@ -30,6 +30,8 @@ from tests.support.processes.tls import (
 )
 from tests.support.waiting import LIMIT_S, until
 
+pytestmark = pytest.mark.integration
+
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 EVERY_PORT = pytest.mark.parametrize("protocol", PROTOCOLS)
 

@@ -17,10 +17,11 @@ from tests.support.processes.tls import run
 from tests.support.programs import program
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 PAGE = "docs/tls.md"
 
 
-@pytest.mark.slow
 def test_the_page_about_tls_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program("curl", "curl")
     program("redis-cli", "redis-tools")

@@ -25,6 +25,7 @@ from tests.support.waiting import until
 # -- of others
 
 
+@pytest.mark.integration
 def test_curl(secured: Secured) -> None:
     curl = program("curl", "curl"), "-sS", "-u", f"default:{PASSWORD}"
     url = f"{secured.strict.url}/v1/keys/greeting"
@@ -35,6 +36,7 @@ def test_curl(secured: Secured) -> None:
     assert run(*curl, *unix).stdout == GREETING.decode()
 
 
+@pytest.mark.integration
 def test_redis_cli(secured: Secured) -> None:
     def get(*more: object) -> str:
         cli = program("redis-cli", "redis-tools")
@@ -49,6 +51,7 @@ def test_redis_cli(secured: Secured) -> None:
     assert GREETING.decode() not in get("-p", port, "--tls", *expired)  # it tells no reason
 
 
+@pytest.mark.integration
 def test_redis_py_alone_as_a_cluster_and_with_sentinels(secured: Secured) -> None:
     port, options = secured.strict.ports["resp"], secured.options
     with redis.RedisCluster(HOST, port, **options) as cluster:
@@ -57,6 +60,7 @@ def test_redis_py_alone_as_a_cluster_and_with_sentinels(secured: Secured) -> Non
     assert sentinel.master_for("mymaster").get("key7") == b"7"
 
 
+@pytest.mark.integration
 def test_pymemcache(secured: Secured) -> None:
     node = secured.strict
     over_tls = Memcached((HOST, node.ports["memcached"]), tls_context=secured.context())
@@ -84,7 +88,7 @@ Promise.all(clients.map(each => each.get("greeting"))).then(found => {
 """
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 def test_ioredis_alone_as_a_cluster_and_with_sentinels(secured: Secured) -> None:
     node, place = packages.node("ioredis")
     given = secured.strict.ports["resp"], PASSWORD, *secured.flags[1::2]
@@ -92,7 +96,7 @@ def test_ioredis_alone_as_a_cluster_and_with_sentinels(secured: Secured) -> None
     assert done.stdout.strip().split(",") == [GREETING.decode()] * 3, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 def test_prometheus(secured: Secured, tmp_path: Path) -> None:
     """Which is Go's verifier, too."""
     job = {
@@ -144,6 +148,7 @@ def raftcache(environment: dict[str, str], *words: object, **more: str) -> tuple
     return done.exit_code, " ".join(done.output.split())
 
 
+@pytest.mark.integration
 def test_commands_speak_tls_by_flags_environment_or_settings(
     secured: Secured, environment: dict[str, str]
 ) -> None:
@@ -162,6 +167,7 @@ def test_commands_speak_tls_by_flags_environment_or_settings(
     assert "n9" in raftcache(environment, "remove-node", "n9", "--config", node.process.config)[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["resp", "http"])
 def test_bench_speaks_tls(secured: Secured, environment: dict[str, str], protocol: str) -> None:
     short = [
@@ -186,6 +192,7 @@ def test_bench_speaks_tls(secured: Secured, environment: dict[str, str], protoco
     assert code and "asks for a certificate" in said
 
 
+@pytest.mark.integration
 def test_a_refused_write_says_why_and_that_nothing_was_done(
     secured: Secured, environment: dict[str, str]
 ) -> None:
@@ -212,6 +219,7 @@ def test_a_refused_write_says_why_and_that_nothing_was_done(
     assert "use https://" in raftcache(environment, "status", "--url", url.replace("ps:", "p:"))[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "reason", "logged"),
     [
@@ -240,7 +248,7 @@ def test_wrong_certificates_of_nodes_are_refused_in_plain_words(
         secured.other.logs(logged, since)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_what_the_demo_shows_under_tls_works() -> None:
     program("curl", "curl"), program("redis-cli", "redis-tools"), program("openssl", "openssl")
     with terminal(*RAFTCACHE, "demo", "--tls", "--nodes", "1", "--port", "0", "--memory") as (
@@ -256,8 +264,8 @@ def test_what_the_demo_shows_under_tls_works() -> None:
     assert all("world" in each.stdout for each in done[1:4]), "by all three protocols"
 
 
-@pytest.mark.slow
-def test_exhaustive_jepsen_like_run_speaks_tls(tmp_path: Path) -> None:
+@pytest.mark.nightly
+def test_jepsen_like_run_speaks_tls(tmp_path: Path) -> None:
     command = f"{' '.join(RAFTCACHE)} set a b && echo $RAFTCACHE_URLS; sleep 8"
     options = "--tls --seconds=10 --rate=50 --concurrency=6 --faults=kill-one --workloads=all"
     done = run(

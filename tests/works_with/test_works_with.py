@@ -44,15 +44,13 @@ def test_the_page_has_every_program() -> None:
     assert not missing, "run python -m tests.works_with with these names"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", [use.name for use in uses() if use.room == "jobs"])
-def test_exhaustive_a_queue_does_a_thousand_jobs_as_the_page_says(
-    name: str, cluster: Cluster
-) -> None:
+def test_a_queue_does_a_thousand_jobs_as_the_page_says(name: str, cluster: Cluster) -> None:
     test_a_program_ends_as_the_page_says(name, cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", CHOSEN)
 def test_a_program_ends_as_the_page_says(name: str, cluster: Cluster) -> None:
     (use,) = (use for use in uses() if use.name == name)

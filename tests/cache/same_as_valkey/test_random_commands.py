@@ -32,8 +32,8 @@ def test_random_commands_get_the_same_replies(valkey: Valkey, family: str) -> No
     compare(valkey, family, range(RUNS))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("family", FAMILIES)
-def test_exhaustive_random_commands_get_the_same_replies(valkey: Valkey, family: str) -> None:
+def test_random_commands_get_the_same_replies_exhaustive(valkey: Valkey, family: str) -> None:
     answered = compare(valkey, family, range(RUNS, RUNS + EXHAUSTIVE_RUNS))
     assert not [name for name in FAMILIES[family].generators if not answered[name]]

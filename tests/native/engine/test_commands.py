@@ -142,7 +142,7 @@ def test_results_and_snapshots_are_the_same(seed: int) -> None:
     compare(seed, 120)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(16, 216))
 def test_results_and_snapshots_are_the_same_exhaustive(seed: int) -> None:
     compare(seed, 400)

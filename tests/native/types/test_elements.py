@@ -82,7 +82,7 @@ def test_c_does_what_python_does(seed: int, usual: ExitStack) -> None:
     compare(seed, 3_000, usual)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(6, 66))
 def test_c_does_what_python_does_exhaustive(seed: int, usual: ExitStack) -> None:
     compare(seed, 20_000, usual)

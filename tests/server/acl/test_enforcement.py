@@ -131,7 +131,7 @@ def test_whatever_a_user_may_not_do_no_way_does_it() -> None:
     _property(60)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_whatever_a_user_may_not_do_no_way_does_it_exhaustive() -> None:
     _property(2000)
 
@@ -161,7 +161,7 @@ def _sweep(port: str, way: str, chosen: Iterable[str], seed: str) -> Iterator[st
 ALL_WAYS: Final = [(port, way) for port, ways in WAYS.items() for way in ways]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("port", "way"), ALL_WAYS)
 def test_every_call_on_every_way_exhaustive(port: str, way: str) -> None:
     assert [*_sweep(port, way, CALLS[port], way)] == []

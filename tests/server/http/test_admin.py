@@ -135,7 +135,7 @@ async def test_the_dashboard_loads_nothing_and_a_browser_runs_only_what_is_in_it
         assert f"{tag.decode()}-src 'sha256-{digest}'" in policy
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 @pytest.mark.parametrize("dead", [False, True])
 async def test_a_browser_shows_how_the_cluster_is(

@@ -104,7 +104,7 @@ async def test_every_request_gets_memcacheds_reply(served: Served) -> None:
     await check(await served.connect())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_memcached_gives_the_same_replies(memcached: int) -> None:  # noqa: F811
     await check(await Wire.open(memcached))
 
@@ -190,7 +190,7 @@ async def test_who_quits_gets_an_answer_unless_that_is_quiet(served: Served, qui
     assert await goodbye(await served.connect(), quit_) == GOODBYES[quit_]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("quit_", GOODBYES)
 async def test_so_it_is_with_memcached(memcached: int, quit_: bytes) -> None:  # noqa: F811
     assert await goodbye(await Wire.open(memcached), quit_) == GOODBYES[quit_]

@@ -40,6 +40,6 @@ async def test_every_command_gets_memcacheds_reply(served: Served) -> None:
     await check(await served.connect())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_memcached_gives_the_same_replies(memcached: int) -> None:
     await check(await Wire.open(memcached))

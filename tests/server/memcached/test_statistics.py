@@ -78,7 +78,7 @@ async def test_the_counters_tell_what_clients_have_asked(served: Served) -> None
     assert told["bytes_read"] > 500 and told["bytes_written"] > 200
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_memcached_counts_the_same(served: Served, memcached: int) -> None:
     ours, theirs = await counted(await served.connect()), await counted(await Wire.open(memcached))
     for name in ("bytes_read", "bytes_written", "total_items"):
@@ -87,7 +87,7 @@ async def test_memcached_counts_the_same(served: Served, memcached: int) -> None
     assert ours == theirs
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_all_names_are_memcacheds(served: Served, memcached: int) -> None:
     for what in ("stats", "stats settings"):
         theirs = await figures(await Wire.open(memcached), what)

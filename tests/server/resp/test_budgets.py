@@ -35,6 +35,9 @@ from tests.support.resp.dumps import bomb
 from tests.support.resp.server import Served
 from tests.support.resp.wire import command as encoded
 
+pytestmark = pytest.mark.nightly
+
+
 AIM_MS: Final = 20.0
 GENEROUS: Final = 5.0
 """So many times the aim is a failure. What this test is for takes hundreds of milliseconds."""
@@ -274,7 +277,6 @@ def check(found: list[Found], generous: float = GENEROUS) -> None:
     assert found[0].bytes < MOST_BYTES, f"the most memory:\n{worst}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
 async def test_no_command_takes_the_node_for_itself(
     ports: Ports, shapes_of: Callable[[], Iterable[Shape]]
@@ -299,7 +301,6 @@ def memcached_commands() -> Iterator[bytes]:
                 yield b" ".join(words) + b"\r\n" + value
 
 
-@pytest.mark.slow
 async def test_no_command_of_memcached_does(ports: Ports) -> None:
     found: list[Found] = []
     for data in memcached_commands():
@@ -321,7 +322,6 @@ def http_requests() -> Iterator[bytes]:
             yield request(each.method, each.path, None if each.method == "GET" else b"", {})
 
 
-@pytest.mark.slow
 async def test_no_http_request_does(ports: Ports) -> None:
     found: list[Found] = []
     for data in http_requests():

@@ -16,6 +16,8 @@ from redis.cluster import RedisCluster
 from raftcache.testing.local_cluster import Cluster, Plan, cluster_status
 from tests.support.programs import program
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:

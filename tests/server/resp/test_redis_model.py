@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from jepsen_like.simulation.commands import redis_world
 from jepsen_like.simulation.commands.redis_model import (
     COMMANDS,
     ENDLESS,
@@ -21,6 +22,8 @@ from jepsen_like.simulation.commands.syntax import Drawer
 from raftcache.server.resp.table import TABLE
 from tests.support.resp.wire import Wire
 
+pytestmark = pytest.mark.integration
+
 NEWER = ("delifeq", "delex", "increx", "ifeq")
 """Valkey's, and those of later releases."""
 OTHERWISE = (
@@ -33,7 +36,11 @@ OTHERWISE = (
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_the_model_says_what_redis_says(seed: int, redis_port: int) -> None:
+async def test_the_model_says_what_redis_says(
+    seed: int, redis_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine, a slow reply leaves open whether each key of a transaction had expired.
+    monkeypatch.setattr(redis_world, "MAX_OUTCOMES", 2**16)
     draw = random.Random(seed)
     drawer = Drawer(draw, TABLE, time.time)
     drawer.keys = [b"{model%d}%d" % (seed, number) for number in range(4)]

@@ -20,6 +20,8 @@ from tests.support.resp.lua_programs import Programs
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire
 
+pytestmark = pytest.mark.integration
+
 SCRIPTS = sorted((ROOT / "tests/server/resp/scripts").glob("*.txt"))
 
 

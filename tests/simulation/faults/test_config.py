@@ -16,6 +16,8 @@ from raftcache.cluster.txn import coordinator
 from raftcache.config import Settings
 from raftcache.native import ENABLED, core
 
+pytestmark = pytest.mark.integration
+
 USUAL_LIFETIME_MS = coordinator.LIFETIME_MS
 
 

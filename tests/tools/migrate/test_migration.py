@@ -43,6 +43,7 @@ def until_equal(one: int, other: int) -> None:
     assert contents(one) == contents(other)
 
 
+@pytest.mark.integration
 def test_all_of_a_redis_in_use_arrives_and_it_is_left_as_it_was(
     cluster: Cluster, other: Redis
 ) -> None:
@@ -75,6 +76,7 @@ def test_all_of_a_redis_in_use_arrives_and_it_is_left_as_it_was(
     assert abs(other.ask("XPENDING", "jobs", "workers", "-", "+", 1)[0][2] - idle_ms) < idle_ms / 2
 
 
+@pytest.mark.integration
 def test_export_follows_too_and_names_what_an_older_redis_cannot_hold(
     cluster: Cluster, other: Redis
 ) -> None:
@@ -102,6 +104,7 @@ def test_export_follows_too_and_names_what_an_older_redis_cannot_hold(
     assert contents(other.port) == {key: whole[key] for key in whole.keys() - keys}
 
 
+@pytest.mark.integration
 def test_the_comparison_finds_every_kind_of_damage_and_overwrites_none(
     cluster: Cluster, other: Redis
 ) -> None:
@@ -137,8 +140,8 @@ def test_the_comparison_finds_every_kind_of_damage_and_overwrites_none(
     assert contents(port) == contents(other.port)
 
 
-@pytest.mark.slow
-def test_exhaustive_a_merge_keeps_the_targets_own_keys_also_after_a_flush(
+@pytest.mark.nightly
+def test_a_merge_keeps_the_targets_own_keys_also_after_a_flush(
     cluster: Cluster, other: Redis
 ) -> None:
     port = port_of(cluster)
@@ -154,9 +157,9 @@ def test_exhaustive_a_merge_keeps_the_targets_own_keys_also_after_a_flush(
     assert [*contents(port)] == [(0, b"own")]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rights", ["-@dangerous -@admin", "-@all +@read +select"])
-@pytest.mark.slow
-def test_exhaustive_a_source_that_forbids_much_is_followed_and_no_password_is_shown(
+def test_a_source_that_forbids_much_is_followed_and_no_password_is_shown(
     cluster: Cluster, other: Redis, rights: str
 ) -> None:
     fill(other.port, large=0)
@@ -176,8 +179,8 @@ def test_exhaustive_a_source_that_forbids_much_is_followed_and_no_password_is_sh
     assert contents(port_of(cluster)) == contents(other.port)
 
 
-@pytest.mark.slow
-def test_exhaustive_mistakes_are_refused_in_plain_words_without_the_password(
+@pytest.mark.nightly
+def test_mistakes_are_refused_in_plain_words_without_the_password(
     cluster: Cluster, other: Redis
 ) -> None:
     (nobody,) = free_ports(1)
@@ -192,6 +195,7 @@ def test_exhaustive_mistakes_are_refused_in_plain_words_without_the_password(
         assert (ended, text in said, "s3cret" in said) == (status, True, False)
 
 
+@pytest.mark.integration
 def test_keys_that_cannot_be_taken_are_named_and_the_others_arrive(cluster: Cluster) -> None:
     with running("--databases", 20) as other:
         other.ask("MSET", "k" * 2000, 1, "fits", 1)
@@ -206,6 +210,7 @@ def test_keys_that_cannot_be_taken_are_named_and_the_others_arrive(cluster: Clus
     assert [*contents(port_of(cluster))] == [(0, b"fits")]
 
 
+@pytest.mark.integration
 def test_a_target_that_is_too_small_is_not_made_to_evict(cluster: Cluster, other: Redis) -> None:
     port = port_of(cluster)
     other.ask("MSET", *(word for n in range(6000) for word in (n, "x" * 1000)))
@@ -220,6 +225,7 @@ def test_a_target_that_is_too_small_is_not_made_to_evict(cluster: Cluster, other
         ask(port, "CONFIG", "SET", "maxmemory", 0)
 
 
+@pytest.mark.integration
 def test_a_source_that_comes_back_empty_does_not_empty_the_target(
     cluster: Cluster, other: Redis
 ) -> None:
@@ -233,18 +239,16 @@ def test_a_source_that_comes_back_empty_does_not_empty_the_target(
     assert ask(port_of(cluster), "DBSIZE") == 2
 
 
-@pytest.mark.slow
-def test_exhaustive_the_status_tells_of_a_source_that_is_still_written(
-    cluster: Cluster, other: Redis
-) -> None:
+@pytest.mark.nightly
+def test_the_status_tells_of_a_source_that_is_still_written(cluster: Cluster, other: Redis) -> None:
     with Writer.at(other.port) as writer:
         writer.some_more()
         status, said = run(cluster, "import", other.url, "--once")
     assert (status, "still being written" in said) == (4, True)
 
 
-@pytest.mark.slow
-def test_exhaustive_a_file_is_read_by_a_server_that_can_and_stays_as_it_is(
+@pytest.mark.nightly
+def test_a_file_is_read_by_a_server_that_can_and_stays_as_it_is(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     with running(server=valkey.server_program()) as newer:
@@ -261,8 +265,8 @@ def test_exhaustive_a_file_is_read_by_a_server_that_can_and_stays_as_it_is(
     assert (file.read_bytes(), [*tmp_path.iterdir()]) == (data, [file])
 
 
-@pytest.mark.slow
-def test_exhaustive_both_sides_may_have_tls_and_passwords(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.mark.nightly
+def test_both_sides_may_have_tls_and_passwords(cluster: Cluster, tmp_path: Path) -> None:
     certificates = Directory(tmp_path)
     certificates.init()
     certificates.issue("server", node=True, hosts=["127.0.0.1"])
@@ -294,8 +298,8 @@ def test_exhaustive_both_sides_may_have_tls_and_passwords(cluster: Cluster, tmp_
             assert client.get("a") == b"1"
 
 
-@pytest.mark.slow
-def test_exhaustive_a_redis_cluster_is_followed_while_a_slot_moves(cluster: Cluster) -> None:
+@pytest.mark.nightly
+def test_a_redis_cluster_is_followed_while_a_slot_moves(cluster: Cluster) -> None:
     with contextlib.ExitStack() as stack:
         buses = free_ports(2)
         one, two = masters = [
@@ -336,6 +340,7 @@ def test_exhaustive_a_redis_cluster_is_followed_while_a_slot_moves(cluster: Clus
         assert contents(one.port, two.port, databases=[0]) == whole
 
 
+@pytest.mark.integration
 def test_lost_connections_and_a_failover_lose_nothing_of_a_valkey(cluster: Cluster) -> None:
     with running(server=valkey.server_program()) as other:
         fill(other.port, large=0)
@@ -354,10 +359,8 @@ def test_lost_connections_and_a_failover_lose_nothing_of_a_valkey(cluster: Clust
         assert contents(port_of(cluster, 1)) == contents(other.port)
 
 
-@pytest.mark.slow
-def test_exhaustive_a_source_that_hangs_is_not_said_to_be_in_step(
-    cluster: Cluster, other: Redis
-) -> None:
+@pytest.mark.nightly
+def test_a_source_that_hangs_is_not_said_to_be_in_step(cluster: Cluster, other: Redis) -> None:
     assert other.process is not None
     with Run(cluster, "import", other.url, "--patience", 1) as command:
         command.until(FOLLOWING)
@@ -367,6 +370,7 @@ def test_exhaustive_a_source_that_hangs_is_not_said_to_be_in_step(
         assert "does not answer" in command.said
 
 
+@pytest.mark.integration
 def test_what_expires_meanwhile_is_no_difference() -> None:
     string, fields = Value(b"string", b"1", 100), {b"a": b"1", b"b": b"2"}
     assert difference(string, None, 100, 0) is difference(None, string, 100, 0) is None
@@ -376,6 +380,7 @@ def test_what_expires_meanwhile_is_no_difference() -> None:
     assert difference(both, one, 99, 0) == "has another value at the target"
 
 
+@pytest.mark.integration
 def test_a_claim_changes_the_fingerprint_of_a_stream_and_the_time_does_not() -> None:
     def stream(deliveries: int, at: int) -> Stream:
         group = Group(b"1-1", [b"ann"], {b"1-1": (b"ann", deliveries)}, {b"1-1": at}, 1)
@@ -384,8 +389,8 @@ def test_a_claim_changes_the_fingerprint_of_a_stream_and_the_time_does_not() -> 
     assert stream(1, 5).fingerprint == stream(1, 6).fingerprint != stream(2, 5).fingerprint
 
 
-@pytest.mark.slow
-def test_exhaustive_a_list_of_a_million_goes_in_and_out_while_nodes_die_and_hang(
+@pytest.mark.nightly
+def test_a_list_of_a_million_goes_in_and_out_while_nodes_die_and_hang(
     cluster: Cluster, other: Redis
 ) -> None:
     fill(other.port, large=30_000)
@@ -417,9 +422,9 @@ def written(port: int) -> bool:
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("version", ["6.2", "7.2", "8"])
-def test_exhaustive_other_versions_of_redis_in_and_out(cluster: Cluster, version: str) -> None:
+def test_other_versions_of_redis_in_and_out(cluster: Cluster, version: str) -> None:
     server = from_conda_forge("redis-server", f"redis-server={version}")
     with running(server=server) as other, running(server=server) as back, running() as known:
         fill(other.port)
@@ -440,8 +445,8 @@ def test_exhaustive_other_versions_of_redis_in_and_out(cluster: Cluster, version
             assert (status, "'vectors' is left out: its type vectorset" in said) == (1, True)
 
 
-@pytest.mark.slow
-def test_exhaustive_a_failover_in_a_redis_cluster_loses_nothing(cluster: Cluster) -> None:
+@pytest.mark.nightly
+def test_a_failover_in_a_redis_cluster_loses_nothing(cluster: Cluster) -> None:
     settings = "--cluster-enabled", "yes", "--repl-diskless-sync-delay", 0, "--cluster-port"
     buses = free_ports(2)
     with running(*settings, buses[0]) as master, running(*settings, buses[1]) as replica:

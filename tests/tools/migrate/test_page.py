@@ -15,11 +15,12 @@ from tests.support.docs.pages import expected_end, read, shell_lines
 from tests.support.processes.servers import Redis, Run, ask, contents, port_of, running
 from tests.support.waiting import LIMIT_S
 
+pytestmark = pytest.mark.nightly
+
 PAGE = "docs/moving.md"
 
 
-@pytest.mark.slow
-def test_exhaustive_every_command_of_the_page_makes_its_target_equal(
+def test_every_command_of_the_page_makes_its_target_equal(
     cluster: Cluster, other: Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

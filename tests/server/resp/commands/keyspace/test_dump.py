@@ -227,7 +227,7 @@ def test_a_transaction_reads_a_bounded_number_of_elements_from_dumps(node: Ask) 
 
 
 @pytest.mark.parametrize(
-    "rounds", [60, pytest.param(5000, marks=pytest.mark.slow, id="exhaustive")]
+    "rounds", [60, pytest.param(5000, marks=pytest.mark.nightly, id="exhaustive")]
 )
 def test_a_damaged_dump_is_refused_or_is_a_sound_value(rounds: int) -> None:
     rng = random.Random(1)
