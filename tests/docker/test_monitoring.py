@@ -60,6 +60,7 @@ def load(cluster: Cluster) -> None:
             urllib.request.urlopen(f"{url}/v1/keys/none-{i}", timeout=10)
 
 
+@pytest.mark.e2e
 def test_promtool_accepts_the_configuration_and_the_rules() -> None:
     promtool = program("promtool", "prometheus")
     for arguments in (
@@ -144,6 +145,7 @@ def test_the_dashboard_is_laid_out_without_gaps_or_overlaps() -> None:
     assert cells == set(itertools.product(range(24), range(height)))
 
 
+@pytest.mark.integration
 def test_every_metric_that_is_used_is_one_that_a_node_shows(cluster: Cluster) -> None:
     with urllib.request.urlopen(f"{cluster.urls[0]}/metrics", timeout=10) as answer:
         families = list(text_string_to_metric_families(answer.read().decode()))

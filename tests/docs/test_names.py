@@ -1,11 +1,10 @@
-"""Files, headings, targets of make and rooms of the code that the pages name exist."""
+"""Files, headings, make targets and packages that the pages name exist."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import tomllib
-from pathlib import Path
 
 import pytest
 
@@ -71,23 +70,21 @@ def test_excerpts_are_what_their_files_say() -> None:
         assert {line.strip() for line in text.splitlines()} <= there, path
 
 
-def test_the_rooms_are_those_that_imports_are_checked_with() -> None:
-    """The rooms are in the same order: an import goes down."""
+def test_architecture_page_lists_the_enforced_layers_in_order() -> None:
     contracts = tomllib.loads(read("pyproject.toml"))["tool"]["importlinter"]["contracts"]
-    (rooms,) = (each["layers"] for each in contracts if each["name"] == "Rooms of raftcache")
-    checked = [room.split(" | ") for room in rooms]
-    table = read("docs/architecture.md").partition("| room |")[2]
-    shown = re.findall(r"^\| `(raftcache/\w+)(?:/|\.py)` \|", table, re.MULTILINE)
-    names = [path.replace("/", ".") for path in shown]
-    assert [sorted(level) for level in checked] == [
-        sorted(names.pop(0) for _ in level) for level in checked
+    (layers,) = (each["layers"] for each in contracts if each["name"] == "Layers of raftcache")
+    checked = [layer.split(" | ") for layer in layers]
+    table = read("docs/architecture.md").partition("| Package |")[2]
+    shown = re.findall(r"^\| `raftcache/(\w+)(?:/|\.py)` \|", table, re.MULTILINE)
+    assert [sorted(layer) for layer in checked] == [
+        sorted(shown.pop(0) for _ in layer) for layer in checked
     ]
-    assert not names
+    assert not shown
 
 
-def test_what_a_change_has_to_pass_is_what_is_checked() -> None:
-    assert "make lint test" in read("CONTRIBUTING.md")
-    assert "make lint test" in Path(ROOT, ".ci", "run").read_text()
+def test_ci_runs_the_make_targets_that_contributing_lists() -> None:
+    targets = re.findall(r"^make (\S+)", read(".ci/run"), re.MULTILINE)
+    assert f"make {' '.join(targets)}\n" in read("CONTRIBUTING.md")
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ def test_what_was_found_once_is_no_fault_any_more(name: str) -> None:
             target(name)(path.read_bytes())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", names())
 def test_new_inputs_show_no_fault(name: str) -> None:
     seed = random.getrandbits(32)

@@ -48,6 +48,7 @@ class FullFake(Fake):
         super().put(key, value, ttl_ms)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "nodes", "minority"), [("disk-full-one", 1, False), ("disk-full-majority", 2, True)]
 )
@@ -72,6 +73,7 @@ async def test_disks_are_filled_repeatedly_and_get_their_space_back(
     assert bool(context.minority_s) is minority
 
 
+@pytest.mark.integration
 def test_operations_that_were_refused_for_space_are_counted(tmp_path: Path) -> None:
     fake = FullFake()
     faults = (Fault(0.2, 10.0, "disk-full-majority", 1),)

@@ -16,6 +16,8 @@ from jepsen_like.report.charts import Curve, Span, chart, lanes, ticks
 from tests.support.jepsen.fake_system import Fake
 from tests.support.jepsen.runs import played
 
+pytestmark = pytest.mark.integration
+
 VOID = {"meta", "rect", "line", "polyline", "i", "br"}
 
 

@@ -22,6 +22,8 @@ from jepsen_like.live.verdict.outcome import Plan
 from tests.support.jepsen.fake_system import DEFECTS, Fake
 from tests.support.jepsen.runs import played
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_correct_system_is_acquitted(tmp_path: Path) -> None:
     fake = Fake()

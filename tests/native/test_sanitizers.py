@@ -14,8 +14,6 @@ import pytest
 
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
-
 SANITIZERS = ["-fsanitize=address,undefined", "-fno-sanitize-recover=undefined"]
 
 
@@ -32,7 +30,11 @@ def library(name: str) -> str:
     return found
 
 
-def test_no_memory_error_and_no_undefined_behaviour(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "examples",
+    [pytest.param(25, marks=pytest.mark.integration), pytest.param(200, marks=pytest.mark.nightly)],
+)
+def test_no_memory_error_and_no_undefined_behaviour(tmp_path: Path, examples: int) -> None:
     preloaded = f"{library('libasan.so')} {library('libubsan.so')}"
     for package in ("raftcache", "jepsen_like", "tests"):
         ignored = shutil.ignore_patterns("*.so", "__pycache__")
@@ -49,7 +51,7 @@ def test_no_memory_error_and_no_undefined_behaviour(tmp_path: Path) -> None:
         "PYTHONMALLOC": "malloc",  # so that each block is watched
         "PYTHONPATH": str(tmp_path),
         "PYTHONSAFEPATH": "1",
-        "RAFTCACHE_EXAMPLES": "60",
+        "RAFTCACHE_EXAMPLES": str(examples),
     }
     # Not pytest's own capturing, which would lose what a sanitizer says last.
     options = [

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from jepsen_like.simulation.marks import MOST_PER_S, Marks, all_marks
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
@@ -41,6 +43,7 @@ def test_no_mark_fires_all_the_time() -> None:
         now = second
 
 
+@pytest.mark.integration
 def test_marks_of_the_code_fire_in_runs_and_every_promise_holds() -> None:
     fired: Counter[str] = Counter()
     for seed in range(3):

@@ -75,8 +75,8 @@ def test_reads_without_asking_a_majority_are_convicted() -> None:
 
 @pytest.mark.integration
 def test_a_guard_is_off_only_in_the_run_that_asks_for_it() -> None:
-    assert run(0, Options(seconds=1.0, without=("pre-vote", "read-index"))).operations
-    assert run(1, Options(seconds=4.0, families=expand(["partition"]))).violations == []
+    assert run(0, Options(seconds=1.0, testers=(), without=("pre-vote", "read-index"))).operations
+    assert run(1, Options(seconds=4.0, families=expand(["partition"]), testers=())).violations == []
 
 
 @pytest.mark.integration
@@ -85,7 +85,9 @@ def test_the_command_line_knows_the_guards(capsys: pytest.CaptureFixture[str]) -
     assert "one-vote-per-voter   G3 " in capsys.readouterr().out
     assert main(["sim", "--seed", "1", "--without", "pre-vote,nonsense"]) == 2
     assert "unknown guards ['nonsense']; known: " in capsys.readouterr().err
-    command = Options(seconds=1.0, families=(), without=("pre-vote", "stickiness")).command(1)
+    command = Options(
+        seconds=1.0, families=(), testers=(), without=("pre-vote", "stickiness")
+    ).command(1)
     assert main(command.split()[3:]) == 0
 
 
@@ -94,7 +96,7 @@ def test_a_disk_that_does_not_sync_is_convicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(SimDisk, "sync", lambda self, file: None)
-    options = Options(seconds=8.0, families=expand(["crash"]))
+    options = Options(seconds=8.0, families=expand(["crash"]), testers=())
     assert convicted("an acknowledged entry is not on disk", range(1), options) is not None
 
 
@@ -137,7 +139,7 @@ def test_an_atomic_batch_that_is_applied_in_part_is_convicted(
         return whole(ops[:1])
 
     monkeypatch.setattr(node, "as_one", first)
-    options = Options(seconds=3.0, families=())
+    options = Options(seconds=3.0, families=(), testers=())
     assert convicted("not linearizable", range(3), options) is not None
 
 
@@ -147,6 +149,8 @@ def test_an_exception_in_a_node_is_convicted(monkeypatch: pytest.MonkeyPatch) ->
         raise ZeroDivisionError
 
     monkeypatch.setattr(RaftGroup, "on_timer", on_timer)
-    outcome = convicted("a callback raised", range(1), Options(seconds=1.0, families=()))
+    outcome = convicted(
+        "a callback raised", range(1), Options(seconds=1.0, families=(), testers=())
+    )
     assert outcome is not None
     assert "ZeroDivisionError" in outcome.violations[0].line

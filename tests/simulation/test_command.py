@@ -74,6 +74,7 @@ def test_without_a_terminal_progress_is_printed_at_intervals(
     assert capsys.readouterr().err == "2/10 seeds\n"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("bad", [False, True])
 def test_after_ctrl_c_the_summary_has_what_was_found(
     bad: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -98,6 +99,7 @@ sys.exit(__main__.main(sys.argv[1:]))
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_ends_all_processes_without_a_traceback(jobs: int) -> None:
     words = ["sim", "--seeds", "100", "--seconds", "600", "--jobs", str(jobs)]

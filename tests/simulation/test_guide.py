@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
+
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation import command
 from jepsen_like.simulation.guide import SHARE, Guide, Work
@@ -35,6 +37,7 @@ def test_branches_never_crowd_out_new_seeds() -> None:
     assert 200 < len(played) <= 200 * (1 + SHARE) + 2
 
 
+@pytest.mark.integration
 def test_a_branch_is_its_seed_until_its_second_and_another_run_from_then_on() -> None:
     options = Options(seconds=2.0, clients=3, testers=())
     branches = (None, Branch(1.0, 0), Branch(1.0, 1))

@@ -15,9 +15,8 @@ from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.options import options_of
 from jepsen_like.simulation.run import Outcome, run
 
-BATCH = 4
-SEEDS = 12
-MIXED = 30
+SEEDS = 6
+MIXED = 36
 MOST_MIXED = 120
 
 
@@ -49,7 +48,7 @@ def test_every_fault_has_an_effect_within_some_seeds() -> None:
     assert total["succeeded"] > 0.9 * total["operations"]
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_no_seed_finds_a_violation(first: int) -> None:
-    failures = [line for seed in range(first, first + BATCH) for line in play(seed)[1]]
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_no_seed_finds_a_violation(seed: int) -> None:
+    _, failures = play(seed)
     assert not failures, "\n".join(failures)

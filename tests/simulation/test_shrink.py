@@ -55,6 +55,7 @@ def test_a_shrunk_run_is_smaller_and_fails_in_the_same_way() -> None:
     assert best.violation in again.violations
 
 
+@pytest.mark.integration
 def test_a_run_that_does_not_fail_is_not_shrunk() -> None:
     assert shrink(1, Options(seconds=1.0, families=())) is None
 

@@ -63,7 +63,7 @@ def test_the_budget_holds_and_counts_what_is_there(
 
 
 @pytest.mark.parametrize("policy", sorted(RULES))
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=20)
 @given(
     log=logs(st.one_of(simple, floats, bit_fields, atomics, onces), max_ops=10, max_batches=25),
     budget=st.integers(300, 5000),

@@ -107,6 +107,7 @@ def test_the_file_shown_is_accepted() -> None:
     assert parse_file(shown.encode(), "shown").keys() == {b"default", b"admin", b"shop"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", [2, 3])
 async def test_the_methods_of_redis_py_work(protocol: int) -> None:
     digest = hashlib.sha256(b"other").hexdigest()

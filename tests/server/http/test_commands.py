@@ -102,6 +102,7 @@ async def test_a_client_that_has_gone_pops_nothing(http: Http) -> None:
     assert await http.result("BLPOP", "jobs", 1) == ["jobs", "a"]
 
 
+@pytest.mark.integration
 async def test_a_fuzzer_finds_it_as_the_document_says(http: Http, tmp_path: Path) -> None:
     status, output = await fuzz(http.port, tmp_path, "--include-path", "/v1/commands")
     assert status == 0, output[-20_000:]

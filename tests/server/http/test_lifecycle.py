@@ -39,6 +39,7 @@ async def test_draining_answers_what_is_in_flight_and_closes_behind_it(
     answer = await wire.answer()
     assert (answer.code, answer.headers["connection"]) == (201, "close")
     assert await wire.ended()
+    wire.close()
     await draining
 
 
@@ -60,6 +61,7 @@ async def test_an_idle_connection_may_send_one_more_request_while_draining(
     answer = await wire.answer()
     assert (answer.code, answer.problem) == (503, "not-ready")
     assert answer.headers["connection"] == "close"
+    wire.close()
     await draining
 
 

@@ -28,6 +28,7 @@ from tests.support.http.server import Observed, http_server, listening
 OF_REAL_NODES = "^/v1/(commands|backups|restore)"
 
 
+@pytest.mark.integration
 async def test_a_fuzzer_finds_the_server_to_be_what_its_document_says(
     tmp_path: Path, observed: Observed
 ) -> None:
@@ -39,6 +40,7 @@ async def test_a_fuzzer_finds_the_server_to_be_what_its_document_says(
     assert {200, 201, 204, 400, 404, 405, 412} <= {code for _, code in observed.requests}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "reply",
     [

@@ -58,6 +58,7 @@ async def test_load_balancers_need_none(guarded: Running, page: str) -> None:
     assert (await guarded.send("GET", page)).code == 200
 
 
+@pytest.mark.integration
 async def test_the_document_says_so(tmp_path: Path, observed: Observed) -> None:
     server = http_server(FakeService(), SMALL, observed, Access("sesame"))
     async with listening(server) as port:

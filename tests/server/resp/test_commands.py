@@ -15,17 +15,16 @@ def test_the_page_lists_every_command_and_no_other() -> None:
     assert page == written(page), "run: make docs"
 
 
-@pytest.mark.parametrize("name", sorted(n for n, c in TABLE.items() if c.arity != -1))
-async def test_every_command_refuses_a_wrong_number_of_arguments(
-    name: bytes, served: Served
-) -> None:
-    command = TABLE[name]
+async def test_every_command_refuses_a_wrong_number_of_arguments(served: Served) -> None:
     wire = await served.connect()
-    wrong = abs(command.arity) - 1 if command.arity < 0 else command.arity + 1
-    reply = await wire.ask(name.lower(), *["x"] * (wrong - 1))
-    told = f"wrong number of arguments for '{command.name}' command\r\n"
-    aborted = "EXECABORT Transaction discarded because of:"
-    assert reply.decode() == f"-{aborted if name == b'EXEC' else 'ERR'} {told}"
+    for name, command in sorted(TABLE.items()):
+        if command.arity == -1:
+            continue
+        wrong = abs(command.arity) - 1 if command.arity < 0 else command.arity + 1
+        reply = await wire.ask(name.lower(), *["x"] * (wrong - 1))
+        told = f"wrong number of arguments for '{command.name}' command\r\n"
+        aborted = "EXECABORT Transaction discarded because of:"
+        assert reply.decode() == f"-{aborted if name == b'EXEC' else 'ERR'} {told}"
 
 
 @pytest.mark.parametrize("command", [c.name for c in TABLE.values() if c.subcommands])

@@ -40,7 +40,8 @@ def memory(served: Served) -> Watched:
 @pytest.mark.parametrize(
     ("clients", "sent"),
     [
-        (1, command("MULTI") + SET * 60),
+        # Exceed the limit in the middle of a value. With a reply pending, no reason could be sent.
+        (1, command("MULTI") + command("SET", "{k}", VALUE[: VALUE_BYTES // 2]) + SET * 60),
         (30, SET[:-3]),
         (3, b"*1000000\r\n" + b"$2\r\nab\r\n" * 100_000),
     ],

@@ -59,6 +59,7 @@ def guarded(served: Served) -> Served:
     return served
 
 
+@pytest.mark.integration
 async def test_it_is_asked_for_as_redis_does(guarded: Served, redis_port: int) -> None:
     operator = await Wire.open(redis_port)
     await operator.ask("CONFIG", "SET", "requirepass", PASSWORD)

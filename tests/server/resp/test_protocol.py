@@ -23,6 +23,7 @@ async def told(port: int, sent: bytes) -> bytes:
     return answer
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "sent",
     [

@@ -118,7 +118,7 @@ def test_any_flipped_bit_is_refused(disk: dict[str, bytes]) -> None:
 
 
 def test_a_node_that_refuses_gets_an_empty_disk_and_recovers() -> None:
-    options = Options(seconds=6.0, groups=1)
+    options = Options(seconds=6.0, groups=1, testers=())
     faults = [Fault(2.0, 1.0, "disk-flip", seed) for seed in range(5)]
     outcome = run(1, options, faults=faults)
     assert outcome.violations == []
@@ -159,14 +159,14 @@ def test_a_node_keeps_its_disk_while_a_group_needs_it_though_another_has_not_sta
 
 def test_an_old_connection_played_again_is_refused() -> None:
     faults = [Fault(1.0 + 0.1 * i, 0.1, "replay", i) for i in range(10)]
-    outcome = run(1, Options(seconds=3.0), faults=faults)
+    outcome = run(1, Options(seconds=3.0, testers=()), faults=faults)
     assert outcome.violations == []
     assert outcome.counts["replays refused"] == 10
 
 
 def test_bytes_of_an_old_connection_arrive_after_the_new_one_is_up() -> None:
     faults = [Fault(1.0 + i, 0.5, "reorder", i) for i in range(6)]
-    outcome = run(1, Options(seconds=8.0), faults=faults)
+    outcome = run(1, Options(seconds=8.0, testers=()), faults=faults)
     assert outcome.violations == []
     assert outcome.counts["late pieces of old connections"] > 6
 
@@ -174,6 +174,6 @@ def test_bytes_of_an_old_connection_arrive_after_the_new_one_is_up() -> None:
 def test_clients_that_lose_their_connections_still_get_true_answers() -> None:
     """Some requests get no answer, though all nodes are well: their outcome is unknown."""
     faults = [Fault(1.0 + 0.2 * i, 0.5, "clients", i) for i in range(20)]
-    outcome = run(1, Options(seconds=6.0, load=Load(rate=140.0)), faults=faults)
+    outcome = run(1, Options(seconds=6.0, load=Load(rate=140.0), testers=()), faults=faults)
     assert outcome.violations == []
     assert outcome.counts["unknown outcomes"] > 0

@@ -45,12 +45,14 @@ def after(patch: pytest.MonkeyPatch, owner: type, name: str, more: Callable[[Any
     patch.setattr(owner, name, longer)
 
 
+@pytest.mark.integration
 def test_a_run_without_mistakes_is_freed_and_acquitted() -> None:
     outcome = run(1, SHORT)
     assert outcome.violations == []
     assert outcome.counts["runs freed"] == 1
 
 
+@pytest.mark.integration
 def test_a_new_container_that_leaks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def remember(router: Router) -> None:
         vars(router.forwarder).setdefault("recent", {"n1": []})["n1"].append(0)
@@ -59,6 +61,7 @@ def test_a_new_container_that_leaks_is_named(monkeypatch: pytest.MonkeyPatch) ->
     assert "router.forwarder.recent[] has" in found("a node leaks")
 
 
+@pytest.mark.integration
 def test_a_gauge_that_does_not_come_back_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def miscount(router: Router) -> None:
         router.operations -= 1
@@ -67,6 +70,7 @@ def test_a_gauge_that_does_not_come_back_is_named(monkeypatch: pytest.MonkeyPatc
     assert "router.operations has -" in found("a node leaks")
 
 
+@pytest.mark.integration
 def test_timers_and_tasks_that_clients_leave_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def begin(clients: Clients) -> None:
         loop = asyncio.get_running_loop()
@@ -79,6 +83,7 @@ def test_timers_and_tasks_that_clients_leave_are_named(monkeypatch: pytest.Monke
     assert "task Event.wait has" in leaks
 
 
+@pytest.mark.integration
 def test_a_file_that_stays_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def create(node: Node) -> None:
         node.runtime.disk.create(f"/data/left-{node.draw()}")
@@ -89,6 +94,7 @@ def test_a_file_that_stays_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "open left-N has" in leaks
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_memory_that_c_does_not_free_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def lose(_: Node) -> None:
@@ -98,6 +104,7 @@ def test_memory_that_c_does_not_free_is_found(monkeypatch: pytest.MonkeyPatch) -
     assert "blocks are left" in found("memory in C is lost")
 
 
+@pytest.mark.integration
 def test_an_entry_whose_work_is_underestimated_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica, "MAX_ENTRY_WORK", ENTRY_WORK)
     assert found("too much work at once") == ""
@@ -105,6 +112,7 @@ def test_an_entry_whose_work_is_underestimated_is_found(monkeypatch: pytest.Monk
     assert "a log entry of" in found("too much work at once")
 
 
+@pytest.mark.integration
 def test_an_index_that_is_built_at_once_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "SLICE_KEYS", 1)
     assert found("too much work at once") == ""

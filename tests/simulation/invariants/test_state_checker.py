@@ -12,6 +12,8 @@ from raftcache.cache import Machine, Restoring
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.ops import Incr
 
+pytestmark = pytest.mark.integration
+
 WITHOUT_FAULTS = Options(seconds=2.0, families=())
 
 

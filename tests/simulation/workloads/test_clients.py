@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+
+pytestmark = pytest.mark.integration
 
 
 def test_no_value_is_written_twice() -> None:

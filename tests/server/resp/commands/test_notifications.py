@@ -21,6 +21,7 @@ CONFIG GET notify-keyspace-events; CONFIG SET notify-keyspace-events g; DEL {t}a
 """
 
 
+@pytest.mark.integration
 async def test_events_are_those_of_redis(served: Served, redis_port: int) -> None:
     changes = CHANGES.strip().replace("\n", ";").split(";")
     lines = ["> CONFIG SET notify-keyspace-events AKEn", "PSUBSCRIBE __key*"]

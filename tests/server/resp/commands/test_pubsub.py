@@ -60,6 +60,7 @@ SUBSCRIBING = [
 """Commands of a subscriber, and behind ``>`` those of another client."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", [2, 3])
 async def test_replies_and_messages_are_those_of_redis(
     protocol: int, served: Served, redis_port: int

@@ -29,6 +29,7 @@ CLIENT TRACKING ON BCAST PREFIX x NOLOOP; CLIENT TRACKINGINFO; SET x:1 1; DEL x:
 """
 
 
+@pytest.mark.integration
 async def test_replies_and_messages_are_those_of_redis(served: Served, redis_port: int) -> None:
     lines = [each.strip() for each in LINES.strip().replace("\n", ";").split(";")]
     theirs = await Wire.open(redis_port), await Wire.open(redis_port)

@@ -105,6 +105,7 @@ async def test_a_script_that_lists_too_much_is_told_so(served: Served) -> None:
     assert b"more than 8 patterns" in await served.ask("EVAL", always_new, 0)
 
 
+@pytest.mark.integration
 async def test_a_script_that_runs_on_is_stopped_and_leaves_nothing(served: Served) -> None:
     other = await served.connect()
     for endless in (

@@ -16,6 +16,8 @@ from msgspec.msgpack import encode
 from raftcache.runtime.subprocess_worker import ProcessWorker, WorkerError
 from raftcache.server.resp.scripting import scripts
 
+pytestmark = pytest.mark.integration
+
 FILE = str(Path(scripts.__file__).with_name("lua.py"))
 STEPS, MEMORY = 2_000_000, 12_000_000
 BIG = b"a" * 1_000_000

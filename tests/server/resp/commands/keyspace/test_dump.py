@@ -117,7 +117,9 @@ def node() -> Ask:
     return lambda *words: Reply.of(client.ask(words)[0])
 
 
-@pytest.fixture(scope="module", params=["Valkey", "Redis"])
+@pytest.fixture(
+    scope="module", params=["Valkey", pytest.param("Redis", marks=pytest.mark.integration)]
+)
 def real(request: pytest.FixtureRequest) -> Iterator[Valkey]:
     path = program("redis-server", "redis-server") if request.param == "Redis" else None
     with running(path) as server:
