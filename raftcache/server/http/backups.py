@@ -265,6 +265,9 @@ async def end_backup(request: Request, query: Query) -> Reply:
 async def restore_target(request: Request, query: Timed) -> Reply:
     """What the cluster has, and what it has room for."""
     service, limits = request.server.service, request.server.limits
+    if not service.topology.member_list.revision:  # the budgets are not known either
+        with _as_problems():
+            raise NotNowError("this node has not received the membership list yet")
     counts, deadline = [*map(Count, range(DATABASES))], request.deadline(query)
     results = await _ask(request, dict.fromkeys(range(service.topology.groups), counts), deadline)
     (stored,) = await _ask(request, {libraries.GROUP: [ReadLibraries(b"")]}, deadline)

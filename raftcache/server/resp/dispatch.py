@@ -123,7 +123,8 @@ def plan(session: Session, args: list[bytes], allowed: bool = False) -> tuple[Co
                 f"ERR Can't execute '{command.name}{part}': only (P|S)SUBSCRIBE /"
                 " (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
-        if command.level and not session.backend.level:
+        # A script cannot wait for the level when it calls a command, so it waits before it starts.
+        if (command.level or command.group == "scripting") and not session.backend.level:
             return command, _when_level_is_known(session, args)
         if session.backend.monitors is not None:
             session.backend.monitors.note(session, args)

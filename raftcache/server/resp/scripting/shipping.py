@@ -92,6 +92,9 @@ class Shipping:
         assert isinstance(op, Run)
         backend, shipment = self._backend, _decode(op.value)
         scripts = backend.shared(Scripts)
+        if not backend.level:  # not received yet; the sender retries
+            batch.end_attempt(Outcome.NOT_APPLIED)
+            return
         if shipment.sources is None and not all(map(scripts.knows, _hashes(shipment))):
             batch.end_attempt(Outcome.APPLIED, Results([Result(Status.NOT_FOUND)]))
             return

@@ -10,6 +10,7 @@ import tracemalloc
 
 import pytest
 
+from raftcache.server.resp.backend import Backend
 from tests.support.resp.server import Served
 
 INCREMENT = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
@@ -325,3 +326,20 @@ async def test_keys_that_are_not_declared_count_for_each_script_alone(served: Se
     script = "return redis.call('SET', KEYS[1] .. ARGV[1], 'x')"
     asked = (wire.ask("EVAL", script, 1, "{u}", n) for n, wire in enumerate(wires))
     assert await asyncio.gather(*asked) == [b"+OK\r\n"] * 40
+
+
+async def test_script_waits_until_the_cluster_level_is_known(served: Served) -> None:
+    queries = 0
+
+    def unknown(_: Backend) -> int:
+        nonlocal queries
+        queries += 1
+        return 0
+
+    with pytest.MonkeyPatch.context() as starting:
+        starting.setattr(Backend, "level", property(unknown))
+        script = "return redis.call('PUBLISH', 'channel', 'message')"
+        reply = asyncio.ensure_future(served.ask("EVAL", script, 0))
+        while queries < 5 and not reply.done():
+            await asyncio.sleep(0.001)
+    assert await reply == b":0\r\n"
