@@ -4,19 +4,20 @@ Keys are partitioned over several Raft groups; each group replicates a determini
 the like, TTL, versions, exactly-once sessions) through PySyncObj. Every write and every default
 read is linearizable; eviction and expiry are part of the replicated state.
 
-Imports point down this list (``make lint`` refuses others):
+A package may import only those listed after it; ``make lint`` enforces the order.
 
-- ``testing``: real clusters for other people's tests.
-- ``cli``: the command ``raftcache``.
-- ``node``: puts one node together from the parts below.
-- ``server``: the front ends: HTTP and Redis's protocol.
-- ``cluster``: finds the group of a key and the group's leader.
-- ``storage``: the data directory: logs and snapshots on disk.
-- ``raft``: replicates a log of bytes, with PySyncObj.
+- ``cli``: the ``raftcache`` command.
+- ``testing``: local clusters and the pytest plugin.
+- ``tools``: client-side administration, such as backup, migration and load generation.
+- ``node``: assembles one node from the packages below.
+- ``server``: the HTTP, Redis and memcached front ends.
+- ``cluster``: sharding, routing and cluster management.
+- ``storage``: the data directory, with the write-ahead log and snapshots.
+- ``raft``: replicates a log of bytes.
 - ``cache``: the replicated state machine.
-- ``native``: the busiest parts in C.
+- ``native``: the C extension.
 - ``config``: settings.
-- ``runtime``: time, randomness, network and disk; the simulator replaces it.
+- ``runtime``: time, randomness, network and disk, which the simulator replaces.
 """
 
 __version__ = "0.1.0"

@@ -16,6 +16,8 @@ from xdist.scheduler import LoadScopeScheduling
 
 pytest.register_assert_rewrite("tests.support")
 
+from tests.support import programs  # noqa: E402
+
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
 SHARED_FIXTURES: Final = ("tests/docker/", "tests/packages/", "tests/tls/", "tests/tools/migrate/")
 """Directories whose tests share an expensive fixture, and therefore run on one worker."""
@@ -44,11 +46,20 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling:
     return Scheduling(config, log)
 
 
+def _tiers(item: pytest.Item) -> frozenset[str]:
+    return TIERS & {marker.name for marker in item.iter_markers()}
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Reject a test that has the markers of several tiers."""
-    tiers = TIERS & {marker.name for marker in item.iter_markers()}
-    if len(tiers) > 1:
+    if len(tiers := _tiers(item)) > 1:
         raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Record the tier, so that ``programs`` can reject requests from the default tier."""
+    programs.in_default_tier = not _tiers(item)
 
 
 def pytest_collection_finish() -> None:

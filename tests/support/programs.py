@@ -14,9 +14,13 @@ from pathlib import Path
 
 import pytest
 
+in_default_tier = False
+"""Whether the running test is in the default tier, which must not need external programs."""
+
 
 def program(name: str, package: str) -> str:
     """The path of ``name``, from Debian's ``package`` if need be."""
+    assert not in_default_tier, f"a test that needs {name} must have a tier marker"
     found = shutil.which(name)
     if found is None:
         with apt_alone():

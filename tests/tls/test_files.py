@@ -65,6 +65,7 @@ def made(tmp_path: Path) -> Directory:
     return directory
 
 
+@pytest.mark.integration
 def test_strict_verifiers_accept_the_certificates(made: Directory) -> None:
     ca, node, app = (
         x509.load_pem_x509_certificate(made.files(name)[0].read_bytes())

@@ -142,7 +142,7 @@ class Call:
         return False
 
     def made(self) -> Rendered:
-        """The reply, when the client takes it (``writer.Unmade``)."""
+        """The reply, when the client takes it (``output_buffer.Unmade``)."""
         return joined(self.reply or ())
 
     @property

@@ -64,9 +64,9 @@ class Backend:
         self._shared: dict[Any, Any] = {}
         self._last_number = 0
         self.monitors: Any = None
-        """Clients that are told of all commands (``commands.monitor``), if there are any."""
+        """Clients that are told of all commands (``commands.admin.monitor``), if there are any."""
         self.pause: Any = None
-        """Says which commands have to wait (``commands.pause``), if some do."""
+        """Says which commands have to wait (``commands.admin.pause``), if some do."""
         self.describe: Callable[[Session], str] = lambda session: ""
         """Makes a client's line of ``CLIENT LIST``."""
         self.on_gone: list[Callable[[Session], None]] = []

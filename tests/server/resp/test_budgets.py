@@ -303,13 +303,16 @@ async def test_no_command_takes_the_node_for_itself(
     check(found)
 
 
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="known defect: see OVER_BUDGET")
-@pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
-async def test_commands_with_known_defects_stay_within_the_budget(
-    ports: Ports, shapes_of: Callable[[], Iterable[Shape]]
+# Not strict: some of these commands are close enough to the limit to pass on a fast machine.
+@pytest.mark.xfail(raises=AssertionError, reason="known defect: see OVER_BUDGET")
+@pytest.mark.parametrize(
+    ("shapes_of", "name"), [(each, name) for each, names in OVER_BUDGET.items() for name in names]
+)
+async def test_command_with_a_known_defect_stays_within_the_budget(
+    ports: Ports, shapes_of: Callable[[], Iterable[Shape]], name: bytes
 ) -> None:
     for shape in shapes_of():
-        if shape[0] in OVER_BUDGET[shapes_of]:
+        if shape[0] == name:
             check(await measure(ports.redis, shape))
 
 

@@ -23,7 +23,7 @@ from tests.support.cli.runner import raftcache
 from tests.support.docs.pages import blocks
 from tests.support.paths import ROOT
 
-GOLDEN = ROOT / "tests/cli/data/format-1.backup"
+GOLDEN = ROOT / "tests/tools/backup/data/format-1.backup"
 """``filled(3)``, as release 0.1 wrote it. It never changes."""
 HEAD = Head(
     "golden", "0.1.0", 1_800_000_001_000, [b"#!lua name=lib\n"], [SavedUser(b"user ann on")]

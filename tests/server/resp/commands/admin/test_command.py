@@ -24,6 +24,7 @@ async def described(redis_port: int) -> dict[str, list[list[str]]]:
     return {row[0]: row for row in reader.gets()}
 
 
+@pytest.mark.integration
 def test_a_command_is_there_or_the_error_says_why_not(described: dict[str, object]) -> None:
     known = {name.decode().lower() for name in TABLE}
     assert described.keys() - known - WHY_NOT.keys() == set()
@@ -37,6 +38,7 @@ async def test_the_error_begins_as_redis_has_it(served: Served) -> None:
     assert told in await served.ask("EVAL", "return redis.call('lolwut', 'key', 'value')", 0)
 
 
+@pytest.mark.integration
 def test_categories_and_flags_of_keys_are_those_of_redis(
     described: dict[str, list[list[str]]],
 ) -> None:
