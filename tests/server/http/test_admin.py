@@ -7,7 +7,6 @@ import base64
 import hashlib
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -17,8 +16,8 @@ import pytest
 from raftcache.cache.ops import Status
 from raftcache.cluster.messages import Remove
 from tests.support.http.server import Running
+from tests.support.programs import program
 
-CHROMIUM = shutil.which("chromium")
 PAGES = [
     "/v1/cluster",
     "/v1/cluster/overview",
@@ -136,7 +135,6 @@ async def test_the_dashboard_loads_nothing_and_a_browser_runs_only_what_is_in_it
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 @pytest.mark.parametrize("dead", [False, True])
 async def test_a_browser_shows_how_the_cluster_is(
     http: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dead: bool
@@ -147,7 +145,7 @@ async def test_a_browser_shows_how_the_cluster_is(
     told = msgspec.structs.replace(told, nodes=nodes, groups=told.groups if dead else groups)
     monkeypatch.setattr(http.service, "overview", lambda: told)
     browser = await asyncio.create_subprocess_exec(
-        str(CHROMIUM),
+        program("chromium", "chromium"),
         *("--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking"),
         *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # root cannot have one
         f"--user-data-dir={tmp_path}",
