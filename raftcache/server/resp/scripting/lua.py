@@ -135,6 +135,7 @@ class Program:
         constants = self._table(_CONSTANTS | _version(version))
         world = self._lua.execute(_WORLD.read_bytes(), self._table(named), constants, null)
         self._compile, self._run = world[b"compile"], world[b"run"]
+        self._release = world[b"release"]
         self._complain, self._abandon = world[b"complain"], world[b"abandon"]
         self._compiled: dict[tuple[bytes, bytes], Any] = {}
         self._kept = 0
@@ -162,7 +163,10 @@ class Program:
             return _line(b"-", f"ERR {error}".encode())
         finally:
             lua.set_max_memory(0)
+            # lupa frees a Lua value through the coroutine that passed it to Python, so the
+            # coroutine must outlive the callbacks (https://github.com/scoder/lupa/issues/84).
             self._registered = {}
+            self._release()
             if lua.get_memory_used() > _TIDY_BYTES + 8 * self._kept:
                 lua.gccollect()
 

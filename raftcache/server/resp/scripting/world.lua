@@ -150,9 +150,10 @@ return {
   end,
   run = function(...)
     local ended, value, line = run(...)
-    thread, world = nil, nil
+    world = nil
     return ended, value, line
   end,
+  release = function() thread = nil end,
   complain = function(value, placed)
     local info = placed and getinfo(thread, 1, 'l')
     local line = info and info.currentline or 0

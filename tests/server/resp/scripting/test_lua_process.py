@@ -253,3 +253,29 @@ async def test_published_attacks_end_with_a_reply(lua: Lua, name: str) -> None:
     process = lua.worker.process
     assert await lua.run("return ('a'):upper() .. type(cjson.null)") == b"$9\r\nAuserdata\r\n"
     assert lua.worker.process is process
+
+
+COLLECTS_BEFORE_THE_REPLY = """
+import runpy, sys
+from msgspec.msgpack import encode
+Program = runpy.run_path(sys.argv[1])["Program"]
+class Collecting(Program):
+    def _reply(self, *arguments):
+        self._lua.gccollect()
+        return super()._reply(*arguments)
+source = b"redis.register_function('f', function() return 7 end)"
+request = encode((source, b"f", [], [], False, 1, {}, True))
+print(Collecting("100000", "1000000", "7.2.4")(request, lambda question: b"").decode().strip())
+"""
+
+
+def test_function_call_survives_a_collection_after_its_coroutine_has_ended() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", COLLECTS_BEFORE_THE_REPLY, FILE],
+        # glibc overwrites freed memory, so that a use after free crashes.
+        env=os.environ
+        | {"MALLOC_PERTURB_": "165", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"},
+        capture_output=True,
+        timeout=60,
+    )
+    assert (done.returncode, done.stdout) == (0, b":7\n"), done.stderr
