@@ -9,7 +9,7 @@
 - ``tick``: what all clients together may take of a turn of the event loop.
 - ``threads``: blocking calls off the event loop.
 - ``subprocess_worker``: a program in a process of its own.
-- ``process``: the limit of open files.
+- ``process``: the limit of open files, and the environment of child processes.
 - ``huge_pages``: memory pages of 2 MB.
 - ``cluster_version``: how nodes of two releases work in one cluster.
 - ``counters``: what the metrics count.

@@ -1,4 +1,4 @@
-"""Open files and memory that the system gives this process."""
+"""Open files and memory of this process, and the environment of its children."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ from typing import Final
 
 OTHER_OPEN_FILES: Final = 1_000
 """Open files kept for peers, logs and snapshots."""
+_LIBRARY_PATHS: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
+"""Variables without which a program may not find its shared libraries."""
+
+
+def child_environment(*names: str) -> dict[str, str]:
+    """Return the environment for a helper process: only the library search path and the variables
+    in ``names``. Any other variable may contain a credential."""
+    return {name: os.environ[name] for name in (*_LIBRARY_PATHS, *names) if name in os.environ}
 
 
 def resident_bytes() -> int | None:

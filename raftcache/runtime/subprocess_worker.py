@@ -22,6 +22,8 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
+from raftcache.runtime.process import child_environment
+
 START_S: Final = 10.0
 """Most time that a process may take to start."""
 PATIENCE_MS: Final = 1
@@ -120,6 +122,7 @@ class ProcessWorker:
                     stdin=other.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
+                    env=child_environment(),
                 )
         except OSError:
             self._socket.close()

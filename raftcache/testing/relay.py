@@ -23,9 +23,16 @@ class Relays:
     """The process. It ends with this one, or by ``close``."""
 
     def __init__(self) -> None:
+        # Imported here because the child runs this file in isolated mode, without the package.
+        from raftcache.runtime.process import child_environment
+
         command = [sys.executable, "-I", __file__]
         self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=child_environment(),
+            process_group=0,
         )
 
     def route(self, targets: Mapping[int, int | None]) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from raftcache.runtime.process import child_environment
 from raftcache.tools.backup.file import MAGIC
 from raftcache.tools.migrate.servers import MOST_DATABASES, Address, RefusedError
 
@@ -67,6 +68,7 @@ def _started(program: str, file: Path, folder: Path) -> Iterator[subprocess.Pope
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
+            env=child_environment("PATH"),  # the program may be a wrapper script
             start_new_session=True,  # Ctrl-C is not for it
             preexec_fn=_end_with_parent if sys.platform == "linux" else None,
         ) as process,
