@@ -23,6 +23,9 @@ T = TypeVar("T")
 INTERVAL_S: Final = 10.0
 SECOND_LOOK_S: Final = 0.25
 """Time after which files that have changed are read again."""
+NO_FINAL_NEWLINE: Final = (
+    "the file does not end with a newline and may be truncated; add one if it is complete"
+)
 
 _Contents = tuple[bytes | None, ...]
 _log: Final = structlog.get_logger()
@@ -38,7 +41,11 @@ class Watched(Generic[T]):
     ``load`` gets the content of each of ``paths``, ``None`` for a path that is ``None``, and raises
     ``ValueError`` with words for operators. It runs in a thread, but for its first call, which the
     constructor makes; that raises ``UnusableFileError``. ``on_change`` gets every later value.
-    ``name`` stands for the files in messages: their setting."""
+    ``name`` stands for the files in messages: their setting.
+
+    A writer that stalls or fails leaves a file that is stable but truncated. To reject one,
+    ``check_change`` receives the accepted and the new content of the first path before a reload,
+    if they differ, and raises ``ValueError``."""
 
     def __init__(
         self,
@@ -48,7 +55,10 @@ class Watched(Generic[T]):
         load: Callable[..., T],
         on_change: Callable[[T], object] = lambda value: None,
         interval_s: float = INTERVAL_S,
+        *,
+        check_change: Callable[[bytes, bytes], None] = lambda old, new: None,
     ) -> None:
+        self._check_change = check_change
         self._runtime, self._name, self._paths = runtime, name, paths
         self._load, self._on_change, self._interval_s = load, on_change, interval_s
         self._task: Cancellable | None = None
@@ -98,10 +108,15 @@ class Watched(Generic[T]):
             seen = contents
             await self._sleep(min(SECOND_LOOK_S, self._interval_s))
         if contents != self._contents:
-            self.value = await in_thread(partial(self._load, *contents))
+            self.value = await in_thread(partial(self._reload, self._contents, contents))
             self._contents = contents
             self._on_change(self.value)
             _log.info("file reloaded", file=self._name)
+
+    def _reload(self, old: _Contents, new: _Contents) -> T:
+        if old[0] is not None and new[0] is not None and old[0] != new[0]:
+            self._check_change(old[0], new[0])
+        return self._load(*new)
 
     async def _sleep(self, seconds: float) -> None:
         over: asyncio.Future[None] = self._runtime.future()
@@ -119,3 +134,18 @@ def lines(content: bytes) -> list[bytes]:
     if not found:
         raise ValueError("the file is empty")
     return found
+
+
+def check_last_line(old: bytes, new: bytes) -> None:
+    """Reject a change that may have truncated the last password or secret of a file.
+
+    Kubernetes secrets often have no final newline, so one is required only if the old content had
+    one, or if the last line is the beginning of an old line.
+
+    Raises:
+        ValueError: The new content is empty or may be truncated.
+    """
+    last = lines(new)[-1]
+    shortened = any(line != last and line.startswith(last) for line in lines(old))
+    if not new.endswith(b"\n") and (shortened or old.endswith(b"\n")):
+        raise ValueError(NO_FINAL_NEWLINE)

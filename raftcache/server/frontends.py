@@ -9,7 +9,7 @@ from typing import Any
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
-from raftcache.runtime.file_watcher import Watched, lines
+from raftcache.runtime.file_watcher import Watched, check_last_line, lines
 from raftcache.runtime.logs import LogFile
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
@@ -72,7 +72,13 @@ class FrontEnds:
         if settings.password_file is not None:
             file, every_s = settings.password_file, settings.reload_interval
             watched = Watched(
-                service.runtime, "password_file", [file], lines, access.set_passwords, every_s
+                service.runtime,
+                "password_file",
+                [file],
+                lines,
+                access.set_passwords,
+                every_s,
+                check_change=check_last_line,
             )
             access.set_passwords(watched.value)
             self._watched.append(watched)

@@ -223,7 +223,7 @@ def test_passwords_change_without_a_restart_two_at_a_time(secured: Secured) -> N
             http.sendall(HELLO["http"])
             assert GREETING in read(http, GREETING)
         assert works(PASSWORD) and not works("new")
-        with changed(secured, {secured.password_file: b"new"}):
+        with changed(secured, {secured.password_file: b"new\n"}):
             http.sendall(HELLO["http"])
             assert b" 401 " in read(http, b"\r\n"), "also on a connection that has sent it before"
 

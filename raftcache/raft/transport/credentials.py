@@ -11,7 +11,7 @@ from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
 from raftcache.raft.transport.secure_stream import RefusedError, check_certificate
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.file_watcher import Watched, lines
+from raftcache.runtime.file_watcher import Watched, check_last_line, lines
 from raftcache.runtime.mutual_tls import Credentials, Tls
 
 FILES: Final = ("secret_file", "peer_cert_file", "peer_key_file", "peer_ca_file", "peer_crl_file")
@@ -33,7 +33,13 @@ class NodeCredentials:
         paths = [getattr(settings, name) for name in FILES]
         self._given = ", ".join(name for name in FILES if getattr(settings, name))
         self._watched = Watched(
-            runtime, self._given, paths, self._load, on_change, settings.reload_interval
+            runtime,
+            self._given,
+            paths,
+            self._load,
+            on_change,
+            settings.reload_interval,
+            check_change=check_last_line,
         )
         self.stop = self._watched.stop
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, NoPermissionError, ResponseError
+from structlog.testing import capture_logs
 
 from raftcache.config import Member, Settings
 from raftcache.node import Node
@@ -60,7 +61,7 @@ async def test_users_of_a_file_change_with_it(file: Path) -> None:
     async with serving(users_file=file, reload_interval=0.02) as (_, app):
         assert await app.line("AUTH app b") == await app.line("SET a 1") == OK
         assert b"users_file" in await app.line("ACL SETUSER app ~*")
-        file.write_text(f"{ADMIN}user app on >b ~b* +@all")
+        file.write_text(f"{ADMIN}user app on >b ~b* +@all\n")
         async with asyncio.timeout(30):
             while await app.line("SET a 1") == OK:
                 await asyncio.sleep(0.01)
@@ -79,8 +80,75 @@ async def test_a_wrong_file_changes_nothing(file: Path) -> None:
         with pytest.raises(UnusableFileError, match="users:2"):
             async with serving(users_file=file):
                 pass
-        file.write_text(f"{ADMIN}user new")
+        file.write_text(f"{ADMIN}user new\n")
         assert await admin.line("ACL LOAD") == OK and b"new" in await admin.line("ACL USERS")
+
+
+LIMITED = "user default on ~public:* +@all -@dangerous\n"
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        ("", b"defines no user"),
+        ("\n# comment\n", b"defines no user"),
+        (ADMIN + LIMITED.removesuffix(" -@dangerous\n"), b"does not end with a newline"),
+        (ADMIN, b"no longer defines the user default"),
+    ],
+)
+@pytest.mark.parametrize("settings", [{"password": "sesame"}, {"open": True}])
+async def test_users_file_reload_rejects_truncated_content(
+    file: Path, content: str, reason: bytes, settings: dict[str, Any]
+) -> None:
+    file.write_text(ADMIN + LIMITED)
+    async with serving(users_file=file, **settings) as (_, admin):
+        assert await admin.line("AUTH admin a") == OK
+        before = await admin.line("ACL LIST")
+        file.write_text(content)
+        assert reason in await admin.line("ACL LOAD")
+        assert await admin.line("ACL LIST") == before
+
+
+async def test_users_file_reload_disables_an_omitted_default_user(file: Path) -> None:
+    file.write_text(ADMIN + LIMITED)
+    async with serving(users_file=file) as (_, admin):
+        assert await admin.line("AUTH admin a") == OK
+        file.write_text(ADMIN)
+        assert await admin.line("ACL LOAD") == OK
+        assert b"user default off" in await admin.line("ACL LIST")
+
+
+async def test_users_file_without_users_prevents_startup(file: Path) -> None:
+    file.write_text("")
+    with pytest.raises(UnusableFileError, match="defines no user"):
+        async with serving(users_file=file, password="sesame"):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("setting", "before", "after", "accepted"),
+    [
+        (setting, *case)
+        for setting in ("password_file", "secret_file")
+        for case in (
+            ("first-long-credential\n", "first-long-credential\nsecond-long-creden", False),
+            ("first-long-credential", "first-long-creden", False),
+            ("first-long-credential", "second-long-credential", True),
+            ("first-long-credential\n", "first-long-creden\n", True),
+        )
+    ],
+)
+async def test_credential_file_reload_rejects_a_truncated_line(
+    tmp_path: Path, setting: str, before: str, after: str, accepted: bool
+) -> None:
+    (path := tmp_path / setting).write_text(before)
+    with capture_logs() as logged:
+        async with serving(reload_interval=0.005, **{setting: path}), asyncio.timeout(30):
+            (tmp_path / "new").write_text(after)
+            (tmp_path / "new").replace(path)
+            while not (events := [x["event"] for x in logged if x.get("file") == setting]):
+                await asyncio.sleep(0.005)
+    assert (events[0] == "file reloaded") == accepted
 
 
 @pytest.mark.parametrize(
