@@ -4,6 +4,7 @@ other end.
 A dialer that has only a certificate begins with TLS. Any other first says ``Hello`` in the clear,
 with the ways that it has, and so does the acceptor; then TLS begins in the best way of both. Under
 TLS both say ``Hello`` (again), and only that counts: its sender has to be named in the certificate.
+Its list of authentication methods must select the method in use, which detects a downgrade.
 
 In TLS the server shows its certificate first, to anybody. One that was made from the secret would
 let strangers try guesses offline. So in that way **the dialer is the server**: who merely connects
@@ -175,6 +176,11 @@ class SecureStream:
             self._choose_way(hello)
         else:
             assert self._session.peer is not None
+            if self._best_way(hello) is not self._way:
+                raise RefusedError(
+                    "the negotiation was altered in transit: the connection does not use the"
+                    " preferred authentication method of both nodes"
+                )
             self._held = []
             self.proven = True
             self._on_verified(self._session.peer)
@@ -190,9 +196,12 @@ class SecureStream:
         if self.node not in (None, hello.sender):
             raise WireError(f"{hello.sender!r} answers for {self.node!r}")
 
+    def _best_way(self, hello: wire.Hello) -> Way | None:
+        """Return the preferred authentication method that both nodes support, if any."""
+        return next((each for each in self._credentials.ways if each in hello.ways), None)
+
     def _choose_way(self, hello: wire.Hello) -> None:
-        own = self._credentials.ways
-        way = next((each for each in own if each in hello.ways), None)
+        own, way = self._credentials.ways, self._best_way(hello)
         if way is None:
             there = " and ".join(words for each, words in _CREDENTIAL.items() if each in hello.ways)
             here = " and ".join(_CREDENTIAL[each] for each in own)

@@ -293,6 +293,31 @@ def test_nothing_can_be_changed_repeated_or_dropped_on_the_way(edit: str) -> Non
 
 
 @either_tls
+def test_handshake_rejects_a_downgrade_to_the_secret(
+    openssl: bool, logs: list[dict[str, Any]]
+) -> None:
+    edits = {
+        wire.frame(hello(sender=a, receiver=b, ways=(Way.CERTIFICATE, Way.SECRET))): wire.frame(
+            hello(sender=a, receiver=b, ways=(Way.SECRET,))
+        )
+        for a, b in ("ab", "ba")
+    }
+
+    def remove_certificate(data: bytes) -> bytes:
+        for original, edited in edits.items():
+            if data.startswith(original):
+                return edited + data.removeprefix(original)
+        return data
+
+    ca, net = Authority(openssl), Net("ab", openssl=openssl)
+    both = {name: replace(ca.credentials(name), secrets=(SECRET,)) for name in "ab"}
+    Relay.between(net, remove_certificate, **both)
+    net.run(1.0)
+    assert net.events["a"].changes("b") == net.events["b"].changes("a") == []
+    assert "negotiation was altered" in reasons(logs)
+
+
+@either_tls
 def test_a_recorded_connection_is_worth_nothing(openssl: bool) -> None:
     net = started(openssl, b=WITH_SECRET)
     first = net.caller("a")
