@@ -187,8 +187,8 @@ async def ready(request: Request, query: Query) -> Reply:
 
 @endpoint("getMetrics", "GET /metrics", counts_as="metrics", answers={200: Content("text/plain")})
 async def metrics(request: Request, query: AnyQuery) -> Reply:
-    """Prometheus metrics. Scrapers may send parameters."""
-    body, content_type = request.server.counters.render()
+    """Prometheus metrics, cached for 1 second. Scrapers may send parameters."""
+    body, content_type = request.server.metrics_page()
     return Reply(200, {"Content-Type": content_type}, body)
 
 

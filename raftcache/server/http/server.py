@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import Any, Final
 
@@ -29,6 +30,9 @@ from raftcache.server.resp import RespServer
 IDLE_GRACE_S: Final = 1.0
 """While draining, idle connections get this long to send one more request, which is answered with
 ``Connection: close``; then they are closed."""
+METRICS_CACHE_S: Final = 1.0
+"""How long a rendered ``/metrics`` page is reused. Rendering blocks the event loop for tens of
+milliseconds."""
 
 _log: Any = structlog.get_logger("raftcache.server.http")
 
@@ -49,6 +53,7 @@ class HttpServer(Server[Connection]):
         self.answering = asyncio.Lock()
         """Answers to batches are made one at a time."""
         self.draining = False
+        self._metrics_page, self._metrics_expiry = (b"", ""), -math.inf
         self._hosts = hosts or Hosts()
         context.clients.make_room = self._shed
         if context.native:
@@ -60,6 +65,13 @@ class HttpServer(Server[Connection]):
         if self._redis is None:
             self._redis = RespServer(self.context)
         return self._redis
+
+    def metrics_page(self) -> tuple[bytes, str]:
+        """Return the body and content type of ``/metrics``, cached for ``METRICS_CACHE_S``."""
+        if self.service.now() >= self._metrics_expiry:
+            self._metrics_page = self.counters.render()
+            self._metrics_expiry = self.service.now() + METRICS_CACHE_S
+        return self._metrics_page
 
     def connection(self) -> Connection:
         return Connection(self)

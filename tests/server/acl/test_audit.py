@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 
 from raftcache.runtime.logs import BURST, LogFile
 from raftcache.server.http.endpoint import ENDPOINTS
+from raftcache.server.http.server import METRICS_CACHE_S
 from tests.support.acl.code_paths import AS_ADMIN, AS_USER, basic, request, text_login
 from tests.support.acl.http import ask, body, status
 from tests.support.acl.oracle import ONLY_A
@@ -77,6 +78,7 @@ def test_logins_failures_and_refusals_are_noted_at_every_port(audited: Audited, 
     assert told == [("key", "b:s", "user"), ("auth", "AUTH", "user")]
     assert all("addr=10.2.3.4:50000" in each["client-info"] for each in entries["result"])
     assert port == "resp" or f" name={port} " in entries["result"][0]["client-info"]
+    audited.there.stage.wait(METRICS_CACHE_S)
     metrics = ask(audited.there, "GET /metrics", AS_ADMIN).decode()
     assert f'raftcache_refusals_total{{front_end="{port}",reason="key"}} 1.0' in metrics
 

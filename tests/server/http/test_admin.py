@@ -159,3 +159,13 @@ async def test_a_browser_shows_how_the_cluster_is(
     assert f'<b id="summary">{summary}</b>' in shown.decode()
     assert (b'<span class="down">does not answer</span>' in shown) == dead
     assert (b"leads groups 0, 1, 2 and 3" in shown) != dead
+
+
+async def test_metrics_page_is_cached_for_one_second(
+    http: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages, start = iter((b"first", b"second")), http.service.now()
+    monkeypatch.setattr(http.observed, "render", lambda: (next(pages), "text/plain"))
+    for elapsed, expected in ((0.0, b"first"), (0.9, b"first"), (1.1, b"second")):
+        monkeypatch.setattr(http.service, "now", lambda now=start + elapsed: now)
+        assert (await http.send("GET", "/metrics")).body == expected
