@@ -289,6 +289,22 @@ def is_first(record: Record) -> bool:
     return isinstance(record, StringRecord) or not record.before
 
 
+def longest_value(record: Record) -> int:
+    """Return the length of the record's string, or of its longest element, field or value."""
+    values: Iterable[bytes]
+    if isinstance(record, StringRecord):
+        return len(record.value)
+    if isinstance(record, HashRecord):
+        values = (part for field, value, _ in record.rows for part in (field, value))
+    elif isinstance(record, SortedSetRecord):
+        values = (member for member, _ in record.rows)
+    elif isinstance(record, StreamRecord):
+        values = (x for row in record.rows if isinstance(row, StreamEntry) for x in row.fields)
+    else:
+        values = record.rows
+    return max(map(len, values), default=0)
+
+
 def pages(keys: Iterable[Stored | None]) -> Iterator[bytes]:
     """The pages with these keys, each made when it is asked for. ``None`` stands for a key that is
     left out: it counts as a row, so that no page takes long."""

@@ -14,8 +14,8 @@ import msgspec
 from msgspec import Meta
 
 from raftcache import __version__
-from raftcache.cache.databases import DATABASES
-from raftcache.cache.engine.records import Record, decode_page, encode_page
+from raftcache.cache.databases import DATABASES, name_of
+from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
 from raftcache.cache.ops import (
     DIGEST_BYTES,
     Count,
@@ -302,6 +302,8 @@ def _max_page_bytes(limits: Limits) -> int:
     problems=(
         *OF_BODIES,
         *OF_OPERATIONS,
+        Kind.KEY_TOO_LARGE,
+        Kind.VALUE_TOO_LARGE,
         Kind.BATCH_TOO_LARGE,
         Kind.EXCEEDS_BUDGET,
         Kind.OUT_OF_MEMORY,
@@ -320,6 +322,7 @@ async def restore(request: Request, query: RestoreQuery) -> Reply:
         records = decode_page(body)
     except ValueError as error:
         raise bad_request(f"The body is no page of a backup: {error}.") from None
+    records = [*_within_limits(records, limits, int(service.wall() * 1000))]
     parts: dict[int, list[Record]] = {}
     groups = service.topology.slots.groups_of([record.key for record in records])
     for group, record in zip(groups, records, strict=True):
@@ -331,6 +334,30 @@ async def restore(request: Request, query: RestoreQuery) -> Reply:
     }
     results = await _ask(request, asked, request.deadline(query))
     return json_reply(Restored(sum(result.number for result in results)))
+
+
+def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> Iterator[Record]:
+    """Yield the records that respect the size limits of other writes, and skip expired ones that
+    do not.
+
+    Raises:
+        ProblemError: A key that has not expired exceeds a limit.
+    """
+    for record in records:
+        key, value = len(name_of(record.key)), longest_value(record)
+        if key <= limits.max_key_bytes and value <= limits.max_value_bytes:
+            yield record
+        elif not 0 < record.expires_ms <= now_ms:
+            kind, what, size, limit = (
+                (Kind.KEY_TOO_LARGE, "key", key, limits.max_key_bytes)
+                if key > limits.max_key_bytes
+                else (Kind.VALUE_TOO_LARGE, "value", value, limits.max_value_bytes)
+            )
+            raise ProblemError(
+                kind,
+                f"The page was not stored: a {what} has {size} bytes, and max_{what}_bytes is"
+                f" {limit}. Raise that limit.",
+            )
 
 
 @endpoint(

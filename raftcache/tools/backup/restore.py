@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftcache.cache.databases import name_of
-from raftcache.cache.engine.records import Record, StringRecord, is_first
+from raftcache.cache.engine.records import Record, StringRecord, is_first, longest_value
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.slots import SlotMap
 from raftcache.tools import http_client
@@ -136,6 +136,8 @@ class Needs:
     def add(self, page: bytes, records: Sequence[Record]) -> None:
         """Count a page."""
         self._page = max(self._page, len(page))
+        unexpired = (each for each in records if not 0 < each.expires_ms <= self._now_ms)
+        self._value = max(self._value, max(map(longest_value, unexpired), default=0))
         first = [*filter(is_first, records)]
         living = [each for each in first if not 0 < each.expires_ms <= self._now_ms]
         self.expired += len(first) - len(living)
@@ -143,8 +145,6 @@ class Needs:
         for group, record in zip(groups, living, strict=True):
             size = len(record.value) if isinstance(record, StringRecord) else record.size
             self._bytes[group] += ENTRY_BYTES + len(record.key) + size
-            if size > self._value and isinstance(record, StringRecord):
-                self._value = size
             if len(record.key) > self._key:
                 self._key = max(self._key, len(name_of(record.key)))
 

@@ -1,12 +1,19 @@
-"""The backup endpoints of a node that is still starting."""
+"""The backup endpoints of a single node."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import aiohttp
 import pytest
 
+from raftcache.cache.databases import PREFIXES
+from raftcache.cache.engine import records
+from raftcache.cache.engine.records import Record, StringRecord, encode_page
+from raftcache.config.limits import Limits
 from raftcache.raft.member_list import MemberList
 from raftcache.server.http import HttpServer
+from tests.support.http.server import Running, http_server, listening
 from tests.support.resp.server import Served, served
 
 __all__ = ["served"]
@@ -25,3 +32,44 @@ async def test_restore_target_is_unavailable_without_the_membership_list(
             assert "membership list" in await response.text()
     finally:
         server.close()
+
+
+KEY, VALUE, ID = b"k" * 17, b"v" * 33, bytes(15) + b"\1"
+STREAM_HEADER = records.StreamHeader(ID, bytes(16), 1)
+
+
+@pytest.mark.parametrize(
+    ("record", "problem"),
+    [
+        (StringRecord(PREFIXES[1] + KEY[1:], 0, VALUE[1:]), None),
+        (StringRecord(KEY, 1, VALUE), None),  # expired
+        (StringRecord(KEY, 0, b""), "key-too-large"),
+        (records.SetRecord(KEY, 0, 0, 1, [b""]), "key-too-large"),
+        (StringRecord(b"k", 0, VALUE), "value-too-large"),
+        (records.ListRecord(b"k", 0, 0, 0, [b"", VALUE]), "value-too-large"),
+        (records.SetRecord(b"k", 0, 0, 0, [VALUE]), "value-too-large"),
+        (records.HashRecord(b"k", 0, 0, 0, [(b"f", VALUE, 0)]), "value-too-large"),
+        (records.HashRecord(b"k", 0, 0, 0, [(VALUE, b"", 0)]), "value-too-large"),
+        (records.SortedSetRecord(b"k", 0, 0, 0, [(VALUE, 1.0)]), "value-too-large"),
+        (
+            records.StreamRecord(
+                b"k", 0, 0, 0, [STREAM_HEADER, records.StreamEntry(ID, [b"f", VALUE])]
+            ),
+            "value-too-large",
+        ),
+    ],
+)
+async def test_restore_enforces_key_and_value_limits(
+    served: Served, record: Record, problem: str | None
+) -> None:
+    service: Any = served.node
+    server = http_server(service, Limits(max_key_bytes=16, max_value_bytes=32))
+    page = encode_page([StringRecord(b"other", 0, b""), record])
+    async with listening(server) as port:
+        http = Running(service, port)
+        answer = await http.send("POST", "/v1/restore?session=a&seq=1", page)
+        stored = (await http.send("GET", "/v1/keys/other")).code == 200
+    if problem is None:
+        assert (answer.code, stored) == (200, True)
+    else:
+        assert (answer.code, answer.problem, stored) == (413, problem, False)
