@@ -117,7 +117,19 @@ def restore(
             typer.echo(said)
 
 
-def verify_backup(source: Source, quiet: Quiet = False) -> None:
+def verify_backup(
+    source: Source,
+    max_page_bytes: Annotated[
+        int,
+        typer.Option(
+            metavar="BYTES",
+            min=0,
+            show_default=False,
+            help="Accept pages up to this decompressed size. Needed only for values above 64 MB.",
+        ),
+    ] = 0,
+    quiet: Quiet = False,
+) -> None:
     """Check that a backup is whole, and say what it has. Needs no cluster.
 
     Exit status: 0 it is whole; 1 it is not.
@@ -126,6 +138,6 @@ def verify_backup(source: Source, quiet: Quiet = False) -> None:
     from raftcache.tools.backup import restore as restoring
 
     with _running("verify-backup"):
-        said = restoring.verify(source, progress.Progress(quiet))
+        said = restoring.verify(source, progress.Progress(quiet), max_page_bytes)
         if not quiet:
             typer.echo(said)

@@ -27,6 +27,9 @@ VERSION: Final = 1
 HEAD, PAGE, END = range(1, 4)
 MAX_FRAME_BYTES: Final = 2**30 + 2**24
 """Room for the largest value that any cluster takes."""
+FRAME_BYTES: Final = 64 * 1024 * 1024
+"""Decompressed size up to which any frame is accepted. Larger pages need an explicit limit, because
+1 MB of a crafted file can expand to 1 GB."""
 _PIECE_BYTES: Final = 8 * 1024 * 1024
 """Bytes that are read at once, whatever a damaged length says."""
 _LEVEL: Final = 1
@@ -107,15 +110,16 @@ class Reader:
         (version,) = _version.unpack(self._take(_version.size))
         if version != VERSION:
             raise BackupError(f"{name} has format {version}; this release reads format {VERSION}")
-        kind, content = self._frame()
+        kind, content = self._frame(FRAME_BYTES)
         if kind != HEAD:
             raise self._damaged("it has no head")
         self.head: Head = self._decoded(content, Head)
 
-    def pages(self) -> Iterator[tuple[bytes, list[Record]]]:
-        """Each page, and its records."""
+    def pages(self, max_page_bytes: int = 0) -> Iterator[tuple[bytes, list[Record]]]:
+        """Yield each page and its records. ``max_page_bytes`` raises the limit ``FRAME_BYTES``."""
+        limit = min(max(FRAME_BYTES, max_page_bytes), MAX_FRAME_BYTES)
         while True:
-            digest, (kind, content) = self._digest.digest(), self._frame()
+            digest, (kind, content) = self._digest.digest(), self._frame(limit)
             if kind != PAGE:
                 break
             try:
@@ -129,7 +133,7 @@ class Reader:
         if self._read(1):
             raise self._damaged("it goes on after its end")
 
-    def _frame(self) -> tuple[int, bytes]:
+    def _frame(self, limit: int) -> tuple[int, bytes]:
         start = self._take(_frame_head.size)
         kind, length = _frame_head.unpack(start)
         if length > MAX_FRAME_BYTES:
@@ -139,11 +143,17 @@ class Reader:
             raise self._damaged("a checksum is wrong")
         unpacking = zlib.decompressobj()
         try:
-            content = unpacking.decompress(payload, MAX_FRAME_BYTES)
+            content = unpacking.decompress(payload, limit + 1)
         except zlib.error as error:  # type: ignore[misc]
             raise self._damaged(str(error)) from None
+        if len(content) > limit:
+            raise BackupError(
+                f"{self._name} has a frame of more than {limit:,} bytes. If the backup contains"
+                " values that large, raise the cluster's max_value_bytes to restore it, or pass"
+                " --max-page-bytes to verify it"
+            )
         if not unpacking.eof:
-            raise self._damaged("a frame is too long, or cut short")
+            raise self._damaged("a frame is cut short")
         return kind, content
 
     def _take(self, size: int, exactly: bool = True) -> bytes:

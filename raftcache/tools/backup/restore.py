@@ -37,12 +37,12 @@ class Options(NamedTuple):
     users: bool = False
 
 
-def verify(place: str, progress: Progress) -> str:
+def verify(place: str, progress: Progress, max_page_bytes: int = 0) -> str:
     """Read a whole backup. Returns a sentence about it; raises ``BackupError``."""
     try:
         with storage.reading(place, twice=False) as source:
             reader = Reader(source.read, source.name)
-            for _ in reader.pages():
+            for _ in reader.pages(max_page_bytes):
                 progress.show("checking", reader.keys, reader.bytes)
     finally:
         progress.clear()
@@ -67,15 +67,16 @@ def restore(nodes: Nodes, place: str, options: Options, progress: Progress) -> s
             reader = Reader(source.read, source.name)
             if options.users and reader.head.users is None:
                 raise BackupError(f"{source.name} has no users: who made it may not ACL LIST")
-            needs = Needs(_target(nodes, reader.head, options), reader.head)
-            for page, records in reader.pages():
+            target = _target(nodes, reader.head, options)
+            needs, page_limit = Needs(target, reader.head), target["max_page_bytes"]
+            for page, records in reader.pages(page_limit):
                 needs.add(page, records)
                 progress.show("checking", reader.keys, reader.bytes)
             # The cluster may have changed meanwhile.
             needs.check(_target(nodes, reader.head, options), options.evict)
             source.rewind()
             again = Reader(source.read, source.name)
-            present = _write(nodes, again, reader.keys, options, progress)
+            present = _write(nodes, again, page_limit, reader.keys, options, progress)
     finally:
         progress.clear()
     restored = _contents(reader.keys - needs.expired, reader.head, options.users)
@@ -194,7 +195,9 @@ class Restorer:
             raise BackupError("a large key was changed or evicted while it was being restored")
 
 
-def _write(nodes: Nodes, reader: Reader, total: int, options: Options, progress: Progress) -> int:
+def _write(
+    nodes: Nodes, reader: Reader, page_limit: int, total: int, options: Options, progress: Progress
+) -> int:
     """Change the cluster. Returns how many keys it has then."""
     try:
         if options.replace:
@@ -204,7 +207,7 @@ def _write(nodes: Nodes, reader: Reader, total: int, options: Options, progress:
         for source in reader.head.libraries:
             _command(nodes, b"FUNCTION", b"LOAD", b"REPLACE", source)
         restorer = Restorer(nodes, options.evict)
-        for page, _ in reader.pages():
+        for page, _ in reader.pages(page_limit):
             restorer.store(page)
             progress.show("restoring", reader.keys, reader.bytes, total)
         present: int = nodes.done("GET", "/v1/restore").json["keys"]

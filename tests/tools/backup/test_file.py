@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import stat
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 
 from raftcache.cache.engine.records import StringRecord, encode_page
 from raftcache.cache.ops import Restore, Status
-from raftcache.tools.backup import storage
+from raftcache.tools.backup import file, storage
 from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import MAGIC, Head, Reader, SavedUser, Writer
 from raftcache.tools.errors import UsageError
@@ -84,6 +85,26 @@ def test_pages_that_are_missing_or_out_of_place_are_found(order: tuple[int, ...]
     parts = written(*(encode_page([StringRecord(key, 0, b"")]) for key in (b"a", b"b")))
     with pytest.raises(BackupError, match="missing, or out of place"):
         read(b"".join(parts[place] for place in (0, 1, *order, 4)))
+
+
+@pytest.mark.parametrize("kind", ["head", "page"])
+def test_reader_stops_decompressing_at_the_frame_limit(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    large, parts = bytes(4_000_000), list[bytes]()
+    writer = Writer(parts.append, Head("c", "0", 0, [large] if kind == "head" else []))
+    writer.add(encode_page([StringRecord(b"k", 0, large)]))
+    writer.end()
+    monkeypatch.setattr(file, "FRAME_BYTES", 100_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(BackupError, match="more than 100,000 bytes"):
+            read(b"".join(parts))
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+    if kind == "page":
+        assert len([*Reader(io.BytesIO(b"".join(parts)).read, "it").pages(5_000_000)]) == 1
 
 
 def test_a_file_is_verified_without_a_cluster() -> None:
