@@ -11,7 +11,7 @@ Times to live are set last, so that no command depends on when the entry is appl
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -161,14 +161,22 @@ class Draft(Transaction):
     def _removed(self, key: bytes) -> int:
         return self._version if key in self._changed else self.copied[key].number
 
-    def matching(self, database: int, pattern: bytes, kind: bytes | None = None) -> list[bytes]:
-        """All keys that match, as clients see them; with ``kind`` those of the type with this
-        name."""
+    def matching(
+        self,
+        database: int,
+        pattern: bytes,
+        visible: Callable[[bytes], bool],
+        kind: bytes | None = None,
+    ) -> list[bytes]:
+        """Return the names of the keys that match, and with ``kind`` have the type of that name.
+
+        Keys whose names are not ``visible`` are never used, even if an earlier job changed them."""
         if (database, pattern) not in self._listed:
             self.unlisted = self.unlisted or (database, pattern)
             return []
         new = (key for key in self._changed if database_of(key) == database)
         keys = [*self._listed[database, pattern], *(k for k in new if matches(pattern, name_of(k)))]
+        keys = [key for key in keys if visible(name_of(key))]
         self._use(keys)
         found = ((key, entry.value) for key in dict.fromkeys(keys) if (entry := self.live(key)))
         return [

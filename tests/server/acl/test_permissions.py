@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 
 from jepsen_like.simulation.cluster import RESP_PORT
 from raftcache.cache.keyspace.glob import as_regex, matches
+from raftcache.cache.keyspace.scan import place
 from raftcache.native import ENABLED
+from raftcache.server.resp.scripting import optimistic
 from raftcache.server.resp.table import TABLE
 from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -169,3 +171,48 @@ def test_a_function_has_the_rights_of_its_caller_not_of_its_author(stage: Stage)
     assert author.ask(f"FUNCTION LOAD REPLACE '#!lua_name=l\n{code}") == b"$1\r\nl\r\n"
     assert b"No permissions" in author.ask("FCALL f 0")
     assert Client(stage).ask("FCALL f 0") == OK
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_script_limits_ignore_hidden_keys(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error that depends on hidden keys would reveal their names, one guess at a time."""
+    monkeypatch.setattr(optimistic, "MAX_KEYS_AT_ONCE", 3)
+    stage = Stage(durable=False, groups=1, max_script_keys=1)
+    stage.lead(0, "n1")
+    set_user(stage, "app", "~a* (~* db=1) +@all")
+    assert Client(stage).ask("MSET a 1 one 1 many1 1 many2 1 many3 1 many4 1") == OK
+    app = Client(stage, node, "app")
+    call = "EVAL 'redis.call('exists','a')_return_redis.call(unpack(ARGV)) 1 a"
+    for listing in ("KEYS", "SCAN 0 MATCH"):
+        replies = [
+            (
+                app.ask(f"{call} {listing} {pattern}"),
+                app.ask_all("MULTI", f"{call} {listing} {pattern}", "EXEC")[-1],
+            )
+            for pattern in ("none*", "one*", "many*")
+        ]
+        assert replies[0][0].endswith(b"*0\r\n")
+        assert replies[0] == replies[1] == replies[2]
+
+
+def test_script_limits_ignore_hidden_keys_written_in_the_same_round() -> None:
+    stage = Stage(size=1, durable=False, groups=1, max_script_keys=2)
+    set_user(stage, "app", "~a* +@all")
+    admin, app = Client(stage), Client(stage, user="app")
+    # The script runs again after the listing, so the other clients keep writing.
+    writers = [Client(stage) for _ in range(8)]
+    for number, writer in enumerate(writers):
+        writer.send(*[f"EVAL return(redis.call('incr',KEYS[1])) 1 hidden{number}"] * 8)
+    assert (
+        app.ask("EVAL redis.call('exists','a')return(redis.call('keys','hidden*')) 1 a")
+        == b"*0\r\n"
+    )
+    assert admin.ask("EXISTS hidden0") == b":1\r\n"
+
+
+def test_scan_cursor_is_a_hash_of_a_possibly_hidden_key() -> None:
+    """This is a documented limitation."""
+    stage = Stage(size=1, durable=False, groups=1)
+    assert Client(stage).ask("MSET hidden1 x hidden2 x") == OK
+    cursor = max(map(place, (b"hidden1", b"hidden2")))
+    assert strings(user(stage, "~a* +@all").ask("SCAN 0 MATCH a* COUNT 1")) == [b"%d" % cursor]

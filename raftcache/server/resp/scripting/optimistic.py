@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import structlog
 
+from raftcache.cache.databases import name_of
 from raftcache.cache.engine.draft import Copy, Draft, Pattern
 from raftcache.cache.ops import Atomic, Export, Get, Result, Scan, Status, decode_keys
 from raftcache.cluster.messages import Publication
@@ -186,7 +187,9 @@ class Listing:
         except RedisError as refusal:
             job.end(error(str(refusal)))
             return
-        found.extend(decode_keys(page.value))
+        # Hidden keys must not count toward a limit, nor be read, watched or held.
+        keys = {name_of(key): key for key in decode_keys(page.value)}
+        found.extend(keys[name] for name in job.user.seen([*keys], self._database))
         if len(found) > MAX_KEYS_AT_ONCE:
             job.end(error(_TOO_MANY))
         elif page.number:

@@ -379,8 +379,8 @@ class Commands:
 
     def _matching(self, pattern: bytes, kind: bytes | None = None) -> bytes:
         user, database = self._session.user, self._session.database
-        names = self._state.matching(database, pattern, kind)
-        return array(map(bulk, user.seen([*names], database)))
+        visible = partial(user.sees, database=database)
+        return array(map(bulk, self._state.matching(database, pattern, visible, kind)))
 
 
 def _sha(source: bytes) -> bytes:
