@@ -35,6 +35,9 @@ _ON_ALL_KEYS: Final = {
 """Commands that name no key and may use any. Redis lets them, whatever the user's patterns."""
 _TELL_AND_CHANGE: Final = frozenset({"xclaim", "xautoclaim", "xreadgroup"})
 """Commands that tell entries and change their stream. Redis's flags name only one of the two."""
+_KEYSPACE_CHANNELS: Final = (b"__keyspace@", b"__keyevent@")
+"""Prefixes of keyspace notifications. A message on such a channel can report a change of any key,
+so publishing one requires permission to write all keys."""
 _SHORT: Final = {"key": "a key", "channel": "a channel", "database": "database"}
 
 
@@ -76,6 +79,8 @@ def need_of(command: Command, args: list[bytes], database: int) -> Need:
             databases = (database, *_databases(named))
         case "flushall":
             databases = ALL_DATABASES
+        case "publish" if args[1].startswith(_KEYSPACE_CHANNELS):
+            all_keys, databases = WRITE, ALL_DATABASES
         case "psubscribe":
             patterns = args[1:]
         case "sort" | "sort_ro" if keys:

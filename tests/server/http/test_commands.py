@@ -106,3 +106,8 @@ async def test_a_client_that_has_gone_pops_nothing(http: Http) -> None:
 async def test_a_fuzzer_finds_it_as_the_document_says(http: Http, tmp_path: Path) -> None:
     status, output = await fuzz(http.port, tmp_path, "--include-path", "/v1/commands")
     assert status == 0, output[-20_000:]
+
+
+async def test_publish_on_reserved_channel_fails(http: Http) -> None:
+    status, problem = await http.post(["PUBLISH", "+switch-master", "mymaster a 1 b 2"])
+    assert status == 422 and "is reserved" in problem["detail"]

@@ -21,7 +21,11 @@ from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES, Delivery, is_a
 from raftcache.server.acl import Need, User
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.admin.sentinel import SWITCH_MASTER, Announcements
+from raftcache.server.resp.commands.admin.sentinel import (
+    EVENT_CHANNELS,
+    SWITCH_MASTER,
+    Announcements,
+)
 from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     EMPTY,
@@ -49,6 +53,9 @@ SUBSCRIPTION_BYTES: Final = {Topic.CHANNEL: 400, Topic.PATTERN: 4000, Topic.SHAR
 PIECE_BYTES: Final = 512 * 1024
 """Messages that travel together; a longer one travels alone."""
 PUBLISHING: Final = (b"PUBLISH", b"SPUBLISH")
+INVALIDATIONS: Final = b"__redis__:invalidate"
+RESERVED_CHANNELS: Final = EVENT_CHANNELS | {INVALIDATIONS}
+"""Channels on which only the node publishes."""
 NOT_FOLLOWED: Final = "CLUSTERDOWN This node does not hear the changes of all groups"
 _EVENT: Final = re.compile(rb"__key(space|event)@(\d{1,2})__:")
 _PREFIXES: Final = {Topic.CHANNEL: b"", Topic.PATTERN: b"p", Topic.SHARD_CHANNEL: b"s"}
@@ -215,6 +222,11 @@ for _topic, _prefix in _PREFIXES.items():
 @_command("publish", 3, "pubsub loading stale fast", values=1, level=1, channels=slice(1, 2))
 @_command("spublish", 3, "pubsub loading stale fast", values=1, level=1, channels=slice(1, 2))
 def publish(session: Session, args: list[bytes]) -> Plan:
+    if args[1] in RESERVED_CHANNELS:
+        raise RedisError(
+            f"ERR channel '{args[1].decode()}' is reserved for messages from the server."
+            " Publish on another channel."
+        )
     return Publication(args[1], session.backend.value(args[2]), args[0].upper() == b"SPUBLISH")
 
 

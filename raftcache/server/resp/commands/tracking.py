@@ -34,7 +34,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.messages import Interest
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.pubsub import NOT_FOLLOWED
+from raftcache.server.resp.commands.pubsub import INVALIDATIONS, NOT_FOLLOWED
 from raftcache.server.resp.plans import Later, Plan, Steps
 from raftcache.server.resp.replies import (
     NULL,
@@ -63,7 +63,6 @@ MAX_OWN_CHANGES: Final = 1024
 MAX_OWN_VERSIONS: Final = 16
 """Keys, and versions of each, that a client with ``NOLOOP`` has written and this node has not heard
 of yet. It is told of further ones."""
-_CHANNEL: Final = b"__redis__:invalidate"
 _OPTIONS: Final = (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")
 _ALWAYS_WRITING: Final = (Set, Incr, IncrFloat, Append, Expire)
 """Operations whose result has a version of their own making."""
@@ -287,7 +286,7 @@ class Tracker:
             )
             send(pushed((bulk(b"invalidate"), keys), True))
         elif to is not own and to.subscriber is not None:
-            to.connection.send_message(array((bulk(b"message"), bulk(_CHANNEL), keys)))
+            to.connection.send_message(array((bulk(b"message"), bulk(INVALIDATIONS), keys)))
 
 
 def _versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator[tuple[bytes, int]]:

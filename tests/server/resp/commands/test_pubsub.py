@@ -158,3 +158,21 @@ def test_a_subscriber_that_does_not_read_is_cut_off_by_the_budget_of_all_clients
     counts = [publisher.ask(("PUBLISH", "news", bytes(10_000)))[0] for _ in range(30)]
     assert counts[:15] == [b":2\r\n"] * 15 and counts[20:] == [b":1\r\n"] * 10
     assert (slow.closed, len(quick.replies(30)), memory.held) == (True, 30, 0)
+
+
+async def test_publish_on_reserved_channel_is_rejected_by_every_route(served: Served) -> None:
+    listener, client = await served.connect(), await served.connect()
+    await listener.ask("PSUBSCRIBE", "*")
+    code = "return redis.call(ARGV[1], ARGV[2], 'x')"
+    library = f"#!lua name=lib\nredis.register_function('f', function(_, ARGV) {code} end)"
+    await client.ask("FUNCTION", "LOAD", library)
+    for channel in ("+switch-master", "+sdown", "+sentinel", "__redis__:invalidate"):
+        for verb in ("PUBLISH", "spublish"):
+            publish, script = (verb, channel, "x"), ("EVAL", code, 0, verb, channel)
+            for call in (publish, script, ("FCALL", "f", 0, verb, channel)):
+                assert b"is reserved" in await client.ask(*call)
+                assert b"is reserved" in (await client.ask_all(("MULTI",), call, ("EXEC",)))[-1]
+    channels = ("+4930123", "+switch-master", "-news")
+    replies = await client.ask_all(*(("PUBLISH", channel, "x") for channel in channels))
+    assert [each[:2] for each in replies] == [b":1", b"-E", b":1"]
+    assert [strings(await listener.reply())[2] for _ in range(2)] == [b"+4930123", b"-news"]

@@ -35,6 +35,22 @@ _command = partial(declare, "sentinel")
 DEFAULT_NAME: Final = "mymaster"
 """Name of the service in ``SENTINEL MASTERS``: the name in most examples."""
 SWITCH_MASTER: Final = b"+switch-master"
+EVENT_CHANNELS: Final = frozenset(
+    b"""
+    +switch-master switch-master +reset-master +redirect-to-master +monitor -monitor +set +reboot
+    +sdown -sdown +odown -odown +tilt -tilt +role-change -role-change +slave +replica
+    +sentinel -dup-sentinel +sentinel-address-switch +sentinel-address-update
+    +sentinel-invalid-addr +new-epoch +vote-for-leader +config-update-from +try-failover
+    +elected-leader +selected-slave +promoted-slave +convert-to-slave +fix-slave-config
+    +slave-reconf-sent +slave-reconf-sent-be -slave-reconf-sent-timeout +slave-reconf-inprog
+    +slave-reconf-done +replica-reconf-done +failover-detected +failover-state-select-slave
+    +failover-state-send-slaveof-noone +failover-state-wait-promotion +failover-state-reconf-slaves
+    +failover-end +failover-end-for-timeout failover-end failover-end-for-timeout
+    -failover-abort-not-elected -failover-abort-no-good-slave -failover-abort-slave-timeout
+    """.split()
+)
+"""Channels of Sentinel's events, including the alternative spellings that client libraries use.
+A node sends only ``+switch-master``, but clients trust messages on all of them."""
 WATCHED_S: Final = 0.5
 """Interval at which a node looks whether others are gone, while clients want to be told."""
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,200}")
