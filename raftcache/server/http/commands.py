@@ -188,8 +188,20 @@ class Reader:
         self._at = end + 2
         return self._data[start : start + 1], self._data[start + 1 : end]
 
+    def _skip_pushes(self) -> None:
+        """Advance past out-of-band messages, which are not replies to any command."""
+        remaining = 0
+        while remaining or self._data.startswith(b">", self._at):
+            mark, text = self.line()
+            remaining = max(remaining - 1, 0)
+            if mark in b">*~%":
+                remaining += int(text) * (1 + (mark == b"%"))
+            elif mark in b"$=":
+                self._at += int(text) + 2
+
     def refuse_error(self) -> None:
         """``ProblemError`` if the next reply is an error."""
+        self._skip_pushes()
         if self._data.startswith(b"-", self._at):
             text = self.line()[1].decode(errors="replace")
             full = text.startswith("ERR max number of clients")
@@ -198,6 +210,7 @@ class Reader:
 
     def outcome(self) -> Iterator[bytes]:
         """The next reply as an object with a ``result`` or an ``error``, in pieces."""
+        self._skip_pushes()
         failed = self._data.startswith(b"-", self._at)
         made = [] if failed else [b'{"result":']
         opened: list[list[int]] = [[1, 0, 0]]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.acl.simulated_client import Client, set_user
+from raftcache.server.acl.categories import CATEGORIES_OF
+from tests.support.acl.simulated_client import OK, Client, set_user
 from tests.support.cluster.stage import Stage
 
 TENANT = "~shop:* &* +@all -@dangerous"
@@ -29,3 +30,41 @@ def test_publish_of_keyspace_event_requires_all_keys(stage: Stage, channel: str)
     assert tenant.ask("PUBLISH news 1") == b":1\r\n"
     assert subscriber.reply().endswith(b"news\r\n$1\r\n1\r\n")
     assert Client(stage).ask(publish) == b":1\r\n"
+
+
+def redirect(client: Client, target: Client) -> bytes:
+    return client.ask(f"CLIENT TRACKING ON BCAST REDIRECT {target.connection.session.number}")
+
+
+def test_redirect_to_another_user_fails_like_an_unknown_id(stage: Stage) -> None:
+    admin, tenant = Client(stage), Client(stage, user="shop")
+    unknown = tenant.ask("CLIENT TRACKING ON REDIRECT 99999")
+    assert redirect(tenant, admin) == redirect(admin, tenant) == unknown
+    assert redirect(tenant, Client(stage, user="shop")) == OK
+
+
+def test_redirect_to_unauthenticated_connection_fails(stage: Stage) -> None:
+    admin = Client(stage)
+    set_user(stage, "default", "~* &* +@all")
+    assert redirect(admin, Client(stage)).startswith(b"-ERR")
+
+
+@pytest.mark.parametrize("changed", ["source", "target"])
+def test_redirect_breaks_when_a_connection_changes_user(stage: Stage, changed: str) -> None:
+    source, target = Client(stage, user="shop"), Client(stage, user="shop")
+    source.ask("HELLO 3")
+    target.ask("HELLO 3")
+    assert redirect(source, target) == OK
+    assert (source if changed == "source" else target).ask("AUTH default any") == OK
+    Client(stage).ask("SET shop:a 1")
+    stage.wait(0.1)
+    assert target.data == b""
+    assert b"tracking-redir-broken" in source.data
+
+
+def test_client_subcommands_on_other_connections_are_administrative() -> None:
+    own = "caching capa getname getredir help id import-source info no-touch reply setinfo setname"
+    allowed = {f"client|{name}" for name in (*own.split(), "tracking", "trackinginfo")}
+    for name, categories in CATEGORIES_OF.items():
+        if name.startswith("client|") and name not in allowed:
+            assert {"admin", "dangerous"} <= categories, name

@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 
 from raftcache.server.http import HttpServer
+from raftcache.server.http.commands import Reader
 from tests.support.http.openapi import fuzz
 from tests.support.resp.server import Served, served
 
@@ -111,3 +112,24 @@ async def test_a_fuzzer_finds_it_as_the_document_says(http: Http, tmp_path: Path
 async def test_publish_on_reserved_channel_fails(http: Http) -> None:
     status, problem = await http.post(["PUBLISH", "+switch-master", "mymaster a 1 b 2"])
     assert status == 422 and "is reserved" in problem["detail"]
+
+
+async def test_redirect_to_http_request_fails(http: Http) -> None:
+    request = asyncio.ensure_future(http.post([["BLPOP", "jobs", 0], ["GET", "k"]]))
+    sessions = http.node.server.backend.sessions
+    async with asyncio.timeout(60):
+        while not any(each.blocked for each in sessions()):
+            await asyncio.sleep(0.001)
+    (internal,) = sessions()
+    client = await http.node.connect()
+    reply = await client.ask("CLIENT", "TRACKING", "ON", "BCAST", "REDIRECT", internal.number)
+    await client.ask("RPUSH", "jobs", "a")
+    assert await request == (200, {"results": [{"result": ["jobs", "a"]}, {"result": None}]})
+    assert reply.startswith(b"-ERR")
+
+
+def test_reader_skips_pushes() -> None:
+    push = b">2\r\n$10\r\ninvalidate\r\n*2\r\n$4\r\n\r\n:1\r\n%1\r\n+a\r\n_\r\n"
+    reader = Reader(push + push + b":7\r\n" + push + b"-ERR no\r\n")
+    assert b"".join(reader.outcome()) == b'{"result":7}'
+    assert b"".join(reader.outcome()) == b'{"error":"ERR no"}'

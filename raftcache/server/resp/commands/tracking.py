@@ -173,7 +173,7 @@ class Tracker:
         self.redirect: Session | None = None
         """The client that is told instead."""
         self.broken = False
-        """That one was gone when it was to be told."""
+        """An invalidation was lost because ``redirect`` was closed or had another user."""
         self.caching = False
         """``CLIENT CACHING`` has made an exception for the next command or transaction."""
         self._queued: list[tuple[Command, list[bytes]]] = []
@@ -275,7 +275,7 @@ class Tracker:
         own, to = self.session, self.redirect or self.session
         assert own.connection is not None and to.connection is not None
         keys = NULL[to.resp3] if names is None else array(map(bulk, names))
-        if to.connection.transport is None:
+        if to is not own and not _may_redirect(own, to):
             self.broken = True
             if own.resp3:
                 gone = bulk(b"tracking-redir-broken"), integer(to.number)
@@ -321,7 +321,7 @@ def tracking(session: Session, args: list[bytes]) -> Plan:
         elif redirect is not None:
             raise RedisError("ERR A client can only redirect to a single other client")
         else:
-            redirect = _session_of(session.backend, integer_argument(value))
+            redirect = _redirect_target(session, integer_argument(value))
     if args[2].upper() not in (b"ON", b"OFF"):
         raise RedisError(SYNTAX)
     if args[2].upper() == b"OFF":
@@ -332,11 +332,22 @@ def tracking(session: Session, args: list[bytes]) -> Plan:
     return _turn_on(session, frozenset(options), prefixes, redirect)
 
 
-def _session_of(backend: Backend, number: int) -> Session:
-    for session in backend.sessions():
-        if session.number == number:
-            return session
+def _redirect_target(source: Session, number: int) -> Session:
+    """Find the target of ``REDIRECT``. The error does not reveal other users' connections."""
+    for target in source.backend.sessions():
+        if target.number == number and _may_redirect(source, target):
+            return target
     raise RedisError("ERR The client ID you want redirect to does not exist")
+
+
+def _may_redirect(source: Session, target: Session) -> bool:
+    """Return whether ``target`` is an open connection to the Redis port with the user of
+    ``source``. Either connection can change its user, so this is checked for every message."""
+    connection = target.connection
+    if connection is None or connection.transport is None or connection.front_end != "resp":
+        return False
+    own, other = source.user, connection.user
+    return other is not None and (other.name, other.identity) == (own.name, own.identity)
 
 
 def _check(tracker: Tracker | None, options: set[bytes], prefixes: list[bytes]) -> None:
