@@ -166,7 +166,7 @@ def _library(backend: Backend, source: bytes) -> Generator[Later, Sequence[Resul
     scripts.check_size(source)
 
     async def register(finish: Finish) -> None:
-        told = await scripts.compile(Script(_code(source), name, True, library=True))
+        told = await scripts.compile(Script(_code(source), b"", True, library=True))
         finish((Result(Status.OK, value=told),))
 
     spawn = backend.service.runtime.spawn

@@ -181,6 +181,8 @@ class Program:
         lists = self._table(asked.keys or ()), self._table(asked.arguments)
 
         def function() -> Any:
+            if asked.keys is None:  # loading a library calls none of its functions
+                return None
             called = self._registered.get(asked.name.lower())
             return called and called.callback
 

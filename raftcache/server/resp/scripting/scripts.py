@@ -79,7 +79,7 @@ class Script(NamedTuple):
     code: bytes
     """Without its shebang."""
     name: bytes
-    """Its SHA-1, or the name of a function."""
+    """Its SHA-1, or the name of the function to call. Empty when a library is loaded."""
     read_only: bool
     library: bool = False
     """The code is that of the function's library."""

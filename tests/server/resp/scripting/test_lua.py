@@ -343,3 +343,16 @@ async def test_script_waits_until_the_cluster_level_is_known(served: Served) -> 
         while queries < 5 and not reply.done():
             await asyncio.sleep(0.001)
     assert await reply == b":0\r\n"
+
+
+@pytest.mark.parametrize("name", ["hit", "HIT"])
+async def test_function_named_like_its_library_runs_only_when_called(
+    served: Served, name: str
+) -> None:
+    body = "function(keys) return redis.call('INCR', keys[1]) end"
+    source = f"#!lua name=hit\nredis.register_function('{name}', {body})"
+    client = await served.connect()
+    assert await client.ask("FUNCTION", "LOAD", source) == b"$3\r\nhit\r\n"
+    dump = (await client.ask("FUNCTION", "DUMP")).split(b"\r\n", 1)[1][:-2]
+    assert await client.ask("FUNCTION", "RESTORE", dump, "FLUSH") == b"+OK\r\n"
+    assert await client.ask("FCALL", "hit", 1, "k") == b":1\r\n"
