@@ -11,7 +11,8 @@ up to date. While no client listens, nothing is collected or sent.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Final, Protocol
@@ -85,6 +86,8 @@ class Feeds:
         """Longest time for which a change may stay untold, without that until the next look."""
         self._draw = home.runtime.random.getrandbits
         self.key_listeners: dict[KeyListener, None] = {}
+        self._reserved: list[Interest] = []
+        """The interests of commands that are about to register a listener."""
         self._waiting: list[tuple[Interest, float, Finish]] = []
         self._feeds: dict[int, _Feed] = {}
         self._followers: dict[Replica, dict[str, _Follower]] = {}
@@ -101,7 +104,21 @@ class Feeds:
 
     # -- what this node hears
 
-    def listen(self, interest: Interest, deadline: float, finish: Finish) -> None:
+    @contextmanager
+    def reserve(self, interest: Interest) -> Iterator[Callable[[float, Finish], None]]:
+        """Keep the feeds open for a client that is about to become a listener.
+
+        Yields a function that takes a deadline and a callback, and waits until all feeds deliver
+        ``interest``. Register the listener in the event-loop callback that leaves the block.
+        Otherwise a timer can close the feeds in between, and reopening them is a gap.
+        """
+        self._reserved.append(interest)
+        try:
+            yield partial(self._wait, interest)
+        finally:
+            self._reserved.remove(interest)
+
+    def _wait(self, interest: Interest, deadline: float, finish: Finish) -> None:
         """Have all sources send this. ``finish`` gets ``OK`` when they do, or ``UNAVAILABLE`` at
         the deadline."""
         self._waiting.append((interest, deadline, finish))
@@ -112,7 +129,7 @@ class Feeds:
         interest = Interest.KEYS if self.key_listeners else _NOTHING
         if self._subscriptions.of_keys:
             interest |= Interest.EVENTS
-        for wanted, _, _ in self._waiting:
+        for wanted in self._reserved:
             interest |= wanted
         # Never less while it goes on: an old answer of a source could not be told from a new one.
         return interest and interest | self._asked

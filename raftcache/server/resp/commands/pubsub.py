@@ -161,7 +161,8 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     names = [_checked_name(backend, topic, name) for name in args[1:]]
     if any(is_about_keys(topic, name) for name in names):
         feeds = backend.service.feeds
-        (result,) = yield Later(partial(feeds.listen, Interest.EVENTS))
+        with feeds.reserve(Interest.EVENTS) as until_ready:
+            (result,) = yield Later(until_ready)
         if any(is_on(feeds.flags(group)) for group in range(backend.groups)):
             checked(result, UNAVAILABLE=NOT_FOLLOWED)
     if session.connection is None or session.connection.transport is None:

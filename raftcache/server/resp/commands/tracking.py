@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
@@ -380,7 +379,8 @@ def _check(tracker: Tracker | None, options: set[bytes], prefixes: list[bytes]) 
 def _turn_on(
     session: Session, options: frozenset[bytes], prefixes: list[bytes], redirect: Session | None
 ) -> Steps:
-    (result,) = yield Later(partial(session.backend.service.feeds.listen, Interest.KEYS))
+    with session.backend.service.feeds.reserve(Interest.KEYS) as until_ready:
+        (result,) = yield Later(until_ready)
     checked(result, UNAVAILABLE=NOT_FOLLOWED)
     if session.connection is not None and session.connection.transport is not None:
         tracker = session.tracker = session.tracker or Tracker(session)

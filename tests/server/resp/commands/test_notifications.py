@@ -109,3 +109,16 @@ def test_nothing_is_collected_once_nobody_listens() -> None:
         client.close()
     stage.wait(3.0)
     assert all(table.events is None and table.changed is None for table in tables)
+
+
+@pytest.mark.parametrize("command", ["PSUBSCRIBE *", "CLIENT TRACKING ON"])
+def test_first_listener_sees_no_gap_if_timer_fires_before_it_registers(command: str) -> None:
+    stage = Stage(durable=False, size=1, notify_keyspace_events="KA")
+    client = Client(stage, "n1")
+    client.ask(("HELLO", "3"))
+    client.send(tuple(command.split()))
+    assert client.unread == b""
+    stage.node("n1").feeds.on_timer()
+    client.replies(1)
+    stage.wait(1.0)
+    assert (client.closed, client.unread) == (False, b"")
