@@ -8,10 +8,14 @@ may be first. Two rules keep a client from holding an old value for ever:
 - *Answer first, then tell*: a change of a key that is being read is told behind the reply.
 
 So a client may be told of a change that its read has seen already, which costs it one more read.
+
+The client may still hold a copy from an earlier read. If a command blocks or takes longer than
+``MAX_DEFERRAL_S``, the invalidation is therefore sent both before and after the reply.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -62,6 +66,8 @@ MAX_OWN_CHANGES: Final = 1024
 MAX_OWN_VERSIONS: Final = 16
 """Keys, and versions of each, that a client with ``NOLOOP`` has written and this node has not heard
 of yet. It is told of further ones."""
+MAX_DEFERRAL_S: Final = 0.25
+"""Longest time for which an invalidation waits for the reply to a command on the same key."""
 _OPTIONS: Final = (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")
 _ALWAYS_WRITING: Final = (Set, Incr, IncrFloat, Append, Expire)
 """Operations whose result has a version of their own making."""
@@ -186,9 +192,13 @@ class Tracker:
         """Changes of those, with versions: the results will tell whose they were."""
         self._own: dict[bytes, list[int]] = {}
         """Versions of the client's own changes that this node has not heard of yet, by name."""
+        self._deferred: dict[bytes, None] = {}
+        """Changed keys whose invalidation waits for the reply, or for ``_timer``."""
+        self._timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
         """Track no more."""
+        self._take_deferred()
         self._tracking.remove(self)
         self.session.tracker = None
 
@@ -233,6 +243,7 @@ class Tracker:
 
     def after(self, ops: Iterable[Any], results: Sequence[Result]) -> None:
         """The commands under way are about to be answered. Tell what was held back."""
+        self._take_deferred()
         names = [name for name, changed in self._reading.items() if changed]
         for key, version in _versions(ops, results) if self._writing else ():
             own = self._own.setdefault(name_of(key), [])
@@ -251,6 +262,7 @@ class Tracker:
         """Whether the client need not be told of this change now: it is its own, or may be."""
         if name_of(key) in self._writing:
             self._heard.append((key, version))
+            self._defer(name_of(key))
             return True
         own = self._own.pop(name_of(key), [])
         if version not in own:
@@ -261,9 +273,32 @@ class Tracker:
 
     def invalidate(self, names: Sequence[bytes]) -> None:
         """Tell the client to forget these keys; those that it is reading, after the reply."""
-        self._reading.update((name, True) for name in names if name in self._reading)
-        if now := [name for name in names if name not in self._reading]:
+        now = []
+        for name in names:
+            if name in self._reading:
+                self._reading[name] = True
+            if name in self._reading and self.session.blocked is None:
+                self._defer(name)
+            else:
+                now.append(name)
+        if now:
             self._send(now)
+
+    def _defer(self, name: bytes) -> None:
+        """Invalidate a key after ``MAX_DEFERRAL_S``, unless the reply is sent first."""
+        self._deferred[name] = None
+        if self._timer is None:
+            self._timer = self.session.backend.call_later(MAX_DEFERRAL_S, self._send_deferred)
+
+    def _send_deferred(self) -> None:
+        self._send(self._take_deferred())
+
+    def _take_deferred(self) -> list[bytes]:
+        """Cancel the timer, and remove and return the deferred keys."""
+        if self._timer is not None:
+            self._timer.cancel()
+        names, self._deferred, self._timer = [*self._deferred], {}, None
+        return names
 
     def invalidate_all(self) -> None:
         """The same for all keys."""

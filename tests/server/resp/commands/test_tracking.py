@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands import tracking
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
@@ -140,3 +141,34 @@ def test_changes_that_are_made_in_place_are_told(native: bool) -> None:
         words = tuple(line.split())
         writer.ask(words)
         assert client.replies(1) == [forget(words[1].encode())], line
+
+
+@pytest.mark.parametrize("options", [(), ("BCAST",), ("NOLOOP",)])
+def test_invalidation_reaches_client_blocked_on_the_key(options: tuple[str, ...]) -> None:
+    stage = Stage(durable=False, size=1)
+    writer = Client(stage, "n1")
+    writer.ask(("XADD", "s", "1-1", "f", "v"))
+    client = tracker(stage, "n1", *options)
+    client.ask(("XRANGE", "s", "-", "+"))
+    client.send(("XREAD", "BLOCK", "0", "STREAMS", "s", "$"))
+    stage.wait(0.1)
+    writer.ask(("XDEL", "s", "1-1"))
+    assert client.replies(1) == [forget(b"s")]
+    writer.ask(("XADD", "s", "2-1", "f", "v"))
+    stage.wait(1.0)
+    # The key is no longer tracked, so the client must not cache the reply either.
+    assert b"2-1" in client.unread and client.unread.endswith(forget(b"s"))
+
+
+@pytest.mark.parametrize("command", ["GET", "DEL"])
+def test_invalidation_is_not_withheld_by_slow_pipeline(
+    monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    stage = Stage(durable=False, size=1)
+    client, writer = tracker(stage, "n1", "NOLOOP"), Client(stage, "n1")
+    client.ask(("GET", "k"))
+    with monkeypatch.context() as patch:
+        patch.setattr(Backend, "submit", lambda *args: None)  # the operation stays in flight
+        client.send((command, "k"))
+    writer.ask(("SET", "k", "v"))
+    assert client.replies(1) == [forget(b"k")]
