@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -12,11 +11,17 @@ import pytest
 from tests.support.cli.stub import Stub, StubFactory
 
 
-@pytest.fixture(scope="session", autouse=True)
-def isolated_tmpdir(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Demos keep the directories of runs that failed, which here are many."""
-    os.environ["TMPDIR"] = str(tmp_path_factory.mktemp("demos"))
-    tempfile.tempdir = None
+@pytest.fixture(scope="module", autouse=True)
+def isolated_tmpdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Redirect temporary files, because a demo that fails keeps its directory.
+
+    The change must not outlast the module: the path is too long for Docker's Unix sockets.
+    """
+    directory = str(tmp_path_factory.mktemp("demos"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TMPDIR", directory)
+        patch.setattr(tempfile, "tempdir", directory)
+        yield
 
 
 @pytest.fixture
