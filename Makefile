@@ -40,6 +40,8 @@ demo: $(VENV)/installed ## Start a three-node cluster on this machine; Ctrl-C st
 test: $(VENV)/installed-dev ## Run the default tests (about 3 minutes)
 	@$(call pytest,not (integration or e2e or nightly))
 
+# These tests wait for processes about a third of the time.
+test-integration: TEST_JOBS = 3
 test-integration: $(VENV)/installed-dev ## Run the tests with real processes, longer simulations and the C sanitizers
 	@$(call pytest,integration)
 
