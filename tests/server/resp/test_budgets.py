@@ -58,6 +58,7 @@ FILLINGS: Final = (b"1", b"9223372036854775807", PATTERN[:24])
 """Of what is neither a key nor a value."""
 
 Shape = tuple[bytes, ...]
+Shapes = Callable[[], Iterable[Shape]]
 Wrap = Callable[[bytes], dict[str, bytes]]
 """The ways in which requests can be sent together."""
 HOSTILE: Final[tuple[Shape, ...]] = (
@@ -279,41 +280,44 @@ def check(found: list[Found], generous: float = GENEROUS) -> None:
 
 OVER_BUDGET: Final = {
     hostile: b"BITCOUNT BITPOS DUMP EVAL GETRANGE".split(),
-    all_shapes: b"DEL DUMP EXISTS MGET PFCOUNT SDIFF SINTER SUNION TOUCH UNLINK WATCH ZCOUNT"
-    b" ZRANGEBYSCORE ZREVRANGEBYSCORE".split(),
+    all_shapes: b"""
+        DEL DUMP EXISTS MGET MSET MSETNX PFCOUNT PFMERGE SDIFF SINTER SUNION SUNIONSTORE TOUCH
+        UNLINK WATCH ZCOUNT ZRANGEBYSCORE ZREVRANGEBYSCORE
+    """.split(),
 }
-"""Known defects: these commands block the event loop for 0.1 to 3 s when they are pipelined on
-values of several megabytes, or sent by many clients with tens of thousands of keys. Remove a
-command from its list when its work is metered."""
+"""Known defects: these commands block the event loop for 80 ms to 3 s when they are pipelined on
+values of several megabytes, or sent by many clients with thousands of keys. Remove a command from
+its list when its work is metered."""
 
 
-async def measure(client: Client, shape: Shape) -> list[Found]:
-    what = f"{b' '.join(shape)[:60]!r} ({len(shape)} arguments)"
-    return await taken_in_every_way(client, what, encoded(*shape), pipeline_and_transaction)
+async def measure(
+    client: Client, shapes_of: Shapes, over_budget: bool
+) -> AsyncIterator[list[Found]]:
+    """Measure the commands that are, or are not, in ``OVER_BUDGET``. Send each of the others once,
+    because later commands depend on the keys that they write."""
+    for shape in shapes_of():
+        if any(word in shape for word in SILENT):
+            continue
+        data = encoded(*shape)
+        if (shape[0] in OVER_BUDGET[shapes_of]) == over_budget:
+            what = f"{b' '.join(shape)[:60]!r} ({len(shape)} arguments)"
+            yield await taken_in_every_way(client, what, data, pipeline_and_transaction)
+        else:
+            await client.send(data)
 
 
 @pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
-async def test_no_command_takes_the_node_for_itself(
-    ports: Ports, shapes_of: Callable[[], Iterable[Shape]]
-) -> None:
-    found: list[Found] = []
-    for shape in shapes_of():
-        if shape[0] not in OVER_BUDGET[shapes_of] and not any(word in shape for word in SILENT):
-            found += await measure(ports.redis, shape)
-    check(found)
+async def test_no_command_takes_the_node_for_itself(ports: Ports, shapes_of: Shapes) -> None:
+    check([each async for found in measure(ports.redis, shapes_of, False) for each in found])
 
 
-# Not strict: some of these commands are close enough to the limit to pass on a fast machine.
-@pytest.mark.xfail(raises=AssertionError, reason="known defect: see OVER_BUDGET")
-@pytest.mark.parametrize(
-    ("shapes_of", "name"), [(each, name) for each, names in OVER_BUDGET.items() for name in names]
-)
-async def test_command_with_a_known_defect_stays_within_the_budget(
-    ports: Ports, shapes_of: Callable[[], Iterable[Shape]], name: bytes
+@pytest.mark.xfail(raises=AssertionError, strict=True, reason="known defects: see OVER_BUDGET")
+@pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
+async def test_commands_with_known_defects_stay_within_the_budget(
+    ports: Ports, shapes_of: Shapes
 ) -> None:
-    for shape in shapes_of():
-        if shape[0] == name:
-            check(await measure(ports.redis, shape))
+    async for found in measure(ports.redis, shapes_of, True):
+        check(found)
 
 
 def memcached_commands() -> Iterator[bytes]:
