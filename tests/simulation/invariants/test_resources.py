@@ -24,6 +24,7 @@ from raftcache.cluster.routing.router import Router
 from raftcache.native import ENABLED, core
 from raftcache.node import Node
 from raftcache.server.net.limits import Clients
+from tests.support.native.memory import blocks
 
 SHORT = Options(seconds=1.0, groups=1, families=())
 
@@ -144,7 +145,7 @@ def test_a_snapshot_that_could_not_be_stored_keeps_nothing_until_a_collection() 
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_a_table_that_is_freed_in_pieces_gives_back_its_deadlines() -> None:
     gc.collect()
-    before, usual = core.count_blocks(), core.set_knob("returned_at_once", 1024)
+    before, usual = blocks(), core.set_knob("returned_at_once", 1024)
     try:
         machine = Machine()
         ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
@@ -155,4 +156,4 @@ def test_a_table_that_is_freed_in_pieces_gives_back_its_deadlines() -> None:
         core.set_knob("returned_at_once", usual)
     del machine
     gc.collect()
-    assert core.count_blocks() == before
+    assert blocks() == before
