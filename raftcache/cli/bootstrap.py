@@ -57,7 +57,7 @@ def bootstrap(
                 state = "is" if response.json["created"] or shown else "was already"
                 typer.echo(f"Cluster {response.json['cluster_id']} {state} bootstrapped.")
                 return
-            if response.status not in (409, 503):
+            if response.status not in (409, 503) and not response.outcome_unknown:
                 fail(response.detail, http_client.EXIT_FAILURE, "bootstrap")
             rejections += response.status == 409
             reasons.append(f"{each}: {response.detail}")

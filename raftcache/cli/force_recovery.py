@@ -198,6 +198,8 @@ def _force_recovery(url: str, **query: str) -> list[int]:
     """Force recovery on the node at ``url`` and return the recovered groups."""
     path = f"/v1/cluster/force-recovery?{urlencode(query)}".rstrip("?")
     response = http_client.request_node(url, "POST", path, timeout_s=5)
+    if response.outcome_unknown:
+        raise http_client.OutcomeUnknownError(f"{url}: {response.detail}")
     if response.status != 200:
         raise RejectedError(response.detail)
     groups: list[int] = response.json["groups"]

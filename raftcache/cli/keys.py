@@ -302,16 +302,13 @@ _EXIT_CODES = {
     409: http_client.EXIT_FAILURE,
     412: http_client.EXIT_FAILURE,
     413: http_client.EXIT_USAGE,
-    503: http_client.EXIT_UNAVAILABLE,
-    507: http_client.EXIT_UNAVAILABLE,
 }
 
 
 def _check_response(response: http_client.HttpResponse) -> http_client.HttpResponse:
     if response.status >= 300:
-        # Any other server error, including a proxy's, may occur after the write was applied.
         default = (
-            http_client.EXIT_UNKNOWN if response.status >= 500 else http_client.EXIT_UNAVAILABLE
+            http_client.EXIT_UNKNOWN if response.outcome_unknown else http_client.EXIT_UNAVAILABLE
         )
         _fail(response.detail, _EXIT_CODES.get(response.status, default))
     return response

@@ -74,7 +74,8 @@ def remove_node(
     they hold no data, but they still have the cluster secret and will rejoin if restarted.
 
     Exit status: 0 if the removal has started (with --wait, completed); 1 if it is rejected; 3 if no
-    node is reachable; 4 on timeout, in which case the removal may still be in progress.
+    node is reachable; 4 on timeout or if the outcome is unknown, in which case the removal may be
+    in progress.
     """
     deadline = time.monotonic() + wait_s
     removal = Removal(http_client.base_urls(url), [*dict.fromkeys(names)])
@@ -185,7 +186,7 @@ class Removal:
                 reason = response.detail
                 if is_retry and were_members and reason.startswith("unknown node"):
                     return  # an earlier attempt already completed the removal
-                if response.status != 504:
+                if not response.outcome_unknown:
                     raise RejectedError(reason)
             if time.monotonic() >= deadline:
                 raise http_client.OutcomeUnknownError(reason)

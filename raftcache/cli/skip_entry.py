@@ -92,6 +92,10 @@ def skip_entry(
         flags = {"keep_partial": str(keep_partial).lower(), "force": str(force).lower()}
         path = f"/v1/cluster/groups/{group}/skip-entry?{urlencode({'index': index, **flags})}"
         response = http_client.request_node(leader, "POST", path, timeout_s=5)
+        if response.outcome_unknown:
+            raise http_client.OutcomeUnknownError(
+                f"{response.detail}; the outcome is unknown, check `raftcache status`"
+            )
         if response.status != 202:
             _fail(response.detail, http_client.EXIT_FAILURE)
         _wait_until_resumed(urls, group, index)

@@ -66,6 +66,15 @@ class HttpResponse:
         return json.loads(self.body)
 
     @property
+    def outcome_unknown(self) -> bool:
+        """Whether the request may have been applied although the response reports an error.
+
+        Only 503 and 507 guarantee that nothing was applied. Any other server error, including a
+        proxy's, may occur afterward.
+        """
+        return self.status >= 500 and self.status not in (503, 507)
+
+    @property
     def detail(self) -> str:
         """The error message: ``detail`` from the problem document (RFC 9457), or the status."""
         if self.status == 401:
@@ -89,7 +98,7 @@ class TlsHandshakeError(UnavailableError):
 
 
 class OutcomeUnknownError(Exception):
-    """The request was sent, but no response was received."""
+    """The request was sent, but no response shows whether it was applied."""
 
 
 def _getenv(name: str) -> str | None:

@@ -102,12 +102,13 @@ def test_remove_node_ignores_membership_of_unready_node(nodes: FakeNodes) -> Non
 @pytest.mark.parametrize(
     "second_response", [(202, None), (409, {"detail": "unknown node n2; the members are"})]
 )
+@pytest.mark.parametrize("status", [500, 502, 504])
 def test_remove_node_retries_unknown_outcome(
-    nodes: FakeNodes, second_response: ScriptedResponse
+    nodes: FakeNodes, status: int, second_response: ScriptedResponse
 ) -> None:
     result = nodes.run(
         "remove-node n2 --wait 60 --url n1:1",
-        n1=[four_node_view("n1"), (504, {"detail": "timed out"})],
+        n1=[four_node_view("n1"), (status, {"detail": "failed"})],
         n3=[second_response, view_of("n3", members="n1 n3 n4")],
     )
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, DONE)
@@ -225,3 +226,20 @@ def test_force_recovery_skips_empty_replica_if_another_has_data(nodes: FakeNodes
     n1, n2 = [restarted("n1", recovering=True)], [restarted("n2", last_term=7)]
     result = nodes.run("force-recovery n1:1 --yes", n1=n1, n2=n2)
     assert (result.exit_code, nodes.changes) == (1, []) and "(n2)" in result.stderr
+
+
+def test_force_recovery_reports_server_error_as_unknown_outcome(nodes: FakeNodes) -> None:
+    result = nodes.run("force-recovery n1:1 --yes --tokens 0.a", n1=[(502, {})])
+    assert result.exit_code == http_client.EXIT_UNKNOWN
+
+
+def test_skip_entry_reports_server_error_as_unknown_outcome(nodes: FakeNodes) -> None:
+    view = view_of("n1", stopped=[{"group": 0, "index": 7, "leader": True}])
+    result = nodes.run("skip-entry --group 0 --index 7 --yes --url n1:1", n1=[view, (500, {})])
+    assert result.exit_code == http_client.EXIT_UNAVAILABLE
+    assert "the outcome is unknown" in result.stderr
+
+
+def test_bootstrap_retries_after_server_error(nodes: FakeNodes) -> None:
+    created = {"cluster_id": "c", "created": True}
+    assert nodes.run("bootstrap --url n1:1", n1=[(502, {}), created]).exit_code == 0
