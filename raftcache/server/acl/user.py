@@ -13,7 +13,7 @@ from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from raftcache.cache.databases import DATABASES
-from raftcache.cache.keyspace.glob import as_regex
+from raftcache.cache.keyspace.glob import as_regex, ends_with_star
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 
 DEFAULT: Final = b"default"
@@ -50,6 +50,8 @@ class RequiredPermissions(NamedTuple):
     """
     argument: bytes = b""
     """The command's first argument, for rules such as ``+select|1``."""
+    key_prefixes: Sequence[tuple[int, bytes]] = ()
+    """(access mode, prefix) pairs. The request may access any key that starts with the prefix."""
 
 
 class Denial(NamedTuple):
@@ -99,6 +101,9 @@ class Selector:
         for mode, keys in required.keys:
             for key in filterfalse(self._key_matchers[mode], keys):
                 return Denial("key", key)
+        for mode, prefix in required.key_prefixes:
+            if not self._prefix_matchers[mode](prefix):
+                return Denial("key", prefix + b"*")
         if (required.channels or required.patterns) and b"*" not in self.channels:
             for channel in filterfalse(self._channel_matcher, required.channels):
                 return Denial("channel", channel)
@@ -160,6 +165,12 @@ class Selector:
     @cached_property
     def _key_matchers(self) -> list[Callable[[bytes], object]]:
         return [_matcher(self._patterns(mode)) for mode in (ANY, READ, WRITE, READ | WRITE)]
+
+    @cached_property
+    def _prefix_matchers(self) -> list[Callable[[bytes], object]]:
+        """For each access mode, a test of whether one pattern covers all keys with a prefix."""
+        modes = (ANY, READ, WRITE, READ | WRITE)
+        return [_matcher(filter(ends_with_star, self._patterns(mode))) for mode in modes]
 
     @cached_property
     def _channel_matcher(self) -> Callable[[bytes], object]:
