@@ -78,6 +78,7 @@ from raftcache.cache.ops import (
     RandomKey,
     ReadLibraries,
     Result,
+    RevokeRefreshLeases,
     Set,
     SetMany,
     SetRange,
@@ -640,6 +641,11 @@ class ReferenceModel:
                 if op.known != self.users[:20]:
                     return Result(Status.PRECONDITION_FAILED)
                 self.users = op.value
+                return Result(Status.OK)
+            case RevokeRefreshLeases():
+                for key in [*self.refresh_leases]:
+                    if key.startswith(op.prefix) and not database_of(key):
+                        del self.refresh_leases[key]
                 return Result(Status.OK)
             case TakeRefreshLease():
                 return self._take_lease(op)
@@ -1222,7 +1228,7 @@ def locks_of(op: Any) -> set[bytes]:
             return locks_of(op.op) | {b"session:" + op.session}
         case Atomic():
             return {*keys_of(op), *(key for key, _ in op.watched)}
-        case ReadLibraries() | WriteLibraries() | WriteUsers():
+        case ReadLibraries() | WriteLibraries() | WriteUsers() | RevokeRefreshLeases():
             return set()
         case Clear() | RaiseVersion() | ConfigOverride() | Configure() | Count() | RandomKey():
             return set()

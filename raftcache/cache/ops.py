@@ -306,6 +306,16 @@ class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     """
 
 
+class RevokeRefreshLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
+    """Revoke the group's refresh leases on all keys of database 0 that start with ``prefix``.
+
+    ``prefix`` must have at most ``glob.MAX_PREFIX_BYTES`` bytes. See
+    ``cache.keyspace.refresh_leases``.
+    """
+
+    prefix: bytes
+
+
 class Append(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
     """Append to a value, preserving the TTL. A missing key counts as empty.
 
@@ -775,6 +785,7 @@ Write = (
     | RaiseVersion
     | ConfigOverride
     | TakeRefreshLease
+    | RevokeRefreshLeases
     | Atomic
     | Idempotent
     | TwoPhaseCommit

@@ -33,6 +33,7 @@ from raftcache.cache.engine.sessions import Sessions, fingerprint
 from raftcache.cache.engine.transaction import Transaction, limit_result, run_atomic
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
+from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
 from raftcache.cache.keyspace.store import COUNTERS, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
@@ -60,6 +61,7 @@ from raftcache.cache.ops import (
     ReadLibraries,
     ReadUnchanged,
     Result,
+    RevokeRefreshLeases,
     Status,
     TakeRefreshLease,
     TwoPhaseCommit,
@@ -507,6 +509,10 @@ class Machine:
                 return self._execute_idempotent(op)
             case TakeRefreshLease():
                 return self.cache.refresh_leases.acquire(self.cache.table, op)
+            case RevokeRefreshLeases():
+                self.cache.add_work(LEASE_WORK * len(self.cache.refresh_leases.table))
+                self.cache.refresh_leases.invalidate_prefix(op.prefix)
+                return Result(Status.OK)
             case Prepare():
                 return self.participant.prepare(self.cache, self.sessions, op)
             case QueryVote():

@@ -21,6 +21,8 @@ from raftcache.native import ENABLED, core
 
 MAX_PATTERN_BYTES: Final = 512
 """Maximum pattern length. The protocol servers reject longer patterns."""
+MAX_PREFIX_BYTES: Final = (MAX_PATTERN_BYTES - 1) // 2
+"""Maximum length of a prefix for ``prefix_pattern``, which may escape every byte and adds ``*``."""
 MAX_PATTERNS: Final = 64
 """Number of compiled patterns to cache.
 
@@ -39,6 +41,20 @@ def matches(pattern: bytes, text: bytes) -> bool:
 def literal_prefix(pattern: bytes) -> bytes:
     """Return the bytes before the first special character. Every match starts with them."""
     return _SPECIAL.split(pattern, maxsplit=1)[0]
+
+
+def prefix_pattern(prefix: bytes) -> bytes:
+    """Return a pattern that matches exactly the strings that start with ``prefix``."""
+    return _SPECIAL.sub(rb"\\\g<0>", prefix) + b"*"
+
+
+def ends_with_star(pattern: bytes) -> bool:
+    """Return whether ``pattern`` ends with a wildcard ``*``, as opposed to a literal one.
+
+    If such a pattern matches a string, it also matches every extension of that string.
+    """
+    segments = _segments(pattern)
+    return len(segments) > 1 and not segments[-1]
 
 
 def as_regex(pattern: bytes) -> bytes:

@@ -6,8 +6,9 @@ Scaling Memcache at Facebook, NSDI 2013.
 A lease covers one version of a value, or one period in which the key is missing. It ends when it
 times out, or when the key is stored, deleted, expired or evicted, because other clients should not
 wait for a value computed from outdated data. ``acquire`` detects these cases from the versions.
-Only two cases need an explicit call: ``invalidate`` when a missing key is deleted, and
-``carry_over`` when only the expiration of a value changes.
+Only three cases need an explicit call: ``invalidate`` when a missing key is deleted,
+``invalidate_prefix`` when keys are deleted by prefix, and ``carry_over`` when only the expiration
+of a value changes.
 
 The number of leases is bounded. If a lease is displaced, two clients may compute the same value.
 """
@@ -19,16 +20,20 @@ from typing import Final, NamedTuple
 
 import mmh3
 
+from raftcache.cache.databases import database_of
+from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import MAX_TTL_MS, Result, Status, TakeRefreshLease
 
 MAX_LEASES: Final = 16_384
-"""Maximum number of leases, at about 300 bytes each. The oldest is dropped first."""
+"""Maximum number of leases, at 350 to 600 bytes each. The oldest is dropped first."""
 PRUNED_PER_GRANT: Final = 2
 """Number of refresh leases to consider for removal whenever one is granted, oldest first.
 
 A lease is removed if it has expired, or if the number of leases has reached ``MAX_LEASES``.
 """
+LEASE_WORK: Final = 64
+"""Cost of comparing one lease with a prefix, expressed in bytes copied (``Meter.work``)."""
 
 
 class RefreshLease(NamedTuple):
@@ -47,6 +52,8 @@ class RefreshLease(NamedTuple):
 
     It is used to check that a missing key has stayed missing since then.
     """
+    key_prefix: bytes
+    """The first ``MAX_PREFIX_BYTES`` bytes of the key, for revocation by prefix."""
 
 
 class RefreshLeases:
@@ -80,7 +87,9 @@ class RefreshLeases:
         for oldest in [*islice(self.table, PRUNED_PER_GRANT)]:
             if self.table[oldest].until_ms <= now_ms or len(self.table) >= MAX_LEASES:
                 del self.table[oldest]
-        self.table[key_hash] = RefreshLease(now_ms + op.ttl_ms, version, table.version)
+        self.table[key_hash] = RefreshLease(
+            now_ms + op.ttl_ms, version, table.version, op.key[:MAX_PREFIX_BYTES]
+        )
         return Result(Status.CREATED)
 
     def covers(self, lease: RefreshLease, table: AnyTable, key: bytes, version: int) -> bool:
@@ -103,6 +112,12 @@ class RefreshLeases:
         if self.table:
             self.table.pop(hash_of(key), None)
 
+    def invalidate_prefix(self, prefix: bytes) -> None:
+        """Revoke the refresh leases on all keys of database 0 that start with ``prefix``."""
+        for key_hash in [x for x, each in self.table.items() if each.key_prefix.startswith(prefix)]:
+            if not database_of(self.table[key_hash].key_prefix):
+                del self.table[key_hash]
+
     def carry_over(self, key: bytes, old: int, new: int) -> None:
         """Keep the refresh lease on ``key`` (a client's right to recompute the value) valid when
         only the key's TTL changes.
@@ -118,6 +133,6 @@ class RefreshLeases:
 
 
 def hash_of(key: bytes) -> bytes:
-    """Return a 128-bit hash of ``key``, so that a lease has the same size for any key length."""
+    """Return a 128-bit hash of ``key``, so that the size of a lease is bounded for any key."""
     digest: bytes = mmh3.mmh3_x64_128_digest(key)
     return digest

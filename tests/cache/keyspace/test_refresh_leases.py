@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftcache.cache import Machine
-from raftcache.cache.ops import LogCommand, Op, Set, Status, TakeRefreshLease
+from raftcache.cache.ops import LogCommand, Op, RevokeRefreshLeases, Set, Status, TakeRefreshLease
 
 
 def apply_ops(machine: Machine, now_ms: int, *ops: Op) -> list[Status]:
@@ -30,3 +30,12 @@ def test_lease_is_denied_if_value_was_replaced_after_read() -> None:
     assert apply_ops(machine, 151, TakeRefreshLease(b"k", version, 1000)) == [
         Status.PRECONDITION_FAILED
     ]
+
+
+def test_revocation_by_prefix_ends_only_matching_leases_of_database_0() -> None:
+    machine, long_prefix = Machine(), b"p" * 255
+    matching = (long_prefix, long_prefix + b"tail", b"\0d")
+    others = (long_prefix[:-1], b"q" + long_prefix, b"\0db1:k")
+    leases = [TakeRefreshLease(key, 0, 1000) for key in (*matching, *others)]
+    apply_ops(machine, 0, *leases, RevokeRefreshLeases(long_prefix), RevokeRefreshLeases(b"\0"))
+    assert apply_ops(machine, 1, *leases) == 3 * [Status.CREATED] + 3 * [Status.PRECONDITION_FAILED]

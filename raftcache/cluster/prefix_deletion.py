@@ -1,0 +1,144 @@
+"""Deletion of all keys that start with a prefix.
+
+The deletion first revokes the refresh leases under the prefix in every group. It then scans one
+group after the other, and deletes the matching keys in small transactions, so that other clients
+are served in between. The order matters: a lease holder that stores its value before the revocation
+creates a key that the scan finds, and a later attempt is rejected.
+
+Every scan step is a linearizable read, and its cursor is a hash that is valid on any replica (see
+``cache.keyspace.scan``). The deletion therefore finds every key that existed when it began, despite
+failovers and replica moves. The cursor only advances, so concurrent writes cannot keep the deletion
+from ending.
+
+Each transaction is applied exactly once. Otherwise, a delayed duplicate could delete a key that a
+client writes after the deletion has completed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftcache.cache.keyspace.glob import prefix_pattern
+from raftcache.cache.ops import (
+    NOT_APPLIED,
+    Atomic,
+    Delete,
+    Result,
+    RevokeRefreshLeases,
+    Scan,
+    Status,
+    decode_keys,
+)
+from raftcache.cluster.service import Service, submit_to_groups
+from raftcache.runtime.buggify import mark
+from raftcache.runtime.callbacks import set_result_if_pending
+
+SCAN_KEYS: Final = 5000
+"""Number of keys examined per scan operation."""
+MAX_CHUNK_KEYS: Final = 500
+"""Maximum number of keys deleted by one transaction, which takes a few milliseconds to apply."""
+MAX_CHUNK_BYTES: Final = 64 * 1024
+"""Total key size at which a transaction ends before it has ``MAX_CHUNK_KEYS`` keys."""
+
+
+class PrefixDeletion:
+    """One deletion of the keys of database 0 that start with ``prefix``.
+
+    Args:
+        prefix: At most ``glob.MAX_PREFIX_BYTES`` bytes.
+        next_deadline: Awaited before each step. Returns the step's deadline in seconds on the
+            monotonic clock. An exception that it raises ends the deletion and propagates from
+            ``run``.
+    """
+
+    def __init__(
+        self, service: Service, prefix: bytes, next_deadline: Callable[[], Awaitable[float]]
+    ) -> None:
+        self._service, self._prefix, self._next_deadline = service, prefix, next_deadline
+        self.deleted = 0
+        """Number of keys known to be deleted. After a failure, the actual number may be higher."""
+        self.maybe_applied = False
+        """Whether any step has or may have changed the replicated state."""
+
+    async def run(self) -> Status:
+        """Delete the keys.
+
+        Returns:
+            ``OK`` if the deletion is complete. After a failure, the status is one of
+            ``NOT_APPLIED`` only if nothing has changed, and is ``UNKNOWN`` otherwise.
+        """
+        groups = range(self._service.topology.groups)
+        status = await self._revoke_leases(groups)
+        for group in groups:
+            if status is Status.OK:
+                status = await self._delete_in_group(group)
+        return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
+
+    async def _revoke_leases(self, groups: Sequence[int]) -> Status:
+        """Revoke the refresh leases in ``groups``, and retry wherever the outcome is unknown."""
+        deadline, op = await self._next_deadline(), RevokeRefreshLeases(self._prefix)
+        while groups:
+            applied_before, self.maybe_applied = self.maybe_applied, True
+            statuses = [result.status for result in await self._submit(op, groups, deadline)]
+            self.maybe_applied = applied_before or not NOT_APPLIED.issuperset(statuses)
+            for status in statuses:
+                if status not in (Status.OK, Status.UNKNOWN):
+                    return status
+            groups = [x for x, status in zip(groups, statuses, strict=True) if status != Status.OK]
+        return Status.OK
+
+    async def _delete_in_group(self, group: int) -> Status:
+        pattern, cursor = prefix_pattern(self._prefix), 0
+        while True:
+            scan = Scan(cursor, SCAN_KEYS, pattern)
+            (page,) = await self._submit(scan, (group,), await self._next_deadline())
+            if page.status is not Status.OK:
+                return page.status
+            for chunk in _chunks(decode_keys(page.value)):
+                result = await self._write_once(Atomic(tuple(map(Delete, chunk))))
+                if result.status is not Status.OK:
+                    mark("prefix deletion interrupted")
+                    return result.status
+                self.deleted += sum(part.status is Status.OK for part in result.parts)
+            if not (cursor := page.number):
+                return Status.OK
+
+    def _submit(
+        self, op: Scan | RevokeRefreshLeases, groups: Sequence[int], deadline: float
+    ) -> asyncio.Future[Sequence[Result]]:
+        future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+        finish = partial(set_result_if_pending, future)
+        submit_to_groups(self._service, op, groups, deadline, finish)
+        return future
+
+    async def _write_once(self, op: Atomic) -> Result:
+        """Apply ``op`` at most once. The result is ``UNKNOWN`` if the step's deadline passes."""
+        service = self._service
+        remaining_s = await self._next_deadline() - service.now()
+        if remaining_s <= 0:
+            return Result(Status.UNAVAILABLE)
+        future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+        finish = partial(set_result_if_pending, future)
+        service.exactly_once.write(op, lambda: not future.done(), finish)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(remaining_s):
+                return (await future)[0]
+        return Result(Status.UNKNOWN)
+
+
+def _chunks(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split ``keys`` into lists that are each small enough for one transaction."""
+    chunk: list[bytes] = []
+    size = 0
+    for key in keys:
+        chunk.append(key)
+        size += len(key)
+        if len(chunk) >= MAX_CHUNK_KEYS or size >= MAX_CHUNK_BYTES:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

@@ -1,0 +1,85 @@
+"""Tests of deletion by prefix on a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from raftcache.cache.ops import Get, Set, Status, TakeRefreshLease
+from raftcache.cluster import prefix_deletion
+from raftcache.cluster.prefix_deletion import PrefixDeletion
+from tests.support.cluster.stage import TIMEOUT_S, Stage
+
+KEYS = [b"p*%d" % number for number in range(60)]
+OTHERS = [b"p", b"px1", b"xp*", b"\0db1:p*1"]
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_deletion, "SCAN_KEYS", 7)
+    monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 3)
+
+
+@pytest.fixture
+def stage() -> Stage:
+    filled = Stage(durable=False)
+    filled.batch([Set(key, b"v") for key in KEYS + OTHERS])
+    return filled
+
+
+def start(stage: Stage, via: str) -> tuple[PrefixDeletion, asyncio.Future[Status]]:
+    node = stage.node(via)
+
+    async def next_deadline() -> float:
+        return node.now() + TIMEOUT_S
+
+    deletion = PrefixDeletion(node, b"p*", next_deadline)
+    return deletion, node.process.loop.create_task(deletion.run())
+
+
+def existing(stage: Stage, via: str) -> list[bytes]:
+    results = stage.batch([Get(key) for key in KEYS + OTHERS], via)
+    return [key for key, x in zip(KEYS + OTHERS, results, strict=True) if x.status is Status.OK]
+
+
+def test_prefix_deletion_counts_each_key_once_across_failover(stage: Stage) -> None:
+    leader, via = stage.leader(0), stage.followers(0)[0]
+    deletion, done = start(stage, via)
+    stage.until(lambda: deletion.deleted > 5)
+    # The leader has applied a chunk whose result has not reached the coordinating node.
+    cache = stage.node(leader).replicas[0].machine.cache
+    size = len(cache)
+    stage.until(lambda: len(cache) < size)
+    stage.isolate(leader)
+    assert (stage.result(done), deletion.deleted) == (Status.OK, len(KEYS))
+    assert existing(stage, via) == OTHERS
+
+
+def test_prefix_deletion_ends_despite_concurrent_writes(stage: Stage) -> None:
+    _, done = start(stage, "n1")
+    for number in count():
+        stage.batch([Set(b"p*new-%d-%d" % (number, x), b"") for x in range(3)], "n2")
+        assert number < 1000
+        if done.done():
+            break
+    assert (done.result(), existing(stage, "n1")) == (Status.OK, OTHERS)
+
+
+def test_prefix_deletion_revokes_leases_on_missing_keys(stage: Stage) -> None:
+    leases = [TakeRefreshLease(key, 0, 60_000) for key in (b"p*missing", b"p*absent", b"other")]
+    stage.batch(leases)
+    assert stage.result(start(stage, "n1")[1]) is Status.OK
+    statuses = [result.status for result in stage.batch(leases)]
+    assert statuses == [Status.CREATED, Status.CREATED, Status.PRECONDITION_FAILED]
+
+
+def test_prefix_deletion_reports_not_applied_only_without_progress(stage: Stage) -> None:
+    via = stage.followers(0)[0]
+    deletion, done = start(stage, via)
+    stage.until(lambda: deletion.deleted > 0)
+    stage.isolate(via)
+    assert stage.result(done) is Status.UNKNOWN and deletion.deleted < len(KEYS)
+    stage.wait(2.0)
+    assert stage.result(start(stage, via)[1]) is Status.UNAVAILABLE
