@@ -74,7 +74,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "server.net.limits": {"ACCOUNTING_BYTES": 1},
     "server.http.keyspace": {"STEP": 3},
     "server.http.batch": {"CHUNK_OPERATIONS": 2},
-    "server.http.parser": {"CHUNK_BYTES": 10},
+    "server.http.protocol": {"CHUNK_BYTES": 10},
     "server.resp.commands.keyspace.scan": {"PAGE_SIZE": 20, "CHUNK_KEYS": 2},
     "server.resp.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
     "server.resp.fastpath": {"DEFERRED_BYTES": 4},

@@ -7,14 +7,16 @@ write. Any input gets a documented response, never a 500.
 Modules, in the order of the request path:
 
 - ``fastpath``: ``GET`` and ``PUT`` of a single key, handled by the C extension.
-- ``connection``: one client connection. ``parser``: parses requests with aiohttp's parser.
-- ``server``: routes requests to endpoints. ``login``: authenticates them.
+- ``server``: the listener. ``connection``: one client connection.
+- ``protocol``: passes one request at a time to aiohttp. ``framing``: rejects ambiguous requests.
+- ``application``: the ``aiohttp.web`` application. ``middlewares``: metrics, errors, access control
+  and auditing. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
 - ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``backups``, and ``admin``
   with ``dashboard``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
-- ``replies``: response encoding. ``problems``: errors as problem documents.
+- ``responses``: response helpers. ``problems``: errors as problem documents.
 - ``origins``: protection against cross-site requests and DNS rebinding.
 """
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final
 from urllib.parse import unquote
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
@@ -22,8 +23,8 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import AnyQuery, Query, TimeoutQuery
-from raftcache.server.http.replies import HttpResponse, json_response
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import connection_of, deadline_of, server_of
+from raftcache.server.http.responses import json_response
 
 _TEXT: Final = {"Content-Type": "text/plain; charset=utf-8", "Cache-Control": "no-store"}
 _HTML: Final = {
@@ -153,16 +154,16 @@ class TransferQuery(TimeoutQuery, frozen=True):
     acl_command="cluster|nodes",
     responses={200: Content(ClusterStatus, headers=CACHE_CONTROL)},
 )
-async def cluster(request: HttpRequest, query: Query) -> HttpResponse:
+async def cluster(request: web.Request, query: Query) -> web.Response:
     """Get the cluster status.
 
     Returns the members, replica placement and Raft state of the cluster as seen by this node.
     """
-    status = request.server.service.status()
-    topology, members = request.server.service.topology, []
+    status = server_of(request).service.status()
+    topology, members = server_of(request).service.topology, []
     for member in _with_urls(request, status.members):
         resp = topology.members[member.id].resp if member.id in topology.members else None
-        url = topology.url(member.id, resp, request.connection.tls, "resp") if resp else None
+        url = topology.url(member.id, resp, connection_of(request).tls, "resp") if resp else None
         members.append(replace(member, redis_url=url))
     return json_response(replace(status, members=tuple(members)))
 
@@ -173,18 +174,18 @@ async def cluster(request: HttpRequest, query: Query) -> HttpResponse:
     acl_command="info",
     responses={200: Content(Overview, headers=CACHE_CONTROL)},
 )
-async def overview(request: HttpRequest, query: Query) -> HttpResponse:
+async def overview(request: web.Request, query: Query) -> web.Response:
     """Get an overview of all nodes.
 
     Returns the state and traffic statistics of every node. The dashboard at `/ui` polls this
     endpoint.
     """
-    found = request.server.service.overview()
+    found = server_of(request).service.overview()
     return json_response(replace(found, nodes=_with_urls(request, found.nodes)))
 
 
-def _with_urls(request: HttpRequest, nodes: tuple[Any, ...]) -> tuple[Any, ...]:
-    url, tls = request.server.service.topology.url, request.connection.tls
+def _with_urls(request: web.Request, nodes: tuple[Any, ...]) -> tuple[Any, ...]:
+    url, tls = server_of(request).service.topology.url, connection_of(request).tls
     return tuple(replace(node, url=url(node.id, node.http, tls)) for node in nodes)
 
 
@@ -196,14 +197,14 @@ def _with_urls(request: HttpRequest, nodes: tuple[Any, ...]) -> tuple[Any, ...]:
     responses={200: Content(Bootstrapped, "The cluster is bootstrapped")},
     problems=(ProblemType.NOT_READY, ProblemType.CHANGE_REJECTED),
 )
-async def bootstrap(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
+async def bootstrap(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Bootstrap the cluster.
 
     Creates the cluster once all initial members are running with empty data directories. The
     request is idempotent. However, if the initial members have lost their data and the nodes that
     joined later are unreachable, the request creates a second, empty cluster.
     """
-    result = await request.server.service.bootstrap(request.deadline(query))
+    result = await server_of(request).service.bootstrap(deadline_of(request, query))
     if result.rejection is not None:
         raise ProblemError(ProblemType.CHANGE_REJECTED, result.rejection)
     if result.pending_reason is not None:
@@ -221,14 +222,14 @@ async def bootstrap(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
     responses={200: Content(Recovered, "The groups were recovered from this node's replicas")},
     problems=(ProblemType.RECOVERY_NOT_NEEDED, ProblemType.CHANGE_REJECTED),
 )
-async def force_recovery(request: HttpRequest, query: RecoveryQuery) -> HttpResponse:
+async def force_recovery(request: web.Request, query: RecoveryQuery) -> web.Response:
     """Force recovery from quorum loss.
 
     Restarts groups from this node's replicas after a majority has lost its data. Writes that this
     node lacks are lost, even if they were acknowledged. The recovery tokens tie the request to the
     state that the operator inspected, so a retry has no effect.
     """
-    service = request.server.service
+    service = server_of(request).service
     try:
         selected = service.groups_to_recover(_split_commas(query.tokens))
         groups = service.force_recovery(_split_commas(query.without), selected)
@@ -258,14 +259,14 @@ def _split_commas(text: str) -> tuple[str, ...]:
     },
     problems=(ProblemType.CHANGE_REJECTED, ProblemType.OUTCOME_UNKNOWN),
 )
-async def remove_members(request: HttpRequest, query: RemoveQuery) -> HttpResponse:
+async def remove_members(request: web.Request, query: RemoveQuery) -> web.Response:
     """Remove members.
 
     Moves the members' replicas to the remaining nodes, then removes the members from the cluster.
     """
-    nodes = _split_commas(unquote(request.parameter)) or ("",)
+    nodes = _split_commas(unquote(request.match_info["ids"])) or ("",)
     removal = RemoveRequest(nodes, query.allow_under_replication, query.evict)
-    reply = await request.server.service.remove_nodes(removal, request.deadline(query))
+    reply = await server_of(request).service.remove_nodes(removal, deadline_of(request, query))
     if reply is None:
         raise ProblemError(
             ProblemType.OUTCOME_UNKNOWN,
@@ -274,7 +275,7 @@ async def remove_members(request: HttpRequest, query: RemoveQuery) -> HttpRespon
         )
     if reply.rejection is not None:
         raise ProblemError(ProblemType.CHANGE_REJECTED, reply.rejection)
-    return HttpResponse(202)
+    return web.Response(status=202)
 
 
 @endpoint(
@@ -285,19 +286,18 @@ async def remove_members(request: HttpRequest, query: RemoveQuery) -> HttpRespon
     responses={204: Content(None, "Leadership was transferred")},
     problems=(*OPERATION_PROBLEMS, ProblemType.NOT_FOUND),
 )
-async def transfer(request: HttpRequest, query: TransferQuery) -> HttpResponse:
+async def transfer(request: web.Request, query: TransferQuery) -> web.Response:
     """Transfer the leadership of a group."""
-    deadline, result = request.deadline(query), None
-    if request.parameter.isdecimal() and len(request.parameter) < 10:
-        group = int(request.parameter)
-        result = await request.server.service.transfer(group, query.to or None, deadline)
+    deadline, result, group = deadline_of(request, query), None, request.match_info["group"]
+    if group.isdecimal() and len(group) < 10:
+        result = await server_of(request).service.transfer(int(group), query.to or None, deadline)
     if result is None or result.status is Status.NOT_FOUND:
         alternative = f" or has no replica on {query.to[:80]!r}" if query.to else ""
-        text = f"Group {request.parameter[:10]} does not exist{alternative}."
+        text = f"Group {request.match_info['group'][:10]} does not exist{alternative}."
         raise ProblemError(ProblemType.NOT_FOUND, text)
     if result.status is not Status.OK:
         raise problem_for_result(result)
-    return HttpResponse(204)
+    return web.Response(status=204)
 
 
 @endpoint(
@@ -314,30 +314,36 @@ async def transfer(request: HttpRequest, query: TransferQuery) -> HttpResponse:
     },
     problems=(ProblemType.CHANGE_REJECTED, ProblemType.NOT_FOUND),
 )
-async def skip_entry(request: HttpRequest, query: SkipQuery) -> HttpResponse:
+async def skip_entry(request: web.Request, query: SkipQuery) -> web.Response:
     """Skip a log entry that cannot be applied.
 
     Skips the entry at which all replicas of a group are stopped, and discards its writes. Send the
     request to the group's leader.
     """
-    if not (request.parameter.isdecimal() and len(request.parameter) < 10):
-        raise ProblemError(ProblemType.NOT_FOUND, f"Group {request.parameter[:10]} does not exist.")
+    group = request.match_info["group"]
+    if not (group.isdecimal() and len(group) < 10):
+        raise ProblemError(
+            ProblemType.NOT_FOUND, f"Group {request.match_info['group'][:10]} does not exist."
+        )
     try:
-        request.server.service.skip_entry(
-            int(request.parameter), query.index, keep_partial=query.keep_partial, force=query.force
+        server_of(request).service.skip_entry(
+            int(group),
+            query.index,
+            keep_partial=query.keep_partial,
+            force=query.force,
         )
     except ValueError as error:
         raise ProblemError(ProblemType.CHANGE_REJECTED, str(error)) from None
-    return HttpResponse(202)
+    return web.Response(status=202)
 
 
 @endpoint("getHealth", "GET /healthz", acl_command=None, responses={200: Content("text/plain")})
-async def health(request: HttpRequest, query: Query) -> HttpResponse:
+async def health(request: web.Request, query: Query) -> web.Response:
     """Check liveness.
 
     Returns 200 as long as the process is running. Requires no authentication.
     """
-    return HttpResponse(200, _TEXT, b"ok\n")
+    return web.Response(headers=_TEXT, body=b"ok\n")
 
 
 @endpoint(
@@ -347,31 +353,31 @@ async def health(request: HttpRequest, query: Query) -> HttpResponse:
     responses={200: Content("text/plain")},
     problems=(ProblemType.NOT_READY,),
 )
-async def ready(request: HttpRequest, query: ReadyQuery) -> HttpResponse:
+async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     """Check readiness.
 
     Returns 200 if the node is ready to serve traffic, and 503 otherwise. Requires no
     authentication.
     """
-    server = request.server
+    server = server_of(request)
     reason = "The node is shutting down." if server.draining else server.service.not_ready_reason()
     if reason is None and query.replicated:
         reason = server.service.under_replication_reason()
     if reason is not None:
         raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
-    return HttpResponse(200, _TEXT, b"ready\n")
+    return web.Response(headers=_TEXT, body=b"ready\n")
 
 
 @endpoint(
     "getMetrics", "GET /metrics", acl_command="metrics", responses={200: Content("text/plain")}
 )
-async def metrics(request: HttpRequest, query: AnyQuery) -> HttpResponse:
+async def metrics(request: web.Request, query: AnyQuery) -> web.Response:
     """Get Prometheus metrics.
 
     The response is cached for 1 second. Query parameters are ignored.
     """
-    body, content_type = request.server.metrics_page()
-    return HttpResponse(200, {"Content-Type": content_type}, body)
+    body, content_type = server_of(request).metrics_page()
+    return web.Response(headers={"Content-Type": content_type}, body=body)
 
 
 @endpoint(
@@ -380,18 +386,18 @@ async def metrics(request: HttpRequest, query: AnyQuery) -> HttpResponse:
     acl_command="command|docs",
     responses={200: Content(dict, headers=CACHE_CONTROL)},
 )
-async def openapi(request: HttpRequest, query: Query) -> HttpResponse:
+async def openapi(request: web.Request, query: Query) -> web.Response:
     """Get the OpenAPI document.
 
     The limits in the document reflect this node's configuration.
     """
-    server = request.server
+    server = server_of(request)
     return json_response(
         msgspec.Raw(encode_document(server.limits, server.context.access.has_logins))
     )
 
 
 @endpoint("getDashboard", "GET /ui", acl_command="info", responses={200: Content("text/html")})
-async def ui(request: HttpRequest, query: Query) -> HttpResponse:
+async def ui(request: web.Request, query: Query) -> web.Response:
     """Get the web dashboard."""
-    return HttpResponse(200, _HTML, PAGE)
+    return web.Response(headers=_HTML, body=PAGE)

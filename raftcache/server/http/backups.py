@@ -14,6 +14,7 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 
 from raftcache import __version__
@@ -48,8 +49,16 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import Query, TimeoutQuery
-from raftcache.server.http.replies import HttpResponse, json_response
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import (
+    deadline_of,
+    read_body,
+    reject_content_codings,
+    require,
+    scope_to_user,
+    server_of,
+    user_of,
+)
+from raftcache.server.http.responses import json_response
 from raftcache.server.resp.scripting import libraries
 
 PAGE_TYPE: Final = "application/vnd.msgpack"
@@ -315,8 +324,8 @@ def _as_problems() -> Iterator[None]:
         raise ProblemError(ProblemType.BACKUP_GONE, f"{error}.") from None
 
 
-def _backup_id(request: HttpRequest) -> str:
-    return request.parameter[:64].encode("ascii", "replace").decode()
+def _backup_id(request: web.Request) -> str:
+    return request.match_info["backup"][:64].encode("ascii", "replace").decode()
 
 
 @endpoint(
@@ -328,15 +337,15 @@ def _backup_id(request: HttpRequest) -> str:
     responses={200: Content(Backup, "The backup has started", CACHE_CONTROL)},
     problems=(ProblemType.UNAVAILABLE,),
 )
-async def begin_backup(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
+async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Start a backup.
 
     Takes a consistent point-in-time snapshot of all groups. The snapshot is released after
     `backup_timeout` unless the backup is renewed.
     """
-    service = request.server.service
+    service = server_of(request).service
     with _as_problems():
-        snapshot = await service.backups.begin(request.deadline(query))
+        snapshot = await service.backups.begin(deadline_of(request, query))
     saved, table = None, users.UserTable.decode(snapshot.groups[users.GROUP].users)
     if _is_allowed(request, "acl|list"):
         stored = table.value
@@ -347,7 +356,7 @@ async def begin_backup(request: HttpRequest, query: TimeoutQuery) -> HttpRespons
         service.status().cluster,
         __version__,
         int(service.wall() * 1000),
-        request.server.limits.backup_timeout,
+        server_of(request).limits.backup_timeout,
         [FrozenGroup(node, group.keys) for node, group in groups],
         [
             each.source
@@ -360,8 +369,8 @@ async def begin_backup(request: HttpRequest, query: TimeoutQuery) -> HttpRespons
     return json_response(backup)
 
 
-def _is_allowed(request: HttpRequest, command: str) -> bool:
-    return request.user.denial(RequiredPermissions(command)) is None
+def _is_allowed(request: web.Request, command: str) -> bool:
+    return user_of(request).denial(RequiredPermissions(command)) is None
 
 
 def _saved_users(value: bytes) -> list[SavedUser]:
@@ -384,19 +393,19 @@ def _saved_users(value: bytes) -> list[SavedUser]:
     },
     problems=(ProblemType.UNAVAILABLE, ProblemType.BACKUP_GONE),
 )
-async def backup_page(request: HttpRequest, query: PageQuery) -> HttpResponse:
+async def backup_page(request: web.Request, query: PageQuery) -> web.Response:
     """Get a page of a backup.
 
     The pages of a group must be read in order. To retry, request the most recent page again.
     """
     with _as_problems():
-        page = await request.server.service.backups.page(
-            _backup_id(request), query.node, query.group, query.page, request.deadline(query)
+        page = await server_of(request).service.backups.page(
+            _backup_id(request), query.node, query.group, query.page, deadline_of(request, query)
         )
     headers = {"Cache-Control": "no-store"}
     if page is None:
-        return HttpResponse(204, headers)
-    return HttpResponse(200, {"Content-Type": PAGE_TYPE, **headers}, page)
+        return web.Response(status=204, headers=headers)
+    return web.Response(headers={"Content-Type": PAGE_TYPE, **headers}, body=page)
 
 
 @endpoint(
@@ -408,13 +417,13 @@ async def backup_page(request: HttpRequest, query: PageQuery) -> HttpResponse:
         204: Content(None, "All nodes were notified to keep their snapshots for this backup")
     },
 )
-async def renew_backup(request: HttpRequest, query: Query) -> HttpResponse:
+async def renew_backup(request: web.Request, query: Query) -> web.Response:
     """Renew a backup.
 
     Keeps the snapshot for another `backup_timeout`, counted from now.
     """
-    request.server.service.backups.broadcast_step(_backup_id(request), BackupStep.RENEW)
-    return HttpResponse(204)
+    server_of(request).service.backups.broadcast_step(_backup_id(request), BackupStep.RENEW)
+    return web.Response(status=204)
 
 
 @endpoint(
@@ -426,13 +435,13 @@ async def renew_backup(request: HttpRequest, query: Query) -> HttpResponse:
         204: Content(None, "All nodes were notified to release their snapshots for this backup")
     },
 )
-async def end_backup(request: HttpRequest, query: Query) -> HttpResponse:
+async def end_backup(request: web.Request, query: Query) -> web.Response:
     """End a backup.
 
     Releases the snapshot on all nodes.
     """
-    request.server.service.backups.broadcast_step(_backup_id(request), BackupStep.DROP)
-    return HttpResponse(204)
+    server_of(request).service.backups.broadcast_step(_backup_id(request), BackupStep.DROP)
+    return web.Response(status=204)
 
 
 @endpoint(
@@ -443,16 +452,16 @@ async def end_backup(request: HttpRequest, query: Query) -> HttpResponse:
     responses={200: Content(RestoreTarget, headers=CACHE_CONTROL)},
     problems=OPERATION_PROBLEMS,
 )
-async def restore_target(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
+async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Get the cluster's contents and capacity.
 
     Use this before a restore to check that the backup fits.
     """
-    service, limits = request.server.service, request.server.limits
+    service, limits = server_of(request).service, server_of(request).limits
     if not service.topology.member_list.revision:  # the memory budgets are also unknown
         with _as_problems():
             raise BackupUnavailableError("this node has not received the membership list yet")
-    counts, deadline = [*map(Count, range(DATABASES))], request.deadline(query)
+    counts, deadline = [*map(Count, range(DATABASES))], deadline_of(request, query)
     results = await _submit_to_groups(
         request, dict.fromkeys(range(service.topology.groups), counts), deadline
     )
@@ -468,7 +477,7 @@ async def restore_target(request: HttpRequest, query: TimeoutQuery) -> HttpRespo
         limits.max_script_bytes,
         _max_page_bytes(limits),
         [command for command in _RESTORE_COMMANDS if not _is_allowed(request, command)],
-        request.server.context.access.reload is not None,
+        server_of(request).context.access.reload is not None,
         _users_version(service.users.table),
     )
     return json_response(target)
@@ -493,17 +502,17 @@ def _max_page_bytes(limits: Limits) -> int:
     },
     problems=OPERATION_PROBLEMS,
 )
-async def restore_version(request: HttpRequest, query: VersionQuery) -> HttpResponse:
+async def restore_version(request: web.Request, query: VersionQuery) -> web.Response:
     """Advance the version counters.
 
     Raises each group's counter for key versions above the versions in a backup, so that ETags are
     not reused after the restore.
     """
-    groups = range(request.server.service.topology.groups)
+    groups = range(server_of(request).service.topology.groups)
     await _submit_to_groups(
-        request, dict.fromkeys(groups, (RaiseVersion(query.version),)), request.deadline(query)
+        request, dict.fromkeys(groups, (RaiseVersion(query.version),)), deadline_of(request, query)
     )
-    return HttpResponse(204)
+    return web.Response(status=204)
 
 
 @endpoint(
@@ -524,15 +533,15 @@ async def restore_version(request: HttpRequest, query: VersionQuery) -> HttpResp
         ProblemType.OUT_OF_MEMORY,
     ),
 )
-async def restore(request: HttpRequest, query: RestoreQuery) -> HttpResponse:
+async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     """Restore a page of a backup.
 
     Each group stores its own keys from the page exactly once. After an error, some groups may
     already have done so; resend the page with the same `session` and `seq`.
     """
-    service, limits = request.server.service, request.server.limits
-    request.reject_content_codings()
-    body = await request.body(_max_page_bytes(limits), ProblemType.BATCH_TOO_LARGE, query)
+    service, limits = server_of(request).service, server_of(request).limits
+    reject_content_codings(request)
+    body = await read_body(request, _max_page_bytes(limits), ProblemType.BATCH_TOO_LARGE, query)
     try:
         records = decode_page(body)
     except ValueError as error:
@@ -543,14 +552,14 @@ async def restore(request: HttpRequest, query: RestoreQuery) -> HttpResponse:
     for group, record in zip(groups, records, strict=True):
         parts.setdefault(group, []).append(record)
     # cannot collide with an Idempotency-Key
-    session = request.scope_to_user(b"restore\1" + query.session.encode())
+    session = scope_to_user(request, b"restore\1" + query.session.encode())
     ops_by_group = {
         group: [
             Idempotent(session, query.seq, Restore(part[0].key, encode_page(part), query.evict))
         ]
         for group, part in parts.items()
     }
-    results = await _submit_to_groups(request, ops_by_group, request.deadline(query))
+    results = await _submit_to_groups(request, ops_by_group, deadline_of(request, query))
     return json_response(Restored(sum(result.number for result in results)))
 
 
@@ -596,22 +605,22 @@ def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> It
         ProblemType.CHANGE_REJECTED,
     ),
 )
-async def restore_users(request: HttpRequest, query: UsersQuery) -> HttpResponse:
+async def restore_users(request: web.Request, query: UsersQuery) -> web.Response:
     """Restore the users of a backup.
 
     Existing users with the same names are replaced.
     """
-    service = request.server.service
-    request.reject_content_codings()
-    body = await request.body(_MAX_USERS_BYTES, ProblemType.BATCH_TOO_LARGE, query)
-    request.require(*[RequiredPermissions("acl|deluser")] * query.replace)
-    if request.server.context.access.reload is not None:
+    service = server_of(request).service
+    reject_content_codings(request)
+    body = await read_body(request, _MAX_USERS_BYTES, ProblemType.BATCH_TOO_LARGE, query)
+    require(request, *[RequiredPermissions("acl|deluser")] * query.replace)
+    if server_of(request).context.access.reload is not None:
         raise ProblemError(
             ProblemType.CHANGE_REJECTED,
             "No users were restored: the cluster's users are defined by users_file.",
         )
     edit = partial(
-        _merge_users, request.server.context.access, body, query.replace, service.random_int()
+        _merge_users, server_of(request).context.access, body, query.replace, service.random_int()
     )
 
     async def merge(before: users.UserTable) -> bytes:
@@ -625,7 +634,7 @@ async def restore_users(request: HttpRequest, query: UsersQuery) -> HttpResponse
         return value
 
     try:
-        result = await service.users.change(merge, request.deadline(query))
+        result = await service.users.change(merge, deadline_of(request, query))
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise bad_request(f"No users were restored: {error}.") from None
     if result.status is Status.TOO_LARGE:
@@ -633,7 +642,7 @@ async def restore_users(request: HttpRequest, query: UsersQuery) -> HttpResponse
         raise ProblemError(ProblemType.BATCH_TOO_LARGE, text)
     if result.status is not Status.OK:
         raise problem_for_result(result)
-    return HttpResponse(204)
+    return web.Response(status=204)
 
 
 def _merge_users(
@@ -666,14 +675,14 @@ def _merge_users(
 
 
 async def _submit_to_groups(
-    request: HttpRequest, ops_by_group: Mapping[int, Sequence[Read | Write]], deadline: float
+    request: web.Request, ops_by_group: Mapping[int, Sequence[Read | Write]], deadline: float
 ) -> list[Result]:
     """Submit operations to several groups and return all results.
 
     Raises:
         ProblemError: An operation failed.
     """
-    service, futures = request.server.service, []
+    service, futures = server_of(request).service, []
     for group, ops in ops_by_group.items():
         future: asyncio.Future[Sequence[Result]] = service.runtime.future()
         service.submit(ops, deadline, future.set_result, group=group)

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
@@ -37,8 +38,17 @@ from raftcache.server.http.operations import (
 )
 from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
 from raftcache.server.http.query import TimeoutQuery
-from raftcache.server.http.replies import JSON_HEADERS, HttpResponse
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import (
+    deadline_of,
+    read_body,
+    reject_content_codings,
+    require,
+    require_on_keys,
+    server_of,
+    session_of,
+    user_of,
+)
+from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.recaching import flags_of
 
@@ -150,7 +160,7 @@ class BatchQuery(TimeoutQuery, frozen=True):
         ProblemType.RESPONSE_TOO_LARGE,
     ),
 )
-async def batch(request: HttpRequest, query: BatchQuery) -> HttpResponse:
+async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     """Execute a batch of operations.
 
     If any operation is malformed or forbidden, the whole request is rejected and nothing is
@@ -162,11 +172,11 @@ async def batch(request: HttpRequest, query: BatchQuery) -> HttpResponse:
     reported as `response_too_large`; an atomic batch that writes is aborted with `limit_exceeded`
     instead.
     """
-    server, limits, session = request.server, request.server.limits, request.session
-    service, deadline = server.service, request.deadline(query)
-    request.reject_content_codings()
+    server, limits, session = server_of(request), server_of(request).limits, session_of(request)
+    service, deadline = server.service, deadline_of(request, query)
+    reject_content_codings(request)
     require_json(request)
-    body = await request.body(limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query)
+    body = await read_body(request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query)
     if len(body) > SMALL_BYTES:
         await service.tick.pause()
     operations, atomic = parse(body, limits.max_batch_operations)
@@ -177,11 +187,11 @@ async def batch(request: HttpRequest, query: BatchQuery) -> HttpResponse:
             f" {MAX_ATOMIC_OPERATIONS}. Nothing was applied.",
         )
     if atomic:
-        request.require(*TRANSACTION_PERMISSIONS)
+        require(request, *TRANSACTION_PERMISSIONS)
     ops: list[Item] = []
     async for chunk in _chunks(len(operations), service.tick):
         ops += convert(operations[chunk], limits, chunk.start)
-        if not request.user.unrestricted:
+        if not user_of(request).unrestricted:
             _require_permissions(request, operations[chunk], ops[chunk])
     if session is not None:
         ops = make_idempotent(ops, session)
@@ -207,17 +217,17 @@ async def batch(request: HttpRequest, query: BatchQuery) -> HttpResponse:
                 if service.tick.exhausted:
                     await service.tick.pause()
         encoded[-1] = b"]}" if returned else b'{"results":[]}'
-        return HttpResponse(200, JSON_HEADERS, b"".join(encoded))
+        return web.Response(headers=JSON_HEADERS, body=b"".join(encoded))
 
 
 def _require_permissions(
-    request: HttpRequest, operations: Sequence[Operation], ops: Sequence[Any]
+    request: web.Request, operations: Sequence[Operation], ops: Sequence[Any]
 ) -> None:
     keys: dict[str, list[bytes]] = {}
     for operation, op in zip(operations, ops, strict=True):
         keys.setdefault(operation.acl_command, []).append(op.key)
     for command, command_keys in keys.items():
-        request.require_on_keys(command, command_keys)
+        require_on_keys(request, command, command_keys)
 
 
 async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
@@ -230,7 +240,7 @@ async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
         yield slice(start, start + CHUNK_OPERATIONS)
 
 
-def require_json(request: HttpRequest) -> None:
+def require_json(request: web.Request) -> None:
     """Reject a request whose content type is not ``application/json``.
 
     This prevents cross-site request forgery. A web page needs a CORS preflight to send JSON to

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
 import msgspec
+from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from raftcache.runtime.tick import Tick
@@ -25,8 +26,15 @@ from raftcache.server.http.problems import (
     bad_request,
 )
 from raftcache.server.http.query import Query, TimeoutQuery
-from raftcache.server.http.replies import JSON_HEADERS, HttpResponse
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import (
+    connection_of,
+    read_body,
+    reject_content_codings,
+    require,
+    server_of,
+    session_of,
+)
+from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.resp.internal_client import InternalClient, is_supported
 from raftcache.server.resp.internal_client import encode_request as as_resp
 
@@ -106,7 +114,7 @@ _encode: Final = msgspec.json.Encoder().encode
         ProblemType.BATCH_TOO_LARGE,
     ),
 )
-async def commands(request: HttpRequest, query: Query) -> HttpResponse:
+async def commands(request: web.Request, query: Query) -> web.Response:
     """Execute Redis commands.
 
     Supports commands on keys of any data type, scripts, `PUBLISH` and `ACL`. If a single command or
@@ -119,13 +127,19 @@ async def commands(request: HttpRequest, query: Query) -> HttpResponse:
     remaining commands fail without effect; a write that was already applied still returns its
     reply.
     """
-    server, limits, tick = request.server, request.server.limits, request.server.service.tick
-    if request.session is not None:
+    server, limits, tick = (
+        server_of(request),
+        server_of(request).limits,
+        server_of(request).service.tick,
+    )
+    if session_of(request) is not None:
         raise bad_request("This endpoint does not support Idempotency-Key. Nothing was applied.")
-    request.reject_content_codings()
+    reject_content_codings(request)
     require_json(request)
     parsed = _parse(
-        await request.body(limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, TimeoutQuery())
+        await read_body(
+            request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, TimeoutQuery()
+        )
     )
     is_list = isinstance(parsed, CommandsRequest)
     calls = parsed.commands if isinstance(parsed, CommandsRequest) else [parsed]
@@ -138,11 +152,13 @@ async def commands(request: HttpRequest, query: Query) -> HttpResponse:
     atomic = isinstance(parsed, CommandsRequest) and parsed.atomic
     data = await _encode_commands([["MULTI"], *calls, ["EXEC"]] if atomic else calls, atomic, tick)
     if atomic:
-        request.require(*TRANSACTION_PERMISSIONS)  # otherwise the commands would run non-atomically
-    client = InternalClient(server.redis, request.connection)
-    request.connection.on_disconnect = client.half_close
+        require(
+            request, *TRANSACTION_PERMISSIONS
+        )  # otherwise the commands would run non-atomically
+    client = InternalClient(server.redis, connection_of(request))
+    connection_of(request).on_disconnect = client.half_close
     replies = await client.execute(data)
-    request.connection.on_disconnect = None
+    connection_of(request).on_disconnect = None
     reader = ReplyConverter(replies)
     if atomic:
         await _open_transaction(reader, len(calls), tick)
@@ -156,7 +172,9 @@ async def commands(request: HttpRequest, query: Query) -> HttpResponse:
                 chunks.append(chunk)
                 if tick.exhausted:
                     await tick.pause()
-        return HttpResponse(200, JSON_HEADERS, b"".join([*chunks, b"]}" if is_list else b""]))
+        return web.Response(
+            headers=JSON_HEADERS, body=b"".join([*chunks, b"]}" if is_list else b""])
+        )
 
 
 def _parse(body: bytes) -> CommandsRequest | list[Argument]:

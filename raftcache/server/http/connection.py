@@ -1,26 +1,26 @@
 """An HTTP client connection, whose requests are served sequentially.
 
-This module uses aiohttp's parser but not aiohttp's server, whose ``RequestHandler`` has three
-drawbacks. It duplicates what ``ClientConnection`` does for all protocols. It reads past the current
-request, so the C fast path could not take over the following input. And it never responds to a
-request with a malformed chunked body.
+The connection owns the socket, and passes each request that the C fast path declines to aiohttp
+(see ``protocol``). It enforces the header timeout, accounts for memory, and decides whether to keep
+the connection open.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.runtime.buggify import buggify
 from raftcache.server.acl import User
-from raftcache.server.http.parser import RequestParser
-from raftcache.server.http.problems import ProblemError, ProblemType, malformed
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.framing import incomplete_request
+from raftcache.server.http.problems import ProblemError, ProblemType
+from raftcache.server.http.protocol import SingleRequestHandler
+from raftcache.server.http.responses import encode_response
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import HTTP
 from raftcache.server.net.limits import EVICTION_MESSAGE
+from raftcache.server.net.output_buffer import Rendered
 
 if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
@@ -61,22 +61,17 @@ class HttpConnection(ClientConnection):
         self._single_request = buggify("HTTP keep-alive disabled")
         self._input = b""
         """Received bytes that have not been parsed."""
-        self._parser: RequestParser | None = None
-        """Parser of the current request, or None between requests.
+        self._handler: SingleRequestHandler | None = None
+        """aiohttp's protocol object for the current request, or None between requests.
 
-        The parser is kept until the request has been fully received and the response has been
-        queued.
+        It is kept until the request has been fully received and the response has been queued.
         """
         self._request_started = 0.0
         """Time at which the first byte of the current request arrived, on the monotonic clock."""
         self.on_disconnect: Callable[[], None] | None = None
         """Called if the client closes its side of the connection while a request is in flight."""
-        self._task: asyncio.Task[None] | None = None
-        """The task that handles the current request."""
-        self._body_requested = False
-        """Whether the handler has requested the body. Until then the body stays in ``_input``,
-        because it may never be needed.
-        """
+        self._last_address = "unknown"
+        """The client's address, saved when the connection is lost."""
         self._close_after_request = False
         """Whether the connection closes after the current request."""
 
@@ -109,20 +104,22 @@ class HttpConnection(ClientConnection):
 
     @property
     def mid_request(self) -> bool:
-        return self._parser is not None or self.backlog > 0
+        return self._handler is not None or self.backlog > 0
 
     @property
     def input_bytes(self) -> int:
-        parser = self._parser
+        handler = self._handler
         dropped = (
-            parser is None
+            handler is None
             or self._close_after_request
-            or (parser.head is not None and not self.busy)
+            or (handler.head is not None and not self.busy)
         )
-        return self.backlog + (0 if dropped or parser is None else parser.size)
+        return self.backlog + (0 if dropped or handler is None else handler.size)
 
     def discard_input(self) -> None:
-        self._input, self._parser = b"", None
+        handler, self._handler, self._input = self._handler, None, b""
+        if handler is not None:
+            handler.abort()
 
     def begin(self) -> None:
         if not self._close_after_request:
@@ -133,48 +130,47 @@ class HttpConnection(ClientConnection):
     def _parse(self) -> None:
         """Parse buffered input up to the end of the current request."""
         while self._input and not self._close_after_request:
-            parser, size = self._parser, self.backlog
-            if parser is None:
+            handler, size = self._handler, self.backlog
+            if handler is None:
                 # Empty lines may precede a request (RFC 9112 section 2.2).
                 self._input = self._input.lstrip(b"\r\n")
                 if not self._input:
                     break
-                parser, self._request_started = self.server.parser(), self.now()
-                self._parser = parser
-            elif parser.complete or (self.busy and not self._body_requested):
+                handler, self._request_started = SingleRequestHandler(self), self.now()
+                self._handler = handler
+            elif (handler.complete and not handler.upgraded) or (
+                self.busy and not handler.accepts_input
+            ):
                 return
-            in_headers = parser.head is None
+            in_headers = handler.head is None
             try:
-                self._input = parser.feed(self._input)
+                self._input = handler.feed(self._input)
             except ProblemError as problem:
                 self._reject(problem)
                 return
-            if in_headers and parser.head is not None:
-                self.busy, self.has_sent_request, self._body_requested = True, True, False
-                handling = self._respond(HttpRequest(self, parser.head, parser.body))
-                self._task = asyncio.get_running_loop().create_task(handling)
-            elif not self.busy and parser.head is not None:
-                parser.body.read_nowait()  # discard: the response was already sent
-                if parser.complete:
-                    self._parser = None
+            if in_headers and handler.head is not None:
+                self.busy, self.has_sent_request = True, True
+                handler.received_at = self.arrival.begin(self.now())
+            elif not self.busy and handler.complete:  # the rest of the body has been discarded
+                self._release_handler(handler)
             if self.backlog == size:
                 break
             if self._input and self._tick.exhausted:
                 if self.busy:
-                    self._tick.defer(self._continue_parsing)
+                    self._tick.defer(self.continue_parsing)
                 else:
                     self.resume_later()
                 return
-        incomplete = self._parser is not None and not self._parser.complete
+        incomplete = self._handler is not None and not self._handler.complete
         if incomplete and self.disconnected and not self._close_after_request:
-            self._reject(
-                malformed(
-                    "The connection was closed before the request was complete. Nothing was"
-                    " applied."
-                )
-            )
+            self._reject(incomplete_request())
 
-    def _continue_parsing(self) -> None:
+    def _release_handler(self, handler: SingleRequestHandler) -> None:
+        """Let aiohttp end its task, after the request has been fully received and responded to."""
+        self._handler = None
+        handler.close()
+
+    def continue_parsing(self) -> None:
         """Continue parsing the body, and resume reading if the input buffer has drained."""
         if self.busy:
             self._parse()
@@ -195,47 +191,90 @@ class HttpConnection(ClientConnection):
 
     def eof_received(self) -> bool:
         super().eof_received()
-        if self.busy:
+        if self._handler is not None and self._handler.upgraded:
+            self.on_handler_closed(self._handler)
+        elif self.busy:
             self._parse()
+            self.end_wait()
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self.busy:
+            self._last_address = self.address
         super().connection_lost(exc)
-        if self._task is not None:
-            self._task.cancel()
+
+    @property
+    def address(self) -> str:
+        """The remote address and port. An audited request may need it after a disconnect."""
+        return self._last_address if self.transport is None else super().address
 
     # -- responding
 
-    async def _respond(self, request: HttpRequest) -> None:
-        response = await self.server.handle(request)
-        parser = self._parser
-        if parser is None:
-            return  # the connection was rejected meanwhile
+    def keeps_alive(self, handler: SingleRequestHandler) -> bool:
+        """Return whether the connection can stay open after the response to the current request."""
         # A client that did not receive 100 Continue may omit the body, so the start of the next
         # request is unknown.
-        body_pending = request.expects_continue and not parser.complete
-        self._close_after_request |= (
-            response.close or body_pending or not request.keep_alive or self._single_request
+        body_pending = not handler.complete and handler.expectation is not None
+        return self.authenticated and not (
+            body_pending
+            or self._close_after_request
+            or self._single_request
+            or self.reserved
+            or self.server.draining
         )
-        self._close_after_request |= self.reserved or not self.authenticated or self.server.draining
-        response.close = self._close_after_request
-        if response.status not in _TIMEOUT_STATUSES:
+
+    def finish_request(self, output: Rendered, status: int, *, keep_alive: bool) -> None:
+        """Queue the unsent ``output`` of the current response, and start the next request."""
+        handler = self._handler
+        assert handler is not None
+        # A stream may have begun before the node started to drain.
+        self._close_after_request |= not keep_alive or self.server.draining
+        if status not in _TIMEOUT_STATUSES:
             self.arrival.reset()
-        if parser.complete:
-            self._parser = None
-        chunks = response.encode(self.server.context.service.wall(), request.version)
-        if request.method == "HEAD":
-            chunks = chunks[:1]
-        self.reply((chunks if response.shared else b"".join(chunks),))
+        if handler.complete:
+            self._release_handler(handler)
+        self.reply((output,))
+
+    def write_through(self, data: bytes) -> None:
+        """Write a part of a streamed response to the socket. All earlier responses precede it."""
+        assert self.transport is not None
+        self.server.traffic.sent_bytes += len(data)
+        self.transport.write(data)
+        if self.memory_bytes or not self.keeps_up:
+            self.account_memory()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if self.busy and self._handler is not None and not self._handler.writing_paused:
+            self._handler.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._handler is not None and self._handler.writing_paused:
+            self._handler.resume_writing()
+        super().resume_writing()
+
+    def end_wait(self) -> None:
+        """End the long poll or stream that is in flight, if any (see ``request.long_lived``)."""
+        if self._handler is not None:
+            self._handler.end_wait()
+
+    def on_handler_closed(self, handler: SingleRequestHandler) -> None:
+        """Close the connection if ``handler`` has ended before its request or response did."""
+        if handler is self._handler and self.transport and not self.transport.is_closing():
+            self._close_after_request = True
+            self.discard_input()
+            self.reply(())
 
     def request_body(self, *, send_continue: bool) -> None:
         """Start reading the body of the current request, after sending 100 Continue if
         ``send_continue`` is set.
         """
-        self._body_requested = True
+        if self._handler is None:
+            return  # the connection was closed meanwhile
+        self._handler.accepts_input = True
         if send_continue and self.transport is not None:
             self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        self._continue_parsing()
+        self.continue_parsing()
 
     def _reject(self, problem: ProblemError) -> None:
         """Stop parsing input and report ``problem`` to the client.
@@ -243,11 +282,11 @@ class HttpConnection(ClientConnection):
         This is called if the input is malformed, too large or incomplete. If the current request
         has already received its response, the connection is only closed.
         """
-        parser, self._input = self._parser, b""
-        if self.busy and parser is not None:
+        handler, self._input = self._handler, b""
+        if self.busy and handler is not None:
             self._close_after_request = True
-            parser.fail(problem)
-        elif parser is None or parser.head is None:
+            handler.fail(problem)
+        elif handler is None or handler.head is None:
             self.server.context.clients.log_protocol_error(
                 "http", problem.detail, self.host, self.now()
             )
@@ -266,7 +305,7 @@ class HttpConnection(ClientConnection):
         """
         response = problem.response()
         self.server.counters.observe("other", response.status, 0.0)
-        return b"".join(response.encode(self.server.context.service.wall()))
+        return encode_response(response, self.server.date())
 
     # -- limits
 
@@ -277,11 +316,11 @@ class HttpConnection(ClientConnection):
 
     def check_timeouts(self) -> None:
         self.release_input()  # timeouts also apply to a partial request held by the fast path
-        parser, timed_out = (
-            self._parser,
+        handler, timed_out = (
+            self._handler,
             self.now() - self._request_started > self.server.limits.client_header_timeout,
         )
-        if parser is not None and parser.head is None and timed_out:
+        if handler is not None and handler.head is None and timed_out:
             self._reject(
                 ProblemError(ProblemType.REQUEST_TIMEOUT, "Timed out reading the request headers.")
             )
@@ -289,8 +328,8 @@ class HttpConnection(ClientConnection):
             super().check_timeouts()
 
     def evict(self) -> None:
-        parser = self._parser
-        if self.busy and parser is not None and not parser.complete:
+        handler = self._handler
+        if self.busy and handler is not None and not handler.complete:
             self._reject(disconnect_problem(DisconnectReason.MEMORY_LIMIT))
         else:
             super().evict()

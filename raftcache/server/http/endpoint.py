@@ -1,4 +1,4 @@
-"""Endpoint declarations and routing.
+"""Endpoint declarations.
 
 Each endpoint is declared once, on its handler. The declaration defines its route, required
 permissions, query parameters, metric label and OpenAPI operation.
@@ -6,21 +6,21 @@ permissions, query parameters, metric label and OpenAPI operation.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_type_hints
 
+from aiohttp import web
+
 from raftcache.server.acl import ALL_DATABASES, RequiredPermissions
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
-from raftcache.server.http.problems import ProblemError, ProblemType
-from raftcache.server.http.query import Query
-from raftcache.server.http.replies import HttpResponse
+from raftcache.server.http.problems import ProblemType
+from raftcache.server.http.query import Query, parse_query, split_target
 from raftcache.server.permissions import permissions_for_keys
 
 Json = dict[str, Any]
-Handler = Callable[..., Awaitable[HttpResponse]]
-"""An endpoint handler, called with the request and its parsed query."""
+Handler = Callable[..., Awaitable[web.StreamResponse]]
+"""An endpoint handler, called with the ``web.Request`` and its parsed query."""
 
 _DATA_PATHS: Final = tuple(
     f"/v1/{name}" for name in ("keys", "batch", "commands", "flush", "backups", "restore")
@@ -83,16 +83,20 @@ class Endpoint:
     audited: bool = False
     """Whether requests are written to the audit log. This is set for endpoints that change the
     cluster, delete or restore all keys, or start a backup.
+
+    The handler of such an endpoint is not cancelled if the client disconnects.
     """
     query: type[Query] = field(init=False)
-    pattern: re.Pattern[str] = field(init=False)
-    """Regular expression for ``path``, which captures the path parameter still percent-encoded."""
 
     def __post_init__(self) -> None:
         if self.acl_command and self.acl_command not in COMMAND_CATEGORIES:
             raise ValueError(f"{self.operation_id}: acl_command is not a registered command")
         self.query = get_type_hints(self.handler)["query"]
-        self.pattern = re.compile("(.*)".join(map(re.escape, re.split(r"{\w+}", self.path))))
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        """Validate the query string and call ``handler``. This is the handler of the route."""
+        query = parse_query(split_target(request.raw_path)[1], self.query)
+        return await self.handler(request, query)
 
     @property
     def requires_auth(self) -> bool:
@@ -137,6 +141,8 @@ class Endpoint:
 
 
 ENDPOINTS: Final[list[Endpoint]] = []
+ENDPOINT: Final = web.RequestKey("endpoint", Endpoint)
+"""The endpoint to which a request was routed."""
 
 
 def endpoint(operation_id: str, route: str, **declared: Any) -> Callable[[Handler], Endpoint]:
@@ -151,25 +157,3 @@ def endpoint(operation_id: str, route: str, **declared: Any) -> Callable[[Handle
         return ENDPOINTS[-1]
 
     return declare
-
-
-def find_endpoint(method: str, path: str) -> tuple[Endpoint, str]:
-    """Return the endpoint for a request and the raw value of its path parameter.
-
-    Raises:
-        ProblemError: The path is unknown (404) or does not support the method (405).
-    """
-    method = "GET" if method == "HEAD" else method
-    allowed = []
-    for each in ENDPOINTS:
-        match = each.pattern.fullmatch(path)
-        if match is not None:
-            if each.method == method:
-                return each, "".join(match.groups())
-            allowed.append(each.method)
-    if allowed:
-        names = ", ".join(allowed).replace("GET", "GET, HEAD")
-        text = f"Allowed methods for this path: {names}."
-        raise ProblemError(ProblemType.METHOD_NOT_ALLOWED, text, headers={"Allow": names})
-    text = "Unknown path. See /openapi.json for all endpoints; keys are under /v1/keys/."
-    raise ProblemError(ProblemType.NOT_FOUND, text)

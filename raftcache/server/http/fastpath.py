@@ -16,7 +16,7 @@ from raftcache.runtime.counters import FrontEndCounters
 from raftcache.server.http.keys import get_response, put_response
 from raftcache.server.http.origins import AllowedHosts
 from raftcache.server.http.problems import ProblemError
-from raftcache.server.http.replies import format_date
+from raftcache.server.http.responses import encode_response, format_date
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.fastpath import FastPath
 
@@ -48,4 +48,4 @@ class HttpFastPath(FastPath):
         except ProblemError as problem:
             response = problem.response()
         self._counters.observe("get" if read else "put", response.status, self.seconds)
-        return b"".join(response.encode(self._service.wall()))
+        return encode_response(response, format_date(int(self._service.wall())))

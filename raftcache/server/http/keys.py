@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated, Final, Literal
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.ops import (
@@ -26,6 +27,7 @@ from raftcache.server.http.conditions import (
     CONDITION_HEADERS,
     foreign_tag,
     read_status,
+    write_condition,
 )
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
 from raftcache.server.http.problems import (
@@ -38,8 +40,17 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import Duration, TimeoutQuery, check_ttl
-from raftcache.server.http.replies import HttpResponse, json_response
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import (
+    deadline_of,
+    execute,
+    key_of,
+    read_body,
+    reject_content_codings,
+    require_on_keys,
+    server_of,
+    session_of,
+)
+from raftcache.server.http.responses import SHARED_BODY, json_response
 from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 
 _VALUE_HEADERS: Final = {
@@ -199,18 +210,21 @@ class ExpireQuery(TimeoutQuery, frozen=True, kw_only=True):
         ProblemType.KEY_TOO_LARGE,
     ),
 )
-async def get(request: HttpRequest, query: ReadQuery) -> HttpResponse:
+async def get(request: web.Request, query: ReadQuery) -> web.Response:
     """Get a key.
 
     Returns the value as stored, with its version in `ETag`. Reads are linearizable by default.
     """
-    service, key, deadline = request.server.service, request.key, request.deadline(query)
+    service, key, deadline = (
+        server_of(request).service,
+        key_of(request),
+        deadline_of(request, query),
+    )
     early_ms, headers = 0, {}
     if query.recache is not None:
         early_ms = check_ttl(query.recache, zero_hint="omit recache to disable stampede protection")
-        request.require_on_keys(
-            "set", (key,)
-        )  # otherwise a read-only user could take the refresh lease
+        # otherwise a read-only user could take the refresh lease
+        require_on_keys(request, "set", (key,))
     if query.consistency == "stale":
         max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
         result = await service.read(key, deadline, Consistency.STALE, max_staleness_s)
@@ -219,7 +233,7 @@ async def get(request: HttpRequest, query: ReadQuery) -> HttpResponse:
     elif query.consistency == "lease":
         result = await service.read(key, deadline, Consistency.LEASE)
     else:
-        result = await request.execute(Get(key), deadline)
+        result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):
         lease = await service.write(TakeRefreshLease(key, result.version, early_ms), deadline)
         # If the write fails, it is better for two clients to recompute the value than none.
@@ -232,7 +246,7 @@ async def get(request: HttpRequest, query: ReadQuery) -> HttpResponse:
         raise _precondition_failed(request, result.version, headers)
     if status == 304:
         headers |= {"Cache-Control": "no-cache"} | _etag(result)
-        return HttpResponse(304, headers)
+        return web.Response(status=304, headers=headers)
     response = get_response(result)
     response.headers.update(headers)
     return response
@@ -254,20 +268,25 @@ async def get(request: HttpRequest, query: ReadQuery) -> HttpResponse:
     },
     problems=(*WRITE_PROBLEMS, *BODY_PROBLEMS, ProblemType.VALUE_TOO_LARGE),
 )
-async def put(request: HttpRequest, query: PutQuery) -> HttpResponse:
+async def put(request: web.Request, query: PutQuery) -> web.Response:
     """Set a key.
 
     Creates the key or replaces its value. Use `If-Match` for compare-and-set, or `If-None-Match: *`
     to create the key only if it does not exist.
     """
-    key, condition, keep_ttl, ttl_ms = request.key, request.condition, query.keep_ttl == "true", 0
+    key, condition, keep_ttl, ttl_ms = (
+        key_of(request),
+        write_condition(request.headers),
+        query.keep_ttl == "true",
+        0,
+    )
     if query.ttl is not None:
         if keep_ttl:
             raise bad_request("ttl and keep_ttl=true are mutually exclusive.")
         ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
-    request.reject_content_codings()
-    limit = request.server.limits.max_value_bytes
-    value = await request.body(limit, ProblemType.VALUE_TOO_LARGE, query)
+    reject_content_codings(request)
+    limit = server_of(request).limits.max_value_bytes
+    value = await read_body(request, limit, ProblemType.VALUE_TOO_LARGE, query)
     operation = Set(key, value, ttl_ms, query.flags, condition, keep_ttl)
     return put_response(await _write(request, query, operation))
 
@@ -280,10 +299,10 @@ async def put(request: HttpRequest, query: PutQuery) -> HttpResponse:
     responses={204: Content(None, "The key was deleted")},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
-async def delete(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
+async def delete(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Delete a key."""
-    await _write(request, query, Delete(request.key, request.condition))
-    return HttpResponse(204)
+    await _write(request, query, Delete(key_of(request), write_condition(request.headers)))
+    return web.Response(status=204)
 
 
 @endpoint(
@@ -299,13 +318,15 @@ async def delete(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
         ProblemType.OVERFLOW,
     ),
 )
-async def incr(request: HttpRequest, query: IncrQuery) -> HttpResponse:
+async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     """Increment a counter.
 
     Atomically adds to the value, which must be a signed 64-bit decimal integer. A missing key is
     treated as 0.
     """
-    result = await _write(request, query, Incr(request.key, query.by, request.condition))
+    result = await _write(
+        request, query, Incr(key_of(request), query.by, write_condition(request.headers))
+    )
     return json_response(IncrResponse(result.number, result.version), _etag(result))
 
 
@@ -317,24 +338,28 @@ async def incr(request: HttpRequest, query: IncrQuery) -> HttpResponse:
     responses={200: Content(ExpireResponse, "The TTL was updated", ETAG)},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
-async def expire(request: HttpRequest, query: ExpireQuery) -> HttpResponse:
+async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
     """Set or remove the TTL of a key."""
     ttl_ms = int(query.ttl) and check_ttl(query.ttl, zero_hint="use 0 to remove the TTL")
-    result = await _write(request, query, Expire(request.key, ttl_ms, request.condition))
+    result = await _write(
+        request, query, Expire(key_of(request), ttl_ms, write_condition(request.headers))
+    )
     return json_response(ExpireResponse(result.version, ttl_ms or None), _etag(result))
 
 
 async def _write(
-    request: HttpRequest, query: TimeoutQuery, operation: Set | Delete | Incr | Expire
+    request: web.Request, query: TimeoutQuery, operation: Set | Delete | Incr | Expire
 ) -> Result:
     """Apply a write, at most once per ``Idempotency-Key``, and return its result.
 
     Raises:
         ProblemError: The write failed.
     """
-    session = request.session
-    result = await request.execute(
-        operation if session is None else Idempotent(session, 0, operation), request.deadline(query)
+    session = session_of(request)
+    result = await execute(
+        request,
+        operation if session is None else Idempotent(session, 0, operation),
+        deadline_of(request, query),
     )
     if result.status in (Status.OK, Status.CREATED):
         return result
@@ -347,7 +372,7 @@ async def _write(
 
 
 def _precondition_failed(
-    request: HttpRequest, version: int, headers: Mapping[str, str] = {}
+    request: web.Request, version: int, headers: Mapping[str, str] = {}
 ) -> ProblemError:
     """Return the 412 error for a key whose current version is ``version``.
 
@@ -383,7 +408,7 @@ def _etag(result: Result) -> dict[str, str]:
     return {"ETag": f'"{result.version}"'}
 
 
-def get_response(result: Result) -> HttpResponse:
+def get_response(result: Result) -> web.Response:
     """Return the response to a ``GET``, or raise ``ProblemError`` if the read failed."""
     if result.status is not Status.OK:
         raise problem_for_result(result)
@@ -392,11 +417,15 @@ def get_response(result: Result) -> HttpResponse:
         headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
     if flags := flags_of(result):
         headers["Raftcache-Flags"] = str(flags)
-    return HttpResponse(200, headers, result.value or b"", shared=True)
+    response = web.Response(headers=headers, body=result.value or b"")
+    response[SHARED_BODY] = True
+    return response
 
 
-def put_response(result: Result) -> HttpResponse:
+def put_response(result: Result) -> web.Response:
     """Return the response to a ``PUT``, or raise ``ProblemError`` if the write failed."""
     if result.status not in (Status.OK, Status.CREATED):
         raise problem_for_result(result)
-    return HttpResponse(201 if result.status is Status.CREATED else 200, _etag(result))
+    return web.Response(
+        status=201 if result.status is Status.CREATED else 200, headers=_etag(result)
+    )

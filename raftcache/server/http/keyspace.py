@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Annotated, Final
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES
@@ -29,8 +30,8 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import TimeoutQuery
-from raftcache.server.http.replies import HttpResponse, json_response
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import deadline_of, server_of, user_of
+from raftcache.server.http.responses import json_response
 from raftcache.server.net.scan import VisibleScan
 
 DEFAULT_LIMIT: Final = 100
@@ -110,7 +111,7 @@ class KeyPage(msgspec.Struct):
     responses={200: Content(KeyPage, "A page of keys", CACHE_CONTROL)},
     problems=OPERATION_PROBLEMS,
 )
-async def list_(request: HttpRequest, query: ListQuery) -> HttpResponse:
+async def list_(request: web.Request, query: ListQuery) -> web.Response:
     """List keys.
 
     Returns keys in no particular order. Request pages until `cursor` is null; a page may be short
@@ -121,7 +122,7 @@ async def list_(request: HttpRequest, query: ListQuery) -> HttpResponse:
     prefix = query.prefix.encode("utf-8", "surrogateescape")
     if len(prefix) > MAX_PREFIX_BYTES:
         raise bad_request(f"The prefix has {len(prefix)} bytes; the limit is {MAX_PREFIX_BYTES}.")
-    groups, deadline = request.server.service.topology.groups, request.deadline(query)
+    groups, deadline = server_of(request).service.topology.groups, deadline_of(request, query)
     group, position = map(int, (query.cursor or "0-0").split("-"))
     pattern = _SPECIAL.sub(rb"\\\1", prefix) + b"*" if prefix else None
     keys: list[bytes] = []
@@ -130,7 +131,7 @@ async def list_(request: HttpRequest, query: ListQuery) -> HttpResponse:
         remaining = query.limit - len(keys)
         # If the first scan did not fill the page, most keys probably do not match.
         count = STEP if prefix or examined else remaining
-        page, complete = VisibleScan(request.user, 0, position, remaining, spans=1), False
+        page, complete = VisibleScan(user_of(request), 0, position, remaining, spans=1), False
         while not complete:
             (result,) = await _submit_to_groups(
                 request, Scan(page.position, count, pattern), (group,), deadline
@@ -154,16 +155,16 @@ async def list_(request: HttpRequest, query: ListQuery) -> HttpResponse:
     responses={204: Content(None, "All keys were deleted")},
     problems=OPERATION_PROBLEMS,
 )
-async def flush(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
+async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Delete all keys.
 
     Deletes the keys of all databases in all groups.
     """
-    groups = range(request.server.service.topology.groups)
-    results = await _submit_to_groups(request, Clear(), groups, request.deadline(query))
+    groups = range(server_of(request).service.topology.groups)
+    results = await _submit_to_groups(request, Clear(), groups, deadline_of(request, query))
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
-        return HttpResponse(204)
+        return web.Response(status=204)
     if len({result.status for result in results}) == 1:
         raise problem_for_result(failed[0])
     detail = f"{len(failed)} of {len(groups)} groups may not have been flushed. Retry the request."
@@ -171,7 +172,7 @@ async def flush(request: HttpRequest, query: TimeoutQuery) -> HttpResponse:
 
 
 def _submit_to_groups(
-    request: HttpRequest, op: Scan | Clear, groups: Sequence[int], deadline: float
+    request: web.Request, op: Scan | Clear, groups: Sequence[int], deadline: float
 ) -> asyncio.Future[Sequence[Result]]:
     future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
 
@@ -179,7 +180,7 @@ def _submit_to_groups(
         if not future.done():
             future.set_result(results)
 
-    submit_to_groups(request.server.service, op, groups, deadline, finish)
+    submit_to_groups(server_of(request).service, op, groups, deadline, finish)
     return future
 
 

@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from aiohttp import web
+
 from raftcache.cache.ops import Result, Status
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.acl import LoginFailure, User
 from raftcache.server.http.problems import ProblemError, ProblemType, problem_for_result
-from raftcache.server.http.request import HttpRequest
+from raftcache.server.http.request import connection_of, server_of
 
 _BASIC: Final = 'Basic realm="raftcache", charset="UTF-8"'
 _BEARER: Final = f'{_BASIC}, Bearer realm="raftcache", error="invalid_token"'
@@ -24,13 +26,13 @@ _AUTH_HINT: Final = (
 )
 
 
-async def authenticate(request: HttpRequest) -> None:
+async def authenticate(request: web.Request) -> None:
     """Authenticate ``request`` and set the user of its connection.
 
     Raises:
         ProblemError: Authentication failed or is currently not possible.
     """
-    connection, context = request.connection, request.server.context
+    connection, context = connection_of(request), server_of(request).context
     access = context.access
     authorization = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
     if not authorization or access.ignores(authorization):
@@ -48,8 +50,8 @@ async def authenticate(request: HttpRequest) -> None:
     connection.authorization = authorization
 
 
-async def _verify_credentials(request: HttpRequest, authorization: bytes) -> User:
-    connection, context = request.connection, request.server.context
+async def _verify_credentials(request: web.Request, authorization: bytes) -> User:
+    connection, context = connection_of(request), server_of(request).context
     access = context.access
     name, password = access.credentials(authorization) or (b"", b"")
     outcome = access.check_credentials(name, password)
@@ -74,7 +76,7 @@ async def _verify_credentials(request: HttpRequest, authorization: bytes) -> Use
     raise ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": challenge})
 
 
-async def wait_for_user_table(request: HttpRequest, accesses_data: bool, deadline: float) -> None:
+async def wait_for_user_table(request: web.Request, accesses_data: bool, deadline: float) -> None:
     """Wait until the node's user table is known to be up to date, or the wait times out.
 
     Args:
@@ -86,8 +88,8 @@ async def wait_for_user_table(request: HttpRequest, accesses_data: bool, deadlin
         ProblemError: ``accesses_data`` is set, and either the table is still out of date or the
             client has disconnected.
     """
-    access, ready = request.server.context.access, asyncio.Event()
+    access, ready = server_of(request).context.access, asyncio.Event()
     if access.wait_until_current(accesses_data, deadline, ready.set):
         await ready.wait()
-    if accesses_data and (request.connection.disconnected or not access.current):
+    if accesses_data and (connection_of(request).disconnected or not access.current):
         raise problem_for_result(Result(Status.UNAVAILABLE))

@@ -19,7 +19,7 @@ from typing import Final
 
 from multidict import CIMultiDictProxy
 
-from raftcache.server.http.parser import host_name, host_of
+from raftcache.server.http.framing import host_name, host_of
 from raftcache.server.http.problems import ProblemError, ProblemType
 
 ANY_HOST: Final = "*"

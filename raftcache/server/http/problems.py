@@ -2,7 +2,7 @@
 
 ``ProblemType`` declares every problem that the HTTP API can return and is also the source for the
 OpenAPI document. Handlers raise ``ProblemError`` for an invalid request or a failed operation
-(``problem_for_result``), and ``server`` turns it into the response.
+(``problem_for_result``), and a middleware turns it into the response.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from typing import Annotated, Final
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.ops import Result, Status
-from raftcache.server.http.replies import HttpResponse
 
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
 
@@ -172,13 +172,16 @@ class ProblemError(Exception):
         self._close = close
         self._version = version
 
-    def response(self) -> HttpResponse:
+    def response(self) -> web.Response:
         """Build the ``application/problem+json`` response."""
         kind = self.kind
         document = ProblemDocument(kind.type, kind.title, kind.status, self.detail, self._version)
         headers = {"Content-Type": "application/problem+json", "Cache-Control": "no-store"}
         headers |= self._headers
-        return HttpResponse(kind.status, headers, _encode(document), close=self._close)
+        response = web.Response(status=kind.status, headers=headers, body=_encode(document))
+        if self._close:
+            response.force_close()
+        return response
 
 
 def bad_request(detail: str) -> ProblemError:

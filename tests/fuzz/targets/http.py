@@ -1,18 +1,20 @@
-"""Fuzz target for the HTTP request parser: the result does not depend on chunk boundaries."""
+"""Fuzz target for HTTP request framing: the result does not depend on chunk boundaries."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from functools import cache
 
-from raftcache.server.http.parser import RequestParser
-from raftcache.server.http.problems import ProblemError
+from tests.support.http.echo import EchoServer, ParsedRequest
 
-MAX_LINE_BYTES: Final = 200
-REJECTED: Final = "rejected"
-_LOOP: Final = asyncio.new_event_loop()
-ParsedRequest = tuple[str, str, list[tuple[str, str]], bytes]
-"""Method, target, header fields and body."""
+
+@cache
+def echo_server() -> tuple[asyncio.Runner, EchoServer]:
+    async def create() -> EchoServer:
+        return EchoServer()
+
+    runner = asyncio.Runner()
+    return runner, runner.run(create())
 
 
 def run(data: bytes) -> None:
@@ -21,30 +23,12 @@ def run(data: bytes) -> None:
         assert parse_requests(data, size) == whole, size
 
 
-def parse_requests(data: bytes, size: int) -> list[ParsedRequest | str | None]:
-    """Parse ``data`` in chunks of ``size`` bytes and return the requests.
+def parse_requests(data: bytes, size: int) -> tuple[list[ParsedRequest], bool]:
+    """Send ``data`` in chunks of ``size`` bytes.
 
-    The list ends with ``REJECTED`` for a malformed or oversized request, or with None for an
-    incomplete one.
+    Returns:
+        The accepted requests, and whether a malformed, oversized or incomplete one followed.
     """
-    found: list[ParsedRequest | str | None] = []
-    chunks = [data[offset : offset + size] for offset in range(0, len(data), max(1, size))]
-    buffered = b""
-    while True:
-        request = RequestParser(MAX_LINE_BYTES, _LOOP)
-        while not request.complete:
-            buffered = buffered.lstrip(b"\r\n") if request.size == 0 else buffered
-            before = len(buffered)
-            try:
-                buffered = request.feed(buffered) if buffered else b""
-            except ProblemError:
-                return [*found, REJECTED]
-            if len(buffered) == before:
-                if not chunks:
-                    return [*found, None] if buffered or request.size else found
-                buffered += chunks.pop(0)
-        assert request.head is not None
-        head, body = request.head, request.body.read_nowait()
-        found.append((head.method, head.path, list(head.headers.items()), body))
-        if head.should_close:
-            return found
+    runner, server = echo_server()
+    offsets = range(0, len(data), max(1, size))
+    return runner.run(server.parse(data[offset : offset + size] for offset in offsets))

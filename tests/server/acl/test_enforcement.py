@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable, Iterable, Iterator
+from fnmatch import fnmatchcase
 from itertools import count, product
 from typing import Any, Final
 
@@ -16,7 +18,7 @@ from raftcache.server.acl import RequiredPermissions
 from raftcache.server.acl.user import DEFAULT_USER, Selector
 from raftcache.server.http import batch
 from raftcache.server.http.connection import HttpConnection as HttpConnection
-from raftcache.server.http.endpoint import ENDPOINTS, find_endpoint
+from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.http.operations import Operation
 from raftcache.server.memcached.connection import COMMANDS
 from raftcache.server.memcached.parser import VERBS
@@ -55,7 +57,12 @@ def test_every_command_and_endpoint_has_a_sample_call() -> None:
     for call in calls.HTTP:
         method, target, *_ = call.lstrip("!").split()
         path, _, query = target.partition("?")
-        name = find_endpoint(method, path)[0].operation_id
+        name = next(
+            each.operation_id
+            for each in ENDPOINTS
+            if each.method == method.replace("HEAD", "GET")
+            and fnmatchcase(path, re.sub(r"{\w+}", "*", each.path))
+        )
         covered |= {(name, each.partition("=")[0]) for each in ("timeout", *query.split("&"))}
     for each in ENDPOINTS:
         assert {

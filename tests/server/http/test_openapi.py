@@ -15,12 +15,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from raftcache.config.limits import Limits
 from raftcache.server.http.admin import health
 from raftcache.server.http.openapi import build_document
 from raftcache.server.http.problems import ProblemType
-from raftcache.server.http.replies import HttpResponse
 from tests.support.http.fake_service import FakeService
 from tests.support.http.openapi import fuzz
 from tests.support.http.server import RecordedMetrics, http_server, listening
@@ -44,18 +44,18 @@ async def test_server_conforms_to_openapi_document(
 @pytest.mark.parametrize(
     "reply",
     [
-        HttpResponse(418),
-        HttpResponse(500),
-        HttpResponse(200, {"Content-Type": "image/png"}, b"png"),
-        HttpResponse(400, {"Content-Type": "application/problem+json"}, b'{"oops": true}'),
+        web.Response(status=418),
+        web.Response(status=500),
+        web.Response(content_type="image/png", body=b"png"),
+        web.Response(status=400, content_type="application/problem+json", body=b'{"oops": true}'),
     ],
     ids=["undocumented status", "5xx", "undocumented media type", "wrong body"],
 )
 async def test_fuzzer_detects_nonconforming_server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: HttpResponse
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: web.Response
 ) -> None:
-    async def nonconforming(*_: object) -> HttpResponse:
-        return HttpResponse(reply.status, reply.headers, reply.body)
+    async def nonconforming(*_: object) -> web.Response:
+        return web.Response(status=reply.status, headers=reply.headers, body=reply.body)
 
     monkeypatch.setattr(health, "handler", nonconforming)
     async with listening(http_server(FakeService(), Limits())) as port:

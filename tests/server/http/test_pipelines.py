@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Set
-from raftcache.server.http.parser import RequestParser
-from raftcache.server.http.problems import ProblemError
+from tests.support.http.echo import EchoServer
 from tests.support.http.server import RunningServer
 from tests.support.http.wire import request
 
@@ -182,20 +181,16 @@ async def test_parser_agrees_with_aiohttp_on_accepted_requests(
     """
     data = method + b" " + target + b" " + version + b"\r\n" + b"".join(lines) + b"\r\n" + body
     loop = asyncio.get_running_loop()
-    ours, rest, previous_size = RequestParser(8190, loop), data, len(data) + 1
-    try:
-        while len(rest) < previous_size and not ours.complete:
-            rest, previous_size = ours.feed(rest), len(rest)
-    except ProblemError:
+    accepted, _ = await EchoServer().parse([data])
+    if not accepted:
         return
-    if ours.head is None or not ours.complete:
-        return
+    ours = accepted[0]
     parser = HttpRequestParser(BaseProtocol(loop), loop, 65_536, auto_decompress=False)
-    ((message, payload),), _, tail = parser.feed_data(data[: len(data) - len(rest)])
+    ((message, payload),), _, tail = parser.feed_data(data[: ours.size])
     assert not tail
     assert payload.is_eof()
-    assert payload.read_nowait() == ours.body.read_nowait()
-    assert repr(message) == repr(ours.head)
+    theirs = message.method, message.path, list(message.headers.items()), payload.read_nowait()
+    assert theirs == ours[:4]
 
 
 async def test_trailer_does_not_become_header_of_next_request(http: RunningServer) -> None:

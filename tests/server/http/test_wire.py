@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gzip
 
 import pytest
@@ -10,7 +9,8 @@ import pytest
 from raftcache.cache.ops import Set, Status
 from raftcache.config.limits import Limits
 from raftcache.runtime import tick
-from raftcache.server.http.parser import RequestParser
+from raftcache.server.http.protocol import SingleRequestHandler
+from tests.support.http.echo import EchoServer
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, RunningServer, http_server, listening
 from tests.support.http.wire import request
@@ -378,19 +378,23 @@ async def test_connect_body_is_not_parsed_as_request(http: RunningServer) -> Non
     wire.close()
 
 
-def test_chunk_of_empty_lines_parses_as_fast_as_other_data() -> None:
-    """Cost is measured in parser calls, each of which copies the remaining input."""
+async def test_chunk_of_empty_lines_parses_as_fast_as_other_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Cost is measured in ``feed`` calls, each of which copies the remaining input."""
+    calls, feed = [], SingleRequestHandler.feed
+
+    def counted(handler: SingleRequestHandler, data: bytes) -> bytes:
+        calls.append(len(data))
+        return feed(handler, data)
 
     async def count_calls(data: bytes) -> int:
-        parser = RequestParser(1000, asyncio.get_running_loop())
-        rest = CHUNKED + b"%x\r\n" % len(data) + data + b"\r\n0\r\n\r\n"
-        count = 0
-        while not parser.complete:
-            rest, count = parser.feed(rest), count + 1
-        assert parser.body.read_nowait() == data
-        return count
+        calls.clear()
+        chunk = b"%x\r\n%b\r\n0\r\n\r\n" % (len(data), data)
+        (parsed,), _ = await EchoServer().parse([CHUNKED + chunk])
+        assert parsed.body == data
+        return len(calls)
 
+    monkeypatch.setattr(SingleRequestHandler, "feed", counted)
     size = 200_000
-    assert (
-        asyncio.run(count_calls(b"\r\n" * (size // 2))) <= asyncio.run(count_calls(b"x" * size)) + 1
-    )
+    assert await count_calls(b"\r\n" * (size // 2)) <= await count_calls(b"x" * size) + 1

@@ -13,8 +13,8 @@ import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, PEER_PORT, RESP_PORT
 from raftcache.runtime.tick import TICK_BUDGET_S
+from raftcache.server.http import endpoint as http
 from raftcache.server.http import keys as http_keys
-from raftcache.server.http import server as http
 from raftcache.server.memcached import connection as memcached
 from raftcache.server.resp import connection as resp
 from tests.support.cluster.stage import Stage
@@ -29,7 +29,7 @@ CLOCK_STEP_S: Final = TICK_BUDGET_S / 8
 
 Case = tuple[bytes, bytes, Any, str]
 PORTS: Final[dict[int, Case]] = {
-    HTTP_PORT: (b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n", b"ok\n", http, "find_endpoint"),
+    HTTP_PORT: (b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n", b"ok\n", http, "parse_query"),
     RESP_PORT: (command("ECHO", "hello"), b"hello", resp, "plan_of"),
     MEMCACHED_PORT: (b"mn\r\n", b"MN", memcached, "Call"),
 }

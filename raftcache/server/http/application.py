@@ -1,0 +1,29 @@
+"""The aiohttp application, with a route for each endpoint declaration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from raftcache.server.http import admin, backups, batch, commands, keys, keyspace  # noqa: F401
+from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
+from raftcache.server.http.middlewares import MIDDLEWARES, ROUTES
+from raftcache.server.http.protocol import on_response_prepare
+
+
+def create_application(endpoints: Iterable[Endpoint] = ENDPOINTS) -> web.Application:
+    """Build the application that serves ``endpoints``.
+
+    The application has no state of its own, so the nodes of one process can share it. Handlers find
+    their node with ``request.server_of``.
+    """
+    application = web.Application(middlewares=MIDDLEWARES)
+    application.on_response_prepare.append(on_response_prepare)
+    routes = application[ROUTES] = {}
+    for each in endpoints:
+        # A parameter may be empty or contain slashes.
+        resource = application.router.add_resource(each.path.replace("}", ":.*}"))
+        for method in ("GET", "HEAD") if each.method == "GET" else (each.method,):
+            routes[resource.add_route(method, each.handle)] = each
+    return application

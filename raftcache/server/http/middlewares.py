@@ -1,0 +1,190 @@
+"""The aiohttp middlewares, which every request passes in the order of ``MIDDLEWARES``."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from raftcache.server.http.connection import disconnect_problem
+from raftcache.server.http.endpoint import ENDPOINT, Endpoint
+from raftcache.server.http.login import authenticate, wait_for_user_table
+from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
+from raftcache.server.http.protocol import handler_of
+from raftcache.server.http.query import TimeoutQuery, parse_query, split_target
+from raftcache.server.http.request import authorize, connection_of, deadline_of, server_of, user_of
+from raftcache.server.net.connection import DisconnectReason
+
+ROUTES: Final = web.AppKey("routes", dict[web.AbstractRoute, Endpoint])
+"""The endpoint of each route of the application."""
+CLIENT_CLOSED_REQUEST: Final = 499
+"""Status code in metrics and traces for a request whose connection was lost before the response
+began. nginx uses the same code.
+"""
+
+_ADMITTED: Final = web.RequestKey("admitted", Endpoint)
+"""The endpoint of a request that has passed access control."""
+_METHOD_ORDER: Final = ("GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS")
+
+_log: Any = structlog.get_logger("raftcache.server.http")
+
+
+@web.middleware
+async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Record the request in the metrics, and as a trace span if it has a ``traceparent``."""
+    started = server_of(request).service.now()
+    try:
+        response = await handler(request)
+    except asyncio.CancelledError:
+        _record(request, CLIENT_CLOSED_REQUEST, started)
+        raise
+    _record(request, response.status, started)
+    return response
+
+
+def _record(request: web.Request, status: int, started: float) -> None:
+    server, protocol, endpoint = server_of(request), handler_of(request), request.get(_ADMITTED)
+    status = protocol.status or status  # a stream keeps the status with which it began
+    seconds = max(0.0, server.service.now() - started - protocol.waited_s)
+    server.counters.observe("other" if endpoint is None else endpoint.name, status, seconds)
+    traces = server.context.traces
+    if traces and endpoint and endpoint.requires_auth and "traceparent" in request.headers:
+        parent = request.headers["traceparent"]
+        traces.request(parent, request.method, endpoint.path, status, seconds)
+
+
+@web.middleware
+async def render_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turn exceptions into problem documents.
+
+    If a streamed response has already begun, the connection is closed instead, so that the client
+    can detect that the response is incomplete.
+    """
+    try:
+        return await handler(request)
+    except ProblemError as problem:
+        if problem.kind is ProblemType.UNAVAILABLE and (
+            reason := server_of(request).service.no_cluster_reason()
+        ):
+            problem.detail = f"The operation was not applied: {reason}."
+        response = problem.response()
+    except web.HTTPRedirection as redirect:
+        response = web.Response(status=redirect.status, headers=redirect.headers)
+    except web.HTTPClientError as error:
+        response = _problem_for(error).response()
+    except Exception as error:
+        transport, endpoint = request.transport, request.get(ENDPOINT)
+        if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
+            return web.Response(status=CLIENT_CLOSED_REQUEST)
+        _log.exception("request failed", operation="other" if endpoint is None else endpoint.name)
+        text = "Internal error. See this node's log for details."
+        response = ProblemError(ProblemType.INTERNAL, text).response()
+    if handler_of(request).status and request.transport is not None:
+        request.transport.close()
+    return response
+
+
+def _problem_for(error: web.HTTPClientError) -> ProblemError:
+    """Return the problem for an error from aiohttp's router or WebSocket handshake."""
+    if isinstance(error, web.HTTPMethodNotAllowed):
+        names = ", ".join(sorted(error.allowed_methods, key=_METHOD_ORDER.index))
+        text = f"Allowed methods for this path: {names}."
+        return ProblemError(ProblemType.METHOD_NOT_ALLOWED, text, headers={"Allow": names})
+    if isinstance(error, web.HTTPNotFound):
+        text = "Unknown path. See /openapi.json for all endpoints; keys are under /v1/keys/."
+        return ProblemError(ProblemType.NOT_FOUND, text)
+    reason = (error.text or error.reason).partition("\n")[0][:200]
+    return bad_request(f"The request is invalid: {reason.strip(' .:')}.")
+
+
+@web.middleware
+async def identify_endpoint(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Store the declaration of the matched route in ``request[ENDPOINT]``."""
+    split_target(request.raw_path)  # rejects a fragment, which the router ignores
+    match = request.match_info
+    if (error := match.http_exception) is not None:
+        assert isinstance(error, web.HTTPClientError)
+        raise _problem_for(error)
+    request[ENDPOINT] = request.app[ROUTES][match.route]
+    return await handler(request)
+
+
+@web.middleware
+async def check_origin(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Reject requests that a page of another site may have sent."""
+    if request[ENDPOINT].requires_auth:
+        connection = connection_of(request)
+        hosts = connection.server.hosts
+        hosts.check(request.method, request.raw_path, request.headers, connection.tls)
+    return await handler(request)
+
+
+@web.middleware
+async def control_access(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Reject unauthenticated and unauthorized requests, and requests beyond ``max_clients``."""
+    endpoint, connection = request[ENDPOINT], connection_of(request)
+    if endpoint.requires_auth:
+        if not connection.access.current:
+            await wait_for_user_table(request, endpoint.needs_current_users, _deadline(request))
+        await authenticate(request)
+        authorize(request)
+    if endpoint.accesses_data and not connection.claim_regular_slot():
+        raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
+    request[_ADMITTED] = endpoint
+    return await handler(request)
+
+
+def _deadline(request: web.Request) -> float:
+    """Return the request's deadline on the monotonic clock.
+
+    If the query string is malformed, the default timeout is used. The error is reported later, when
+    the query is parsed for the handler.
+    """
+    with suppress(ProblemError):
+        query = parse_query(split_target(request.raw_path)[1], request[ENDPOINT].query)
+        if isinstance(query, TimeoutQuery):
+            return deadline_of(request, query)
+    return deadline_of(request, TimeoutQuery())
+
+
+@web.middleware
+async def audit(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Record an administrative request in the audit log if it was, or may have been, applied.
+
+    Such a request runs to completion even if its connection is lost. Otherwise a client could avoid
+    the record by disconnecting.
+    """
+    if not request[ENDPOINT].audited:
+        return await handler(request)
+    handler_of(request).cancellable = False
+    try:
+        response = await handler(request)
+    except ProblemError as problem:
+        _audit(request, problem.kind.status)
+        raise
+    _audit(request, response.status)
+    return response
+
+
+def _audit(request: web.Request, status: int) -> None:
+    if status < 400 or status == ProblemType.OUTCOME_UNKNOWN.status:
+        action = request[ENDPOINT].acl_command or ""
+        target = "?".join(split_target(request.raw_path))  # omits credentials in the URL
+        fields = {"request": f"{request.method} {target.removesuffix('?')}", "status": str(status)}
+        connection = connection_of(request)
+        connection.server.context.audit.change(connection, user_of(request).name, action, **fields)
+
+
+MIDDLEWARES: Final = (
+    observe,
+    render_problems,
+    identify_endpoint,
+    check_origin,
+    control_access,
+    audit,
+)
+"""All middlewares, outermost first."""
