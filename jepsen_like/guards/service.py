@@ -11,10 +11,10 @@ from typing import Any, Final
 from jepsen_like.guards.catalog import Guard
 from raftcache.cache import Machine
 from raftcache.cache.engine.transaction import Transaction
-from raftcache.cache.keyspace.refresh_leases import RefreshLease, RefreshLeases
+from raftcache.cache.keyspace.refresh_leases import RefreshLeases
 from raftcache.cache.keyspace.scan import KeyIndex
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import AnyTable, Entry
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.replica.replica import Replica
@@ -91,12 +91,6 @@ def _ignore_disconnect(self: Connection) -> bool:
 
 def _validate_versions_only(self: Transaction, watched: Sequence[tuple[bytes, int]]) -> bool:
     return all(self.version(key) == max(0, mark) for key, mark in watched)
-
-
-def _match_by_version_only(
-    self: RefreshLeases, lease: RefreshLease, table: AnyTable, key: bytes, version: int
-) -> bool:
-    return lease.replaces == version
 
 
 def _noop(*_args: Any) -> None:
@@ -252,6 +246,6 @@ GUARDS: Final = (
         (),
         "a lease to recompute a missing key stays in force after the value is stored and removed"
         " again, so other clients wait until a timeout",
-        ((RefreshLeases, "covers", _match_by_version_only),),
+        ((RefreshLeases, "revoke", _noop),),
     ),
 )

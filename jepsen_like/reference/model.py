@@ -50,6 +50,7 @@ from raftcache.cache.ops import (
     BitField,
     BitFieldAction,
     Call,
+    Check,
     Clear,
     Condition,
     ConfigOverride,
@@ -107,7 +108,7 @@ _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
 _EDITS: Final = (Incr, Append, SetRange, IncrFloat, BitField)
 _GROWING_TYPES: Final = (Set, Import, SetMany, *_EDITS)
-_IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect}
+_IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
@@ -135,6 +136,8 @@ class ReferenceEntry(NamedTuple):
     """
     size: int = 0
     """Memory usage in bytes, excluding eviction policy overhead."""
+    token: int = 0
+    """The fencing token if it differs from ``version``, otherwise 0."""
 
 
 class ReferenceSession(NamedTuple):
@@ -173,10 +176,7 @@ class RefreshLease(NamedTuple):
     """A lease that entitles one client to recompute the value of a key."""
 
     until_ms: int
-    replaces: int
-    """Version of the value that the lease holder will replace, or 0 if the key is missing."""
-    since: int
-    """The highest key version that the group had assigned when the lease was acquired."""
+    token: int
 
 
 class ReferenceModel:
@@ -267,12 +267,8 @@ class ReferenceModel:
         self._reads: dict[bytes, None] = {}
         self._writes: dict[bytes, None] = {}
         """Keys that the current operation has written, in order. ``_reads`` holds the keys read."""
-        self._missed: set[bytes] = set()
-        """Keys that the current operation tried to delete but that did not exist."""
-        self._touched: list[tuple[bytes, int, int]] = []
-        """TTL-only changes made by the current operation, as ``(key, old version, new
-        version)``.
-        """
+        self._invalidated: set[bytes] = set()
+        """Keys whose value the current operation has modified or deleted, or tried to delete."""
         self._next_deadline = 0
         """Lower bound on the next expiration time, or 0 if no entry expires."""
         self._expiring: dict[bytes, int] = {}
@@ -388,7 +384,9 @@ class ReferenceModel:
             self.version += 1
             if rest.exists:
                 size = entry_bytes(key, rest)
-                self.entries[key] = old._replace(value=rest, version=self.version, size=size)
+                self.entries[key] = old._replace(
+                    value=rest, version=self.version, size=size, token=0
+                )
                 self.shrunk.append((key, self.entries[key]))
             self._account(key, old)
 
@@ -529,31 +527,26 @@ class ReferenceModel:
         return mark == (self.entries[key].version if key in self.entries else 0)
 
     def _end_leases(self) -> None:
-        """Release or update refresh leases after an operation.
-
-        A refresh lease entitles one client to recompute a key's value. A delete releases the key's
-        lease even if the key is missing. If the operation changed only a key's TTL, the lease is
-        carried over to the key's new version.
-        """
-        for key in self._missed:
+        """End the refresh leases on the keys that the current operation has invalidated."""
+        for key in self._invalidated:
             self.refresh_leases.pop(key, None)
-        for key, old, new in self._touched:
-            if key in self.refresh_leases and self.refresh_leases[key].replaces == old:
-                self.refresh_leases[key] = self.refresh_leases[key]._replace(replaces=new)
+
+    def _lease_token(self, key: bytes) -> int | None:
+        """Return the token of the refresh lease on ``key``, or None if none is in force."""
+        lease = self.refresh_leases.get(key)
+        return lease.token if lease is not None and self.time_ms < lease.until_ms else None
 
     def _take_lease(self, op: TakeRefreshLease) -> Result:
         if not 0 < op.ttl_ms <= MAX_TTL_MS:
             return Result(Status.INVALID)
-        entry, lease = self.entries.get(op.key), self.refresh_leases.get(op.key)
+        entry = self.entries.get(op.key)
         version = 0 if entry is None else entry.version
-        taken = lease is not None and lease.replaces == version and self.time_ms < lease.until_ms
-        if lease is not None and not version and self.absent_since(op.key) > lease.since:
-            taken = False
         expired = not version and self.absent_since(op.key) == op.version
-        if taken or not (op.version == version or expired):
+        if self._lease_token(op.key) is not None or not (op.version == version or expired):
             return Result(Status.PRECONDITION_FAILED)
-        self.refresh_leases[op.key] = RefreshLease(self.time_ms + op.ttl_ms, version, self.version)
-        return Result(Status.CREATED)
+        self.version += 1
+        self.refresh_leases[op.key] = RefreshLease(self.time_ms + op.ttl_ms, self.version)
+        return Result(Status.CREATED, number=self.version)
 
     def _use(self, key: bytes) -> None:
         """Mark ``key`` as most recently used."""
@@ -588,7 +581,7 @@ class ReferenceModel:
     def _run(self, op: Any, actual_result: Result | None) -> Result:
         """Apply one operation of a log entry."""
         self._reads, self._writes = {}, {}
-        self._missed, self._touched = set(), []
+        self._invalidated = set()
         match op:
             case Prepare():
                 return self._prepare(op)
@@ -882,13 +875,13 @@ class ReferenceModel:
         the operation and return ``TOO_LARGE``.
         """
         before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
-        writes = self._writes.copy()
+        writes, invalidated = self._writes.copy(), self._invalidated.copy()
         result = self._apply_single(op)
         if budget := self.settings.budget_bytes:
             written = [self.entries[k].size for k in self._writes if k in self.entries]
             if sum(written) > budget:
                 self._roll_back(before, version)
-                self._writes = writes
+                self._writes, self._invalidated = writes, invalidated
                 return Result(Status.TOO_LARGE)
         return result
 
@@ -902,28 +895,63 @@ class ReferenceModel:
     def _remove(self, key: bytes) -> None:
         self.version += 1
         del self.entries[key]
+        self._invalidated.add(key)
         self._writes.pop(key, None)
         self._writes[key] = None
 
     def _store(
-        self, key: bytes, value: Any, deadline: int = 0, flags: int = 0, unix_ms: int = 0
+        self,
+        key: bytes,
+        value: Any,
+        deadline: int = 0,
+        flags: int = 0,
+        unix_ms: int = 0,
+        op: Set | Expire | Incr | None = None,
     ) -> Result:
-        """Store an entry with the next version."""
+        """Store an entry with the next version.
+
+        Args:
+            op: The operation, if it is of a type that can preserve the fencing token.
+        """
+        token = 0
+        fenced = op is not None and op.condition and op.condition.match is Match.FENCING_TOKEN
+        if fenced or type(op) is Expire:
+            token = self.entries[key].token or self.entries[key].version
+        if type(op) is not Expire:
+            self._invalidated.add(key)
         status = Status.OK if key in self.entries else Status.CREATED
         self.version += 1
         size = entry_bytes(key, value)
-        entry = ReferenceEntry(value, self.version, flags, deadline, unix_ms, size)
+        entry = ReferenceEntry(value, self.version, flags, deadline, unix_ms, size, token)
         self.entries[key] = entry
         self.stored.append((key, entry))
         self._writes.pop(key, None)
         self._writes[key] = None
-        return Result(status, self.version, ttl_ms=deadline - self.time_ms if deadline else -1)
+        ttl_ms = deadline - self.time_ms if deadline else -1
+        return Result(status, self.version, ttl_ms=ttl_ms, token=token)
 
-    def _edit(self, key: bytes, value: bytes) -> Result:
-        """Replace a value, preserving its flags and expiration time."""
-        old = self.entries.get(key, ReferenceEntry(b"", 0))
+    def _edit(self, key: bytes, value: bytes, op: Incr | None = None) -> Result:
+        """Replace a value, preserving its flags and expiration time.
+
+        Args:
+            op: The operation if it is an ``Incr``, which can set the TTL of a new key.
+        """
+        deadline = self.time_ms + op.ttl_ms if op is not None and op.ttl_ms else 0
+        old = self.entries.get(key, ReferenceEntry(b"", 0, deadline=deadline))
         self.grown.append(len(value) - len(old.value))
-        return self._store(key, value, old.deadline, old.flags, old.unix_ms)
+        return self._store(key, value, old.deadline, old.flags, old.unix_ms, op)
+
+    def _holds(
+        self, op: Set | Delete | Incr | Expire | Check, deadline: int = 0, unix_ms: int = 0
+    ) -> bool:
+        """Return whether the condition of ``op`` holds.
+
+        ``deadline`` and ``unix_ms`` are the expiration time that ``op`` sets, in the units of
+        ``ReferenceEntry``.
+        """
+        if op.condition is not None and op.condition.match is Match.REFRESH_LEASE:
+            return self._lease_token(op.key) in op.condition.versions
+        return condition_holds(op.condition, self.entries.get(op.key), deadline, unix_ms)
 
     def _apply_single(self, op: Any) -> Result:
         """Apply a single key operation."""
@@ -939,15 +967,22 @@ class ReferenceModel:
                 read = self._apply_single(Get(op.key))
                 string = read.status is Status.OK
                 return replace(read, value=None, flags=len(read.value or b"")) if string else read
+            case Check():
+                if not self._holds(op):
+                    return condition_failed(old)
+                if old is None:
+                    return Result(Status.OK)
+                self._reads[op.key] = None
+                return Result(Status.OK, old.version, token=old.token)
             case Import():
                 return self._import(op, old)
             case Set() | Expire():
                 return self._set(op, old)
             case Delete():
-                if not condition_holds(op.condition, old):
+                if not self._holds(op):
                     return condition_failed(old, op.get)
                 if old is None:
-                    self._missed.add(op.key)
+                    self._invalidated.add(op.key)
                     return Result(Status.NOT_FOUND)
                 self._remove(op.key)
                 return Result(Status.OK, value=old.value if op.get else None)
@@ -1046,32 +1081,31 @@ class ReferenceModel:
         deadline = self.time_ms + op.ttl_ms if op.ttl_ms else 0
         if op.at_ms and not op.ttl_ms:
             deadline = min(op.at_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS)
-        if not condition_holds(op.condition, old, deadline, op.at_ms):
+        if not self._holds(op, deadline, op.at_ms):
             return condition_failed(old, op.get)
+        if op.at_ms and deadline <= self.time_ms:
+            self._invalidated.add(op.key)
         if type(op) is Expire and old is None:
             return Result(Status.NOT_FOUND)
         old_value = None if old is None or not op.get else old.value
         if op.at_ms and deadline <= self.time_ms:
-            if old is None:
-                self._missed.add(op.key)
-            else:
+            if old is not None:
                 self._remove(op.key)
             return Result(Status.OK, value=old_value)
         if type(op) is Set:
             unix_ms = op.at_ms
             if keep_ttl and old is not None:
                 deadline, unix_ms = old.deadline, old.unix_ms
-            stored = self._store(op.key, op.value, deadline, flags, unix_ms)
+            stored = self._store(op.key, op.value, deadline, flags, unix_ms, op)
         else:
             assert old is not None
-            stored = self._store(op.key, old.value, deadline, old.flags, op.at_ms)
-            self._touched.append((op.key, old.version, stored.version))
+            stored = self._store(op.key, old.value, deadline, old.flags, op.at_ms, op)
         return replace(stored, value=old_value)
 
     def _incr(self, op: Incr, old: ReferenceEntry | None) -> Result:
-        if not INT64_MIN <= op.by <= INT64_MAX:
+        if not INT64_MIN <= op.by <= INT64_MAX or not 0 <= op.ttl_ms <= MAX_TTL_MS:
             return Result(Status.INVALID)
-        if not condition_holds(op.condition, old):
+        if not self._holds(op):
             return condition_failed(old)
         text = b"0" if old is None else old.value
         if not _INTEGER.fullmatch(text) or not INT64_MIN <= int(text) <= INT64_MAX:
@@ -1079,7 +1113,7 @@ class ReferenceModel:
         total = int(text) + op.by
         if not INT64_MIN <= total <= INT64_MAX:
             return Result(Status.OVERFLOW)
-        return replace(self._edit(op.key, b"%d" % total), number=total)
+        return replace(self._edit(op.key, b"%d" % total, op), number=total)
 
     def _set_range(self, op: SetRange, old: ReferenceEntry | None) -> Result:
         value = b"" if old is None else old.value
@@ -1248,7 +1282,7 @@ def read_result(
     if isinstance(value, Collection):
         status, flags = Status.WRONG_TYPE, value.number
         value = pack(value) if export else f"{value.encoding()} {value_bytes(value)}".encode()
-    return Result(status, entry.version, value, ttl_ms or -1, flags, expires_ms)
+    return Result(status, entry.version, value, ttl_ms or -1, flags, expires_ms, (), entry.token)
 
 
 def same_request(op: Any, earlier: Any) -> bool:
@@ -1300,4 +1334,5 @@ def condition_holds(
         Match.LATER: difference > 0,
         Match.SOONER: difference < 0,
         Match.VOLATILE_SOONER: entry.deadline > 0 and difference < 0,
+        Match.FENCING_TOKEN: (entry.token or entry.version) in versions,
     }[match]

@@ -9,9 +9,13 @@ Keys and values are bytes, and durations are integer milliseconds.
 
 Each group has a *version counter*, which increases with every change in the group. An entry's
 ``version`` is the value of that counter when the entry last changed. Versions are never reused, so
-they serve as ETags, CAS tokens and fencing tokens without the ABA problem. Each new leader first
-raises the counter to the cluster time (the Unix time that all nodes share, see
-``LogCommand.min_version``), so versions keep increasing even if the group loses its log.
+they serve as ETags and CAS tokens without the ABA problem. Each new leader first raises the counter
+to the cluster time (the Unix time that all nodes share, see ``LogCommand.min_version``), so
+versions keep increasing even if the group loses its log.
+
+An entry's *fencing token* identifies the holder of a lock. It equals the version, except that an
+``Expire`` and a write that is conditional on the token (``Match.FENCING_TOKEN``) preserve it. Every
+later holder of the key therefore has a greater token.
 """
 
 from __future__ import annotations
@@ -125,8 +129,8 @@ after other failures (``Atomic.independent``).
 
 
 class Match(enum.IntEnum):
-    """Preconditions of HTTP (RFC 9110, section 13.1) and of the Redis commands ``SET`` and
-    ``EXPIRE``.
+    """Preconditions of HTTP (RFC 9110, section 13.1), of the Redis commands ``SET`` and ``EXPIRE``,
+    and of locks and refresh leases.
     """
 
     EXISTS = 0
@@ -149,6 +153,14 @@ class Match(enum.IntEnum):
     """``EXPIRE ... LT``: the key has no expiration time, or the new one is earlier."""
     VOLATILE_SOONER = 9
     """``EXPIRE ... XX LT``: the key has an expiration time, and the new one is earlier."""
+    FENCING_TOKEN = 10
+    """The key exists and its fencing token is listed in ``versions``. The write preserves the
+    token.
+    """
+    REFRESH_LEASE = 11
+    """The key has a refresh lease whose token is listed in ``versions`` (see
+    ``TakeRefreshLease``).
+    """
 
 
 class Condition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -206,10 +218,12 @@ class Incr(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     key: bytes
     by: int = 1
     condition: Condition | None = None
+    ttl_ms: int = 0
+    """TTL in milliseconds if the operation creates the key, or 0 for no expiration."""
 
 
 class Expire(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """Set a key's TTL and give the entry a new version.
+    """Set a key's TTL and give the entry a new version. The fencing token is preserved.
 
     A ``ttl_ms`` of 0 removes the expiration. ``at_ms`` sets the expiration as a Unix time instead.
     If ``get`` is set, the result includes the value.
@@ -294,8 +308,9 @@ class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """Acquire the exclusive lease to recompute a key's value.
 
-    The result is ``CREATED`` if the lease is granted. ``version`` is the version of the entry that
-    the client read, or 0 if the key was missing. See ``cache.keyspace.refresh_leases``.
+    ``version`` is the version of the entry that the client read, or 0 if the key was missing. If
+    the lease is granted, the result is ``CREATED``, and its ``number`` is the token for
+    ``Match.REFRESH_LEASE``. See ``cache.keyspace.refresh_leases``.
     """
 
     key: bytes
@@ -495,6 +510,16 @@ class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     key: bytes
 
 
+class Check(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=39):
+    """Test ``condition`` without modifying the key, as a precondition of an ``Atomic``.
+
+    The result is ``OK`` or ``PRECONDITION_FAILED``. Its ``version`` is 0 if the key is missing.
+    """
+
+    key: bytes
+    condition: Condition
+
+
 class Import(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=36):
     """A ``Set`` whose ``value`` is a collection serialized by ``collection.pack``."""
 
@@ -596,6 +621,7 @@ Simple = (
     | Query
     | Export
     | Inspect
+    | Check
     | Import
     | Restore
 )
@@ -820,6 +846,13 @@ class Result(msgspec.Struct, array_like=True, gc=False):
     """
     parts: tuple[Result, ...] = ()
     """Results of the operations of an ``Atomic`` or the subcommands of a ``BitField``, in order."""
+    token: int = 0
+    """The entry's fencing token if it differs from ``version``, otherwise 0."""
+
+    @property
+    def fencing_token(self) -> int:
+        """The fencing token of the entry that the operation read or stored."""
+        return self.token or self.version
 
 
 POSTPONED: Final = Result(Status.LOCKED, number=1)

@@ -256,7 +256,7 @@ class Table:
         scope: int,
         protected_prefixes: tuple[tuple[bytes, ...], ...],
         protected_names: tuple[tuple[bytes, ...], ...],
-        has_refresh_leases: object,  # only its truth value is used
+        refresh_leases: dict[int, Any],  # only its keys are used
         meter: Meter,
         max_work: int,
         max_bytes: int,

@@ -44,6 +44,7 @@ from raftcache.cache.ops import (
     Atomic,
     BitField,
     Call,
+    Check,
     Configure,
     Decide,
     Export,
@@ -635,7 +636,7 @@ def _may_reuse_version(op: Any) -> bool:
     """Return whether the result of ``op`` may carry a key's existing version rather than a newly
     assigned one. Reads are an example.
     """
-    return isinstance(op, (Get, Export, Inspect, ReadUnchanged, BitField, Call)) or (
+    return isinstance(op, (Get, Export, Inspect, Check, ReadUnchanged, BitField, Call)) or (
         type(op) is Move and op.key == op.to
     )
 
@@ -787,8 +788,8 @@ def changed_entry_difference(machine: Machine, model: ReferenceModel) -> str:
         if stored is None or entry is None:
             same = stored is None and entry is None
         else:
-            value, version, deadline, flags, date = stored
-            same = (value, version, flags, deadline, date) == entry[:5]
+            value, version, deadline, flags, date, token = stored
+            same = (value, version, flags, deadline, date, token) == (*entry[:5], entry.token)
         if not same:
             return f"{key!r} is stored as {stored}, expected {entry}"
     return ""
@@ -799,7 +800,7 @@ def eviction_order(machine: Machine) -> Any:
     metadata.
     """
     frozen = machine.cache.table.freeze()
-    keys, _, _, _, marks, _, _ = frozen.read(False, UNLIMITED, UNLIMITED)
+    keys, _, _, _, marks, *_ = frozen.read(False, UNLIMITED, UNLIMITED)
     return keys, marks, frozen.split
 
 

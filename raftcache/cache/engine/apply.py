@@ -22,7 +22,7 @@ from raftcache.cache.ops import (
     MAX_TTL_MS,
     Append,
     BitField,
-    Condition,
+    Check,
     Delete,
     Expire,
     Get,
@@ -76,7 +76,8 @@ Evaluate = Callable[[Cache, Any, Entry | None, int], Evaluated]
 """The signature of a handler for a single-key operation.
 
 The arguments are the cache, the operation, the key's unexpired entry or None, and the version to
-assign to a new entry. A handler reads only the current time and the memory budget from the cache.
+assign to a new entry. A handler reads only the current time, the memory budget and the refresh
+leases from the cache.
 """
 
 
@@ -94,6 +95,15 @@ def _inspect(cache: Cache, op: Inspect, entry: Entry | None, version: int) -> Ev
     return to_inspect_result(read_entry(cache, entry, cache.time_ms)), Effect.READ
 
 
+@operation(Check, reads=True)
+def _check(cache: Cache, op: Check, entry: Entry | None, version: int) -> Evaluated:
+    if not condition_holds(cache, op, entry):
+        return _precondition_failed(entry)
+    if entry is None:
+        return Result(_OK), Effect.NONE
+    return Result(_OK, entry.version, token=entry.token), Effect.READ
+
+
 def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
     """Return the result of a ``Get`` that finds the unexpired ``entry``.
 
@@ -101,15 +111,15 @@ def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
         now_ms: Current time on the group's replicated monotonic clock, by which keys expire. It is
             used to compute the remaining TTL.
     """
-    value, version, deadline, flags, date = entry
+    value, version, deadline, flags, date, token = entry
     status = _OK
     if type(value) is not bytes:
         status, flags = Status.WRONG_TYPE, value.number
         value = b"%b %d" % (value.encoding().encode(), value.size)
     if not deadline:
-        return Result(status, version, value, -1, flags)
+        return Result(status, version, value, -1, flags, 0, (), token)
     expires_ms = date or deadline + cache.epoch_ms
-    return Result(status, version, value, deadline - now_ms, flags, expires_ms)
+    return Result(status, version, value, deadline - now_ms, flags, expires_ms, (), token)
 
 
 def _is_collection(entry: Entry | None) -> bool:
@@ -131,14 +141,14 @@ def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
         return failed(Status.INVALID)
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
-    if op.condition is not None and not condition_holds(op.condition, entry, deadline, date):
+    if not condition_holds(cache, op, entry, deadline, date):
         return _precondition_failed(entry, op.get)
     before = entry.value if op.get and entry is not None else None
     if date and deadline <= cache.time_ms:
         return _expire_now(entry, before)
     if op.keep_ttl and entry is not None:
         deadline, date = entry.deadline, entry.date
-    changed = Entry(op.value, version, deadline, op.flags, date)
+    changed = Entry(op.value, version, deadline, op.flags, date, _retained_token(op, entry))
     return _store_entry(cache, op.key, entry, changed, value=before)
 
 
@@ -146,7 +156,7 @@ def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
 def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Evaluated:
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
-    if op.condition is not None and not condition_holds(op.condition, entry):
+    if not condition_holds(cache, op, entry):
         return _precondition_failed(entry, op.get)
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.MISS
@@ -160,15 +170,16 @@ def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Eval
     deadline, date = _deadline(cache, op.ttl_ms, op.at_ms), op.at_ms
     if deadline is None:
         return failed(Status.INVALID)
-    if op.condition is not None and not condition_holds(op.condition, entry, deadline, date):
+    if not condition_holds(cache, op, entry, deadline, date):
         return _precondition_failed(entry, op.get)
+    deletes = date and deadline <= cache.time_ms
     if entry is None:
-        return failed(Status.NOT_FOUND)
+        return Result(Status.NOT_FOUND), Effect.MISS if deletes else Effect.NONE
     value = entry.value
     returned_value = value if op.get else None
-    if date and deadline <= cache.time_ms:
+    if deletes:
         return _expire_now(entry, returned_value)
-    changed = Entry(value, version, deadline, entry.flags, date)
+    changed = Entry(value, version, deadline, entry.flags, date, entry.token or entry.version)
     return _store_entry(cache, op.key, entry, changed, value=returned_value)
 
 
@@ -176,9 +187,9 @@ def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Eval
 def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluated:
     if _is_collection(entry):
         return failed(Status.WRONG_TYPE)
-    if not INT64_MIN <= op.by <= INT64_MAX:
+    if not INT64_MIN <= op.by <= INT64_MAX or not 0 <= op.ttl_ms <= MAX_TTL_MS:
         return failed(Status.INVALID)
-    if op.condition is not None and not condition_holds(op.condition, entry):
+    if not condition_holds(cache, op, entry):
         return _precondition_failed(entry)
     number = 0 if entry is None else parse_integer(entry.value)
     if number is None:
@@ -186,7 +197,12 @@ def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluate
     number += op.by
     if not INT64_MIN <= number <= INT64_MAX:
         return failed(Status.OVERFLOW)
-    return _replace_value(cache, op.key, entry, b"%d" % number, version, number)
+    if entry is None:
+        changed = Entry(b"%d" % number, version, op.ttl_ms and cache.time_ms + op.ttl_ms)
+    else:
+        token = _retained_token(op, entry)
+        changed = Entry(b"%d" % number, version, entry.deadline, entry.flags, entry.date, token)
+    return _store_entry(cache, op.key, entry, changed, number)
 
 
 def _digit_work(op: IncrFloat, length: Callable[[bytes], int]) -> int:
@@ -201,7 +217,10 @@ def _incr_float(cache: Cache, op: IncrFloat, entry: Entry | None, version: int) 
         text = add_floats(b"0" if entry is None else entry.value, op.by)
     except FloatError as error:
         return failed(Status.OVERFLOW if error.overflow else Status.NOT_AN_INTEGER)
-    return _replace_value(cache, op.key, entry, text, version, value=text)
+    changed = Entry(text, version)
+    if entry is not None:
+        changed = Entry(text, version, entry.deadline, entry.flags, entry.date)
+    return _store_entry(cache, op.key, entry, changed, value=text)
 
 
 @operation(Append, needs_memory=True, edits=True)
@@ -305,26 +324,18 @@ def _store_entry(
     deadline = entry.deadline
     ttl_ms = deadline - cache.time_ms if deadline else -1
     status = Status.CREATED if old is None else Status.OK
-    return Result(status, entry.version, value, ttl_ms, 0, number), entry
+    return Result(status, entry.version, value, ttl_ms, 0, number, (), entry.token), entry
 
 
-def _replace_value(
-    cache: Cache,
-    key: bytes,
-    old: Entry | None,
-    content: bytes,
-    version: int,
-    number: int = 0,
-    value: bytes | None = None,
-) -> Evaluated:
-    """Replace the value of the entry ``old`` with ``content``, preserving its expiration and flags.
+def _retained_token(op: Set | Incr, old: Entry | None) -> int:
+    """Return ``Entry.token`` for the entry with which ``op`` replaces ``old``.
 
-    ``number`` and ``value`` are passed through to the operation's ``Result``.
+    A write that is conditional on the fencing token comes from the lock's holder, and preserves the
+    token. Any other write starts a new holder.
     """
-    entry = Entry(content, version)
-    if old is not None:
-        entry = Entry(content, version, old.deadline, old.flags, old.date)
-    return _store_entry(cache, key, old, entry, number, value)
+    if old is None or op.condition is None or op.condition.match is not Match.FENCING_TOKEN:
+        return 0
+    return old.token or old.version
 
 
 def _overwrite_value(
@@ -359,15 +370,22 @@ def _deadline(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
 
 
 def condition_holds(
-    condition: Condition, entry: Entry | None, deadline: int = 0, date: int = 0
+    cache: Cache,
+    op: Set | Delete | Incr | Expire | Check,
+    entry: Entry | None,
+    deadline: int = 0,
+    date: int = 0,
 ) -> bool:
-    """Return whether ``entry`` satisfies ``condition``.
+    """Return whether the key's ``entry`` satisfies the condition of ``op``, if it has one.
 
     Args:
         deadline: The expiration time that the operation would set, in milliseconds on the group's
             replicated monotonic clock.
         date: The same expiration as a Unix time, or 0 if the client did not specify a Unix time.
     """
+    condition = op.condition
+    if condition is None:
+        return True
     match condition.match:
         case Match.EXISTS:
             return entry is not None
@@ -390,6 +408,10 @@ def condition_holds(
         case Match.VOLATILE_SOONER:
             volatile = entry is not None and entry.deadline > 0
             return volatile and _expiry_delta(entry, deadline, date) < 0
+        case Match.FENCING_TOKEN:
+            return entry is not None and (entry.token or entry.version) in condition.versions
+        case Match.REFRESH_LEASE:
+            return cache.refresh_leases.token(op.key, cache.time_ms) in condition.versions
 
 
 def _expiry_delta(entry: Entry | None, deadline: int, date: int) -> int:

@@ -30,9 +30,10 @@ Frame kinds and their payloads:
      (see ``store.EvictionRule``).
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
-   flags, dates]. Marks are the access counts of LFU and S3-FIFO, and empty for other policies.
-   Deadlines are expiration times on the group clock, and dates are expiration times that were
-   set as Unix times. Flags and dates are sparse lists of (index, nonzero value) pairs.
+   flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
+   policies. Deadlines are expiration times on the group clock, and dates are expiration times that
+   were set as Unix times. Tokens are the fencing tokens that differ from the version. Flags, dates
+   and tokens are sparse lists of (index, nonzero value) pairs.
 3. The ghost queue of S3-FIFO: key hashes, oldest first.
 4. Sessions, least recently used first: a list of [name, seq, fingerprint, result, used_ms].
 5. End, always last: [number of preceding frames, CRC-32 of their concatenated checksums].
@@ -96,7 +97,7 @@ _encoder = msgspec.msgpack.Encoder()
 Row = TypeVar("Row")
 _SessionRow = tuple[bytes, int, bytes, Result, int]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
-_MissingKeyRows = tuple[int, list[tuple[int, int]], list[tuple[bytes, RefreshLease]]]
+_MissingKeyRows = tuple[int, list[tuple[int, int]], list[tuple[int, RefreshLease]]]
 
 
 class SnapshotError(ValueError):
@@ -124,6 +125,7 @@ class _Columns(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     marks: list[int]
     flags: list[tuple[int, int]]
     dates: list[tuple[int, int]]
+    tokens: list[tuple[int, int]]
 
 
 class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

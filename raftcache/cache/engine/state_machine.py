@@ -484,14 +484,15 @@ class Machine:
                 return Result(Status.OUT_OF_MEMORY)
             cache.table.version += 1
             cache.store(key, effect)
-            if type(op) is Expire and before:
-                cache.refresh_leases.carry_over(key, before, effect.version)
+            if type(op) is not Expire:
+                cache.refresh_leases.revoke(key)
         elif effect is Effect.REMOVE:
             cache.table.version += 1
             cache.table.remove(key)
             cache.record_change(key)
+            cache.refresh_leases.revoke(key)
         elif effect is Effect.MISS:
-            cache.refresh_leases.invalidate(key)
+            cache.refresh_leases.revoke(key)
         elif effect is Effect.READ:
             cache.touch((key,))
         if events:
@@ -511,7 +512,7 @@ class Machine:
                 return self.cache.refresh_leases.acquire(self.cache.table, op)
             case RevokeRefreshLeases():
                 self.cache.add_work(LEASE_WORK * len(self.cache.refresh_leases.table))
-                self.cache.refresh_leases.invalidate_prefix(op.prefix)
+                self.cache.refresh_leases.revoke_prefix(op.prefix)
                 return Result(Status.OK)
             case Prepare():
                 return self.participant.prepare(self.cache, self.sessions, op)

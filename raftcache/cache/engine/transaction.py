@@ -64,8 +64,11 @@ class Transaction:
 
         On commit, their refresh leases (a client's right to recompute the value) are revoked.
         """
-        self._ttl_changes: list[tuple[bytes, int, int]] = []
-        """Keys for which only the expiration changed, with their old and new versions."""
+        self._ttl_changes: dict[bytes, int] = {}
+        """For each key, its last version up to which the transaction changed only the expiration.
+
+        A key that still has this version on commit keeps its refresh lease.
+        """
         self._needs_memory = False
         self.events: list[Event] = []
         """Keyspace notifications for the changes, if the cache has notifications enabled."""
@@ -167,10 +170,11 @@ class Transaction:
             self._missed[key] = None
         elif effect is not Effect.NONE:
             changed = None if isinstance(effect, Effect) else effect
+            same_value = key not in self._changed or self._ttl_changes.get(key) == before
             if not self.change({key: changed}):
                 return Result(Status.TOO_LARGE)
-            if type(op) is Expire and before and changed is not None:
-                self._ttl_changes.append((key, before, changed.version))
+            if type(op) is Expire and same_value and changed is not None:
+                self._ttl_changes[key] = changed.version
         self.events += events
         return result
 
@@ -301,9 +305,10 @@ class Transaction:
             return False
         cache.table.version = self._version
         for key in self._missed:
-            cache.refresh_leases.invalidate(key)
-        for ttl_change in self._ttl_changes:
-            cache.refresh_leases.carry_over(*ttl_change)
+            cache.refresh_leases.revoke(key)
+        for key, new in self._changed.items() if cache.refresh_leases.table else ():
+            if new is None or new.version != self._ttl_changes.get(key):
+                cache.refresh_leases.revoke(key)
         cache.touch(key for key in self._read if key not in self._changed)
         return True
 

@@ -467,12 +467,15 @@ class Cache:
     def expire_some(self) -> None:
         """Do the bounded maintenance that precedes each log entry.
 
-        This removes expired entries, and evicts entries if the memory budget was reduced.
+        This removes expired entries and refresh leases, and evicts entries if the memory budget was
+        reduced.
         """
         self.reclaim(PURGES_PER_BATCH)
         self.table.expire(PURGES_PER_BATCH)
         if self.expiring.items:
             self._expire_members()
+        if self.refresh_leases.table:
+            self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         self.classify(PURGES_PER_BATCH)
         if self.index is not None and self.index.is_stale:
             self.drop_index()

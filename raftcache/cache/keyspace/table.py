@@ -56,10 +56,12 @@ Columns = tuple[
     list[int],
     list[tuple[int, int]],
     list[tuple[int, int]],
+    list[tuple[int, int]],
 ]
 """Entries in snapshot layout, as parallel lists: keys, values, versions, expiration times
-(``Entry.deadline``), access counts, flags and Unix expiration times. The access counts are empty if
-the eviction policy has none. Flags and Unix times are sparse lists of (index, nonzero value) pairs.
+(``Entry.deadline``), access counts, flags, Unix expiration times and fencing tokens. The access
+counts are empty if the eviction policy has none. The last three columns are sparse lists of (index,
+nonzero value) pairs.
 """
 
 
@@ -78,6 +80,8 @@ class Entry(NamedTuple):
     """The expiration as a Unix time in milliseconds if the client set it that way, otherwise 0. It
     is stored so that it can be reported and compared exactly.
     """
+    token: int = 0
+    """The fencing token if it differs from ``version``, otherwise 0 (see ``cache.ops``)."""
 
 
 Chunks = tuple[tuple[int, bytes], ...]
@@ -89,8 +93,8 @@ of the value, the gap is filled with zeros.
 class Edit(NamedTuple):
     """A partial overwrite of a value.
 
-    ``size`` is the resulting length and ``version`` is the new version. Other metadata is
-    unchanged.
+    ``size`` is the resulting length and ``version`` is the new version and fencing token. Other
+    metadata is unchanged.
     """
 
     chunks: Chunks
@@ -121,7 +125,7 @@ def overwrite(entries: dict[bytes, Entry], key: bytes, chunks: Chunks, version: 
     something else, such as a reply or a snapshot, references it. The entry gets the new
     ``version``.
     """
-    value, _, deadline, flags, date = entries[key]
+    value, _, deadline, flags, date, _ = entries[key]
     entries[key] = _NOTHING
     size, stream = len(value), BytesIO(value)
     del value  # ``BytesIO`` copies a buffer that has other references
@@ -180,8 +184,8 @@ class Frozen:
 
         Reading stops after ``entries`` entries, or once their keys and values total ``size`` bytes.
         """
-        columns: Columns = ([], [], [], [], [], [], [])
-        keys, values, versions, deadlines, marks, flags, dates = columns
+        columns: Columns = ([], [], [], [], [], [], [], [])
+        keys, values, versions, deadlines, marks, flags, dates, tokens = columns
         for index, (key, entry, mark) in enumerate(islice(self._rows[pinned], entries)):
             keys.append(key)
             values.append(entry.value)
@@ -193,6 +197,8 @@ class Frozen:
                 flags.append((index, entry.flags))
             if entry.date:
                 dates.append((index, entry.date))
+            if entry.token:
+                tokens.append((index, entry.token))
             size -= len(key) + length_of(entry.value)
             if size <= 0:
                 break
@@ -757,10 +763,11 @@ def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
         ValueError: The columns differ in length.
     """
     keys, values, versions, deadlines, marks, *others = columns
-    flags, dates = map(dict, others)
+    flags, dates, tokens = map(dict, others)
     lists = keys, values, versions, deadlines, marks or repeat(0, len(keys))
     for index, (key, value, version, deadline, mark) in enumerate(zip(*lists, strict=True)):
-        yield key, Entry(value, version, deadline, flags.get(index, 0), dates.get(index, 0)), mark
+        sparse = flags.get(index, 0), dates.get(index, 0), tokens.get(index, 0)
+        yield key, Entry(value, version, deadline, *sparse), mark
 
 
 def rows(table: AnyTable) -> Iterator[tuple[bytes, Entry]]:

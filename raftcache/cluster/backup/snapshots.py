@@ -99,7 +99,7 @@ def _iter_keys(
         if entry is None or 0 < entry.deadline <= time_ms:
             yield None
         else:
-            value, _, deadline, flags, date = entry
+            value, _, deadline, flags, date, _ = entry
             yield key, value, deadline and (date or deadline + epoch_ms), flags
 
 

@@ -23,8 +23,8 @@ typedef struct {
     int scope;
     /* Key prefixes and exact names that are protected from eviction (``ProtectedKeys``). */
     PyObject *prefixes, *names;
-    /* Whether refresh leases exist (``refresh_leases.py``). If so, Python must handle deletions and TTL changes. */
-    int refresh_leases;
+    /* ``RefreshLeases.table``: a dict whose keys are the hashes of the keys that have a refresh lease. */
+    PyObject *refresh_leases;
     /* ``Cache.meter``, the work limit per log entry, and ``Cache.max_work_bytes``. */
     Meter *meter;
     unsigned long long max_work, max_bytes;
@@ -114,7 +114,11 @@ static int store_entry(Table *table, const ApplyContext *ctx, Span key, Content 
     content->version = ++table->version;
     int64_t ttl_ms = content->deadline ? content->deadline - table->time_ms : -1;
     int stored = store_content(table, key, content, is_pinned(table, ctx, key, content->deadline), 0);
-    return stored >= 0 && add_result(ctx, stored == STORED_NEW ? CREATED : OK, content->version, ttl_ms, number);
+    if (stored < 0 || !add_result(ctx, stored == STORED_NEW ? CREATED : OK, content->version, ttl_ms, number))
+        return 0;
+    if (content->token && ctx->results != NULL)
+        ctx->results->all.items[ctx->results->all.count - 1].token = content->token;
+    return 1;
 }
 
 static void record_change(const Table *table, const ApplyContext *ctx, Span key)
@@ -128,7 +132,7 @@ static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64
     OpResult *res = append_result(array, OK);
     if (res == NULL)
         return 0;
-    res->version = entry->version, res->flags = entry->flags;
+    res->version = entry->version, res->token = token_of(entry), res->flags = entry->flags;
     if (entry->deadline != 0) {
         res->ttl_ms = entry->deadline - now_ms;
         res->number = entry->has_date ? date_of(entry) : entry->deadline + epoch_ms;
@@ -162,6 +166,7 @@ static int apply_expire(Table *table, const ApplyContext *ctx, Span key, Entry *
 {
     uint8_t copy[INLINE_BYTES];
     Content content = {.value = {copy, entry->value_bytes}, .flags = entry->flags, .deadline = deadline};
+    content.token = token_of(entry) ? token_of(entry) : entry->version;
     if (entry->is_object) {
         content.object = Py_NewRef(object_of(entry)), content.is_collection = entry->is_collection;
         content.value.data = entry->is_collection ? NULL : (const uint8_t *)PyBytes_AS_STRING(content.object);
@@ -172,17 +177,19 @@ static int apply_expire(Table *table, const ApplyContext *ctx, Span key, Entry *
     return ok;
 }
 
-static int apply_incr(Table *table, const ApplyContext *ctx, Span key, Entry *entry, int64_t delta)
+static int apply_incr(Table *table, const ApplyContext *ctx, Span key, Entry *entry, const Record *record)
 {
     char text[24];
     int64_t number = 0;
     if (entry != NULL && !parse_int64(bytes_of(entry), &number))
         return add_status(ctx, NOT_AN_INTEGER);
-    if (__builtin_add_overflow(number, delta, &number))
+    if (__builtin_add_overflow(number, record->number, &number))
         return add_status(ctx, OVERFLOWS);
     Content content = {.value = {(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)}};
     if (entry != NULL)
         content.deadline = entry->deadline, content.date = date_of(entry), content.flags = entry->flags;
+    else if (record->initial_ttl_ms)
+        content.deadline = table->time_ms + record->initial_ttl_ms;
     return store_entry(table, ctx, key, &content, 1, number);
 }
 
@@ -223,7 +230,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
         return ok;
     }
     case INCR:
-        return apply_incr(table, ctx, key, entry, record->number);
+        return apply_incr(table, ctx, key, entry, record);
     case EXPIRE:
         return entry == NULL ? add_status(ctx, NOT_FOUND) : apply_expire(table, ctx, key, entry, deadline);
     default:
@@ -380,6 +387,26 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
         && !(standalone && record->code == EXPIRE && record->number && has_no_member_ttls(object_of(entry)));
 }
 
+/* Return whether a command may end a refresh lease, which only Python does (see ``refresh_leases.py``). */
+static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+{
+    if (record->code == ATOMIC || record->code == SET_MANY) {
+        for (uint32_t i = 0; i < record->part_count; i++)
+            if (may_end_refresh_lease(ctx, batch, &batch->parts[record->parts_start + i]))
+                return 1;
+        return 0;
+    }
+    if (reads_keys(record->code) || record->code == EXPIRE)
+        return 0;
+    Span key = span_in(batch, record->key_offset, record->key_bytes);
+    PyObject *hash = PyLong_FromUnsignedLongLong(murmur_hash(key.data, key.length));
+    int found = hash == NULL ? -1 : PyDict_Contains(ctx->refresh_leases, hash);
+    Py_XDECREF(hash);
+    if (found < 0)
+        PyErr_Clear();
+    return found != 0;
+}
+
 /* Apply an ``Atomic`` or ``SetMany`` operation. This function is defined in
  * ``engine/transaction.h``. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx);
@@ -391,9 +418,9 @@ static PyObject *table_run(Table *table, PyObject *args)
     PyObject *commands, *results, *changes;
     Py_ssize_t index, stop;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!pO!KK", &CommandBatchType, &commands, &index, &stop, &results,
+    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK", &CommandBatchType, &commands, &index, &stop, &results,
                           &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type, &ctx.names,
-                          &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes))
+                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes))
         return NULL;
     if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
         return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");
@@ -414,7 +441,7 @@ static PyObject *table_run(Table *table, PyObject *args)
         const Record *record = &batch->records[index];
         if (record->code == OTHER || record->code == READ_UNCHANGED || record->bytes == 0
             || (record->code > EXPIRE && work_of(ctx.meter) >= ctx.max_work)
-            || (ctx.refresh_leases && (record->code == DELETE || record->code == EXPIRE))
+            || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
             || (table->collections && needs_collection_value(table, batch, record, 1)))
             break;
         int outcome = record->code <= EXPIRE ? apply_command(table, batch, record, &ctx)

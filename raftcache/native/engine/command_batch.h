@@ -60,6 +60,8 @@ typedef struct {
     uint8_t call, resp2;
     /* TTL in milliseconds, or the increment. */
     int64_t number;
+    /* For an ``Incr``: the TTL in milliseconds if it creates the key, or 0. */
+    int64_t initial_ttl_ms;
     /* Version for ``IF_VERSION`` or ``ReadUnchanged``. */
     uint64_t version;
     /* Python object for the operation, created lazily, or NULL. */
@@ -372,12 +374,12 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
 
 /* -- reading records */
 
-static int unpack_ttl(Input *input, Record *record)
+static int unpack_ttl(Input *input, int64_t *out)
 {
     uint64_t ttl_ms;
     if (!unpack_uint(input, &ttl_ms) || ttl_ms > (uint64_t)MAX_TTL_MS)
         return 0;
-    record->number = (int64_t)ttl_ms;
+    *out = (int64_t)ttl_ms;
     return 1;
 }
 
@@ -408,7 +410,7 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
             return 0;
         record->value_offset = (uint32_t)(value.data - begin);
         record->value_bytes = (uint32_t)value.length;
-        if (!NEXT(unpack_ttl(input, record)))
+        if (!NEXT(unpack_ttl(input, &record->number)))
             return 0;
         if (left > 0) {
             left--;
@@ -422,9 +424,10 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
         return NEXT(consume_byte(input, NIL)) && NEXT(consume_byte(input, FALSE_)) && left == 0;
     case INCR:
         record->number = 1;
-        return NEXT(unpack_int(input, &record->number)) && NEXT(unpack_condition(input, record)) && left == 0;
+        return NEXT(unpack_int(input, &record->number)) && NEXT(unpack_condition(input, record))
+            && NEXT(unpack_ttl(input, &record->initial_ttl_ms)) && left == 0;
     case EXPIRE:
-        return left > 0 && NEXT(unpack_ttl(input, record)) && NEXT(consume_byte(input, NIL))
+        return left > 0 && NEXT(unpack_ttl(input, &record->number)) && NEXT(consume_byte(input, NIL))
             && NEXT(consume_byte(input, FALSE_)) && NEXT(consume_byte(input, 0)) && left == 0;
     default:
         return left == 0;

@@ -27,7 +27,8 @@ typedef struct {
     PyObject *py_result;
     /* A large value, shared with the cache, or NULL. */
     PyObject *object;
-    uint64_t version;
+    /* ``token`` is the fencing token if it differs from ``version``, otherwise 0. */
+    uint64_t version, token;
     int64_t ttl_ms, number;
     /* ``value_offset`` and ``value_bytes`` locate a small value in ``Results.values``. */
     uint32_t value_offset, value_bytes, flags;
@@ -150,9 +151,10 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
         : res->object != NULL         ? Py_NewRef(res->object)
                                       : as_bytes(result_value(results, res));
     return res->py_result = PyObject_CallFunction(
-               result_type, res->has_parts ? "OKNLILN" : "OKNLIL", PyTuple_GET_ITEM(statuses, res->status),
-               (unsigned long long)res->version, value, (long long)res->ttl_ms, res->flags, (long long)res->number,
-               res->has_parts ? parts_as_tuple(results, res) : NULL);
+               result_type, res->has_parts || res->token ? "OKNLILNK" : "OKNLIL",
+               PyTuple_GET_ITEM(statuses, res->status), (unsigned long long)res->version, value, (long long)res->ttl_ms,
+               res->flags, (long long)res->number, res->has_parts || res->token ? parts_as_tuple(results, res) : NULL,
+               (unsigned long long)res->token);
 }
 
 /* Return the low 64 bits of the attribute ``name`` of a Python ``Result``. Returns 0 if the
@@ -194,6 +196,7 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
     }
     res->py_result = Py_NewRef(result), res->from_python = 1;
     res->version = integer_attribute(result, "version");
+    res->token = integer_attribute(result, "token");
     res->ttl_ms = (int64_t)integer_attribute(result, "ttl_ms");
     res->flags = (uint32_t)integer_attribute(result, "flags");
     res->number = (int64_t)integer_attribute(result, "number");
@@ -320,16 +323,18 @@ static int pack_parts(Buffer *out, const Results *results, const OpResult *res)
 /* Encode a result as a MessagePack array of its fields, omitting trailing defaults. */
 static int pack_result(Buffer *out, const Results *results, const OpResult *res)
 {
-    uint64_t fields = res->has_parts ? 7
-        : res->number                ? 6
-        : res->flags                 ? 5
-        : res->ttl_ms != -1          ? 4
-        : res->has_value             ? 3
-                                     : 2;
+    uint64_t fields = res->token ? 8
+        : res->has_parts         ? 7
+        : res->number            ? 6
+        : res->flags             ? 5
+        : res->ttl_ms != -1      ? 4
+        : res->has_value         ? 3
+                                 : 2;
     return pack_array(out, fields) && pack_uint(out, res->status) && pack_uint(out, res->version)
         && (fields < 3 || (res->has_value ? pack_bin(out, result_value(results, res)) : put_bytes(out, "\xc0", 1)))
         && (fields < 4 || pack_int(out, res->ttl_ms)) && (fields < 5 || pack_uint(out, res->flags))
-        && (fields < 6 || pack_int(out, res->number)) && (fields < 7 || pack_parts(out, results, res));
+        && (fields < 6 || pack_int(out, res->number)) && (fields < 7 || pack_parts(out, results, res))
+        && (fields < 8 || pack_uint(out, res->token));
 }
 
 static PyObject *results_encode(Results *results, PyObject *unused)
@@ -346,26 +351,29 @@ static PyObject *results_encode(Results *results, PyObject *unused)
 /* Decode a result and append it to ``array``. Returns false if it is invalid or requires Python. */
 static int unpack_result(Results *results, OpResultArray *array, Input *input)
 {
-    uint64_t fields, status, version = 0, flags = 0, parts = 0;
+    uint64_t fields, status, version = 0, flags = 0, parts = 0, token = 0;
     int64_t ttl_ms = -1, number = 0;
     Span value = {NULL, 0};
     int nested = array == &results->parts;
-    if (!unpack_array(input, &fields) || fields < 1 || fields > 7u - (unsigned)nested || !unpack_uint(input, &status)
+    if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status)
         || status > LIMIT_EXCEEDED || (fields > 1 && !unpack_uint(input, &version))
         || (fields > 2 && !consume_byte(input, NIL) && !unpack_bin(input, &value))
         || (fields > 3 && !unpack_int(input, &ttl_ms))
         || (fields > 4 && (!unpack_uint(input, &flags) || flags > UINT32_MAX))
-        || (fields > 5 && !unpack_int(input, &number)) || (fields > 6 && !unpack_array(input, &parts)))
+        || (fields > 5 && !unpack_int(input, &number))
+        || (fields > 6 && (!unpack_array(input, &parts) || (nested && parts))))
         return 0;
     uint32_t parts_start = results->parts.count;
     for (uint64_t i = 0; i < parts; i++)
         if (!unpack_result(results, &results->parts, input))
             return 0;
+    if (fields > 7 && !unpack_uint(input, &token))
+        return 0;
     OpResult *res = append_result(array, (int)status);
     if (res == NULL || (value.data != NULL && !attach_value(results, res, value, NULL)))
         return PyErr_NoMemory() != NULL;
     res->version = version, res->ttl_ms = ttl_ms, res->flags = (uint32_t)flags, res->number = number;
-    res->has_parts = fields > 6, res->parts_start = parts_start, res->part_count = (uint32_t)parts;
+    res->token = token, res->has_parts = parts > 0, res->parts_start = parts_start, res->part_count = (uint32_t)parts;
     results->locked += !nested && status == LOCKED;
     return 1;
 }

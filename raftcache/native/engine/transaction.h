@@ -79,6 +79,7 @@ static KeyState lookup_key(Transaction *transaction, Span key)
                           .deadline = entry->deadline,
                           .date = date_of(entry),
                           .flags = entry->flags,
+                          .token = token_of(entry),
                       }};
 }
 
@@ -114,7 +115,7 @@ static OpResult *stage_write(Transaction *transaction, OpResultArray *array, Spa
     Change *staged = entry_fits(table, key, content->value.length) ? stage_change(transaction, key, content) : NULL;
     OpResult *res = append_result(array, staged == NULL ? TOO_LARGE : existed ? OK : CREATED);
     if (res != NULL && staged != NULL) {
-        res->version = staged->content.version, res->number = number;
+        res->version = staged->content.version, res->token = content->token, res->number = number;
         res->ttl_ms = content->deadline ? content->deadline - table->time_ms : -1;
     }
     return res;
@@ -133,7 +134,7 @@ static OpResult *evaluate_get(Transaction *transaction, Results *results, Span k
         transaction->read.keys[transaction->read.count++] = key;
         *slot = (uint16_t)transaction->read.count;
     }
-    res->version = content->version, res->flags = content->flags;
+    res->version = content->version, res->token = content->token, res->flags = content->flags;
     if (content->deadline != 0) {
         res->ttl_ms = content->deadline - transaction->table->time_ms;
         res->number = content->date ? content->date : content->deadline + transaction->ctx->epoch_ms;
@@ -175,6 +176,7 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
         if (!found.exists)
             return append_result(array, NOT_FOUND);
         content.deadline = deadline, content.date = 0;
+        content.token = content.token ? content.token : content.version;
         uint32_t change_count = transaction->changed.count;
         OpResult *res = stage_write(transaction, array, key, &content, 1, 0);
         if (table->has_pinned && transaction->changed.count > change_count) {
@@ -195,9 +197,9 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
         if (__builtin_add_overflow(number, op->number, &number))
             return append_result(array, OVERFLOWS);
         if (!found.exists)
-            content = (Content){0};
+            content = (Content){.deadline = op->initial_ttl_ms ? table->time_ms + op->initial_ttl_ms : 0};
         content.value = (Span){(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)},
-        content.object = NULL;
+        content.object = NULL, content.token = 0;
         uint32_t change_count = transaction->changed.count;
         OpResult *res = stage_write(transaction, array, key, &content, found.exists, number);
         if (transaction->changed.count > change_count) {
@@ -434,7 +436,7 @@ static void count_reads(Table *table, const Results *results, uint32_t first, co
  * Python error or if out of memory, and -1 to fall back to Python. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx)
 {
-    if (ctx->refresh_leases || op->part_count == 0)
+    if (op->part_count == 0)
         return -1;
     Transaction transaction = {.table = table, .ctx = ctx, .version = table->version};
     if (!allocate_transaction(&transaction, op->part_count))

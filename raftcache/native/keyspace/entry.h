@@ -50,6 +50,8 @@ typedef struct {
     uint8_t spared : 1;
     /* Whether an absolute Unix expiration time precedes the key in ``data``. */
     uint8_t has_date : 1;
+    /* Whether a fencing token precedes the key in ``data``, after the Unix expiration time. */
+    uint8_t has_token : 1;
     /* Whether ``data`` holds a pointer to a Python object instead of the value. Values longer than
      * ``knobs.inline_bytes`` are stored like this, so that they are never copied. */
     uint8_t is_object : 1;
@@ -70,7 +72,7 @@ typedef struct {
 
 static inline uint8_t *key_of(Entry *entry)
 {
-    return entry->data + (entry->has_date ? 8 : 0);
+    return entry->data + 8 * (entry->has_date + entry->has_token);
 }
 
 static inline Span key_span(Entry *entry)
@@ -84,6 +86,22 @@ static inline int64_t date_of(const Entry *entry)
     if (entry->has_date)
         memcpy(&date, entry->data, 8);
     return date;
+}
+
+/* Return the entry's fencing token if it differs from the version, otherwise 0. */
+static inline uint64_t token_of(const Entry *entry)
+{
+    uint64_t token = 0;
+    if (entry->has_token)
+        memcpy(&token, entry->data + 8 * entry->has_date, 8);
+    return token;
+}
+
+/* Replace the value that ``token_of`` returns. ``token`` must be 0 if the entry has no space for it. */
+static inline void set_token(Entry *entry, uint64_t token)
+{
+    if (entry->has_token)
+        memcpy(entry->data + 8 * entry->has_date, &token, 8);
 }
 
 static inline uint8_t *value_storage(Entry *entry)
@@ -130,10 +148,10 @@ static inline int expires_before(Entry *entry, Entry *other)
 
 /* Allocate an entry for ``key``, with space for a value of ``value_bytes`` bytes. The caller
  * fills in the value. Returns NULL if out of memory. */
-static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date)
+static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date, uint64_t token)
 {
     size_t stored_bytes = is_object ? sizeof(PyObject *) : value_bytes;
-    Entry *entry = small_malloc(sizeof(Entry) + (date ? 8 : 0) + key.length + stored_bytes);
+    Entry *entry = small_malloc(sizeof(Entry) + (date ? 8 : 0) + (token ? 8 : 0) + key.length + stored_bytes);
     if (entry == NULL)
         return NULL;
     memset(entry, 0, sizeof(Entry));
@@ -145,6 +163,8 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
         entry->has_date = 1;
         memcpy(entry->data, &date, 8);
     }
+    entry->has_token = token != 0;
+    set_token(entry, token);
     memcpy(key_of(entry), key.data, key.length);
     return entry;
 }

@@ -10,13 +10,14 @@
 static PyTypeObject EntryType;
 
 static PyStructSequence_Field entry_fields[] = {
-    {"value", NULL}, {"version", NULL}, {"deadline", NULL}, {"flags", NULL}, {"date", NULL}, {NULL, NULL},
+    {"value", NULL}, {"version", NULL}, {"deadline", NULL}, {"flags", NULL},
+    {"date", NULL},  {"token", NULL},   {NULL, NULL},
 };
 static PyStructSequence_Desc entry_description = {
     "raftcache.native._core.Entry",
     "A cache entry with the fields of ``cache.keyspace.table.Entry``.",
     entry_fields,
-    5,
+    6,
 };
 
 static const char *const policies[] = {"lru", "lfu", "s3fifo", "random", "ttl"};
@@ -70,9 +71,9 @@ static int as_storable_key(PyObject *object, Span *key)
 static int as_content(PyObject *object, Content *content)
 {
     long long deadline, date;
-    unsigned long long version;
+    unsigned long long version, token;
     if (!PyTuple_Check(object)
-        || !PyArg_ParseTuple(object, "OKLIL", &content->object, &version, &deadline, &content->flags, &date)) {
+        || !PyArg_ParseTuple(object, "OKLILK", &content->object, &version, &deadline, &content->flags, &date, &token)) {
         if (!PyErr_Occurred())
             PyErr_SetString(PyExc_TypeError, "entry must be a tuple");
         return 0;
@@ -90,7 +91,7 @@ static int as_content(PyObject *object, Content *content)
         PyErr_SetString(PyExc_ValueError, "value must be smaller than 4 GiB");
         return 0;
     }
-    content->version = version, content->deadline = deadline, content->date = date;
+    content->version = version, content->deadline = deadline, content->date = date, content->token = token;
     return 1;
 }
 
@@ -104,6 +105,7 @@ static PyObject *as_entry(Entry *entry)
     PyStructSequence_SET_ITEM(result, 2, PyLong_FromLongLong(entry->deadline));
     PyStructSequence_SET_ITEM(result, 3, PyLong_FromUnsignedLong(entry->flags));
     PyStructSequence_SET_ITEM(result, 4, PyLong_FromLongLong(date_of(entry)));
+    PyStructSequence_SET_ITEM(result, 5, PyLong_FromUnsignedLongLong(token_of(entry)));
     if (PyErr_Occurred())
         Py_CLEAR(result);
     return result;

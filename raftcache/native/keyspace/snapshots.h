@@ -173,16 +173,18 @@ static PyObject *frozen_keys(Frozen *frozen, PyObject *argument)
     return keys;
 }
 
-static int append_row(PyObject *const columns[7], Entry *entry, int64_t mark, int has_marks)
+static int append_row(PyObject *const columns[8], Entry *entry, int64_t mark, int has_marks)
 {
     Py_ssize_t row = PyList_GET_SIZE(columns[0]);
     int64_t date = date_of(entry);
+    unsigned long long token = token_of(entry);
     return append(columns[0], key_as_bytes(entry)) && append(columns[1], value_of(entry))
         && append(columns[2], PyLong_FromUnsignedLongLong(entry->version))
         && append(columns[3], PyLong_FromLongLong(entry->deadline))
         && (!has_marks || append(columns[4], PyLong_FromLongLong(mark)))
         && (!entry->flags || append(columns[5], Py_BuildValue("nI", row, entry->flags)))
-        && (!date || append(columns[6], Py_BuildValue("nL", row, (long long)date)));
+        && (!date || append(columns[6], Py_BuildValue("nL", row, (long long)date)))
+        && (!token || append(columns[7], Py_BuildValue("nK", row, token)));
 }
 
 /* Return the snapshot's next entries as one list per field (keys, values, versions and so on).
@@ -193,7 +195,7 @@ static PyObject *frozen_read(Frozen *frozen, PyObject *args)
     Py_ssize_t entries, bytes;
     if (!PyArg_ParseTuple(args, "pnn", &pinned, &entries, &bytes))
         return NULL;
-    PyObject *result = Py_BuildValue("[][][][][][][]");
+    PyObject *result = Py_BuildValue("[][][][][][][][]");
     if (result == NULL)
         return NULL;
     PyObject *const *columns = &PyTuple_GET_ITEM(result, 0);

@@ -585,6 +585,8 @@ typedef struct {
     uint32_t flags;
     /* Whether ``object`` is a collection. If so, ``value`` has only a length. */
     int is_collection;
+    /* The fencing token if it differs from ``version``, otherwise 0. */
+    uint64_t token;
 } Content;
 
 static Entry *new_entry_block(Table *table, Span key, const Content *content)
@@ -598,7 +600,7 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
         if (object == NULL)
             return NULL;
     }
-    Entry *entry = new_block(key, length, object != NULL, content->date);
+    Entry *entry = new_block(key, length, object != NULL, content->date, content->token);
     if (entry == NULL) {
         Py_XDECREF(object);
         PyErr_NoMemory();
@@ -685,6 +687,8 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
 /* Return whether the new content can overwrite the entry in place. */
 static inline int can_overwrite(const Table *table, const Entry *entry, const Content *content)
 {
+    if (entry->has_token != (content->token != 0))
+        return 0;
     return entry->value_bytes == content->value.length && !entry->is_object && !entry->has_date && content->date == 0
         && !content->is_collection && snapshot_needing(table->snapshots, entry) == NULL;
 }
@@ -739,6 +743,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
         memcpy(value_storage(old), content->value.data, content->value.length);
         old->version = content->version;
         old->flags = content->flags;
+        set_token(old, content->token);
         set_deadline(table, old, content->deadline);
         count_entry(table, old, 1);
         return pinned || touch_entry(table, old) ? STORED_REPLACED : -1;

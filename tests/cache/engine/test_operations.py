@@ -139,7 +139,7 @@ def test_expire_sets_ttl_and_zero_removes_it() -> None:
     apply_ops(machine, Set(b"k", b"v", flags=1), Expire(b"k", 50))
     assert machine.read(b"k").ttl_ms == 50
     apply_ops(machine, Expire(b"k", 0))
-    assert machine.read(b"k") == Result(Status.OK, 3, b"v", -1, 1)
+    assert machine.read(b"k") == Result(Status.OK, 3, b"v", -1, 1, token=1)
 
 
 def test_keep_ttl_preserves_the_deadline() -> None:
@@ -187,6 +187,8 @@ class Model:
     def __init__(self) -> None:
         self.entries: dict[bytes, tuple[bytes, int, int, int]] = {}
         self.now = self.version = 0
+        self.tokens: dict[int, int] = {}
+        """Maps a version to its fencing token, if the two differ."""
 
     def entry(self, key: bytes) -> tuple[bytes, int, int, int] | None:
         entry = self.entries.get(key)
@@ -198,6 +200,11 @@ class Model:
         self.entries[key] = (value, self.version, deadline, flags)
         remaining = deadline - self.now if deadline else -1
         return Result(Status.OK if existed else Status.CREATED, self.version, ttl_ms=remaining)
+
+    def retain_token(self, op: Any, entry: Any, result: Result) -> Result:
+        if type(op) is Expire or (op.condition and op.condition.match is Match.FENCING_TOKEN):
+            result.token = self.tokens[result.version] = self.tokens.get(entry[1], entry[1])
+        return result
 
     def allows(self, condition: Condition | None, entry: Any, after: int = 0) -> bool:
         if condition is None:
@@ -214,6 +221,8 @@ class Model:
             Match.ABSENT: version is None,
             Match.VERSION_IN: version in condition.versions,
             Match.VERSION_NOT_IN: version not in condition.versions,
+            Match.FENCING_TOKEN: self.tokens.get(version or 0, version) in condition.versions,
+            Match.REFRESH_LEASE: False,
         }[condition.match]
 
     def apply(self, op: Any) -> Result:
@@ -234,6 +243,8 @@ class Model:
         version = entry[1] if entry else None
         before = entry[0] if entry and getattr(op, "get", False) else None
         after = self.now + op.ttl_ms if getattr(op, "ttl_ms", 0) else getattr(op, "at_ms", 0)
+        if type(op) is Incr:
+            after = 0
         if type(op) is not Get and not self.allows(op.condition, entry, after):
             return Result(Status.PRECONDITION_FAILED, version or 0, before)
         if type(op) in (Set, Expire) and 0 < after <= self.now and (entry or type(op) is Set):
@@ -244,7 +255,7 @@ class Model:
             deadline = entry[2] if op.keep_ttl and entry else after
             result = self.put(op.key, op.value, deadline, op.flags)
             result.value = before
-            return result
+            return self.retain_token(op, entry, result)
         if type(op) is Incr:
             return self.incr(op, entry)
         if entry is None:
@@ -252,11 +263,12 @@ class Model:
         value, found, deadline, flags = entry
         if type(op) is Get:
             remaining = deadline - self.now if deadline else -1
-            return Result(Status.OK, found, value, remaining, flags, deadline)
+            token = self.tokens.get(found, 0)
+            return Result(Status.OK, found, value, remaining, flags, deadline, token=token)
         if type(op) is Expire:
             result = self.put(op.key, value, after, flags)
             result.value = before
-            return result
+            return self.retain_token(op, entry, result)
         self.version += 1
         del self.entries[op.key]
         return Result(Status.OK, value=before)
@@ -300,7 +312,7 @@ class Model:
         return result
 
     def incr(self, op: Incr, entry: tuple[bytes, int, int, int] | None) -> Result:
-        value, _, deadline, flags = entry or (b"0", 0, 0, 0)
+        value, _, deadline, flags = entry or (b"0", 0, op.ttl_ms and self.now + op.ttl_ms, 0)
         try:
             number = int(value) if value == b"%d" % int(value) else None
         except ValueError:
@@ -311,7 +323,7 @@ class Model:
             return Result(Status.OVERFLOW)
         result = self.put(op.key, b"%d" % (number + op.by), deadline, flags)
         result.number = number + op.by
-        return result
+        return self.retain_token(op, entry, result)
 
 
 SOONER = Condition(Match.SOONER)

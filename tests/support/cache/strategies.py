@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     BitField,
     BitFieldAction,
     BitFieldOp,
+    Check,
     Clear,
     Condition,
     ConfigOverride,
@@ -85,7 +86,7 @@ sets = st.one_of(
     st.builds(Set, keys, values, condition=conditions, get=st.booleans(), at_ms=dates),
 )
 deletes = st.builds(Delete, keys, conditions, st.booleans())
-incrs = st.builds(Incr, keys, st.integers(-3, 2**62), conditions)
+incrs = st.builds(Incr, keys, st.integers(-3, 2**62), conditions, ttls)
 expires = st.one_of(
     st.builds(Expire, keys, ttls, conditions, st.booleans()),
     st.builds(Expire, keys, st.just(0), conditions, st.booleans(), dates),
@@ -119,7 +120,8 @@ strings = st.one_of(appends, ranges, moves, many)
 simple = st.one_of(gets, sets, deletes, incrs, expires, strings, st.builds(Clear), st.builds(Count))
 writes = st.one_of(sets, deletes, incrs, expires)
 inspects = st.builds(Inspect, keys)
-parts = st.one_of(gets, inspects, writes, writes, strings, floats, bit_fields, executes)
+checks = st.builds(Check, keys, conditions.filter(bool))
+parts = st.one_of(gets, inspects, checks, writes, writes, strings, floats, bit_fields, executes)
 watch_tokens = st.sampled_from([0, 0, 1, 2, 3, -1, -2, -4])
 watched = st.lists(st.tuples(keys, watch_tokens), max_size=1).map(tuple)
 reply_limits = st.sampled_from((0, 0, 1, 8, 1000))
@@ -134,7 +136,7 @@ fastpath_operations = st.one_of(
     gets,
     st.builds(Set, keys, values, ttls, st.integers(0, 3), only_if),
     st.builds(Delete, keys),
-    st.builds(Incr, keys, st.integers(-3, 2**62), only_if),
+    st.builds(Incr, keys, st.integers(-3, 2**62), only_if, ttls),
     st.builds(Expire, keys, ttls),
 )
 """Single-key operations that the C fast path supports."""

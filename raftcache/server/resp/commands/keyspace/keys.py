@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Match,
     Move,
     Result,
+    RevokeRefreshLeases,
     Status,
     mark_indeterminate,
 )
@@ -285,6 +286,8 @@ def _flush(session: Session, database: int) -> Steps:
     groups = session.groups(recently=True)
     for group, result in zip(groups, (yield InGroups(Clear(database), groups)), strict=True):
         if checked(result).status is Status.PRECONDITION_FAILED:
+            if database == 0:  # only keys of this database can have a refresh lease
+                checked((yield InGroups(RevokeRefreshLeases(b""), (group,)))[0])
             yield from delete_all(group, database)
     return OK
 
