@@ -38,6 +38,10 @@ POLL_INTERVAL_S: Final = 0.1
 Args = tuple[bytes, ...]
 
 
+def _contains_error(reply: Any) -> bool:
+    return any(map(_contains_error, reply)) if isinstance(reply, list) else isinstance(reply, Error)
+
+
 class PushConnection(PipelinedConnection):
     """A connection that passes push messages to ``on_push`` as they arrive."""
 
@@ -64,11 +68,12 @@ class PushConnection(PipelinedConnection):
         """Send a pipeline and return its replies.
 
         Raises:
-            OutcomeUnknown: A reply is an error or does not arrive.
+            OutcomeUnknown: A reply does not arrive, or is or contains an error. The reply to
+                ``EXEC`` contains an error if a command of the transaction failed.
         """
         self.send(*commands)
         replies = [await self.reply() for _ in commands]
-        if any(isinstance(reply, Error) for reply in replies):
+        if _contains_error(replies):
             raise OutcomeUnknown("received an error reply")
         return replies
 
