@@ -482,6 +482,7 @@ class Node:
         self.users.on_timer()
         self.channels.on_timer()
         self.feeds.on_timer()
+        self._status.on_timer()
         self.overviews.on_timer()
         self.balancer.on_timer(
             self.router.total_operations,

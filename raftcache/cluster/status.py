@@ -58,6 +58,30 @@ class StatusReporter:
         self._clock = node.clock
         self._started_at = node.runtime.now()
         self._redundancy_restored = False
+        self._last_serving: dict[int, tuple[int, float]] = {}
+        """For each group, the term and the monotonic time at which the local replica was last seen
+        to have a leader and to be caught up.
+        """
+
+    def on_timer(self) -> None:
+        """Record which replicas can serve requests. Called every half heartbeat."""
+        now = self._node.runtime.now()
+        for group, replica in self._replicas.items():
+            if replica.raft.has_leader and replica.raft.caught_up:
+                self._last_serving[group] = replica.raft.log.term, now
+
+    def _in_leadership_transfer(self, group: int) -> bool:
+        """Return whether a planned leadership transfer has just interrupted the local replica.
+
+        The node stays ready for up to one election timeout, because requests wait for the new
+        leader. A replica that was not serving before the transfer gets no such grace period.
+        """
+        raft = self._replicas[group].raft
+        if not raft.election.was_transfer or group not in self._last_serving:
+            return False
+        term, at = self._last_serving[group]
+        recent = self._node.runtime.now() - at < raft.options.election_timeout_s
+        return recent and raft.log.term > term and not raft.recovery.active
 
     def not_ready_reason(self) -> str | None:
         """Return why this node should receive no traffic, or None if it is ready."""
@@ -84,6 +108,8 @@ class StatusReporter:
         pending_reason = pending_reason or self._node.reports.needs_forced_recovery()
         for group, replica in self._replicas.items():
             raft, nodes = replica.raft, self._topology.placement[group]
+            if self._in_leadership_transfer(group):
+                continue
             if pending_reason and (raft.recovery.active or not raft.has_leader):
                 return pending_reason
             if raft.recovery.active:

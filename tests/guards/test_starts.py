@@ -38,7 +38,12 @@ class ThreeNodes:
 
     def ready(self, *names: str) -> bool:
         nodes = self.cluster.nodes
-        return all(name in nodes and nodes[name].not_ready_reason() is None for name in names)
+        return all(
+            name in nodes
+            and nodes[name].not_ready_reason() is None
+            and nodes[name].replicas[0].raft.caught_up
+            for name in names
+        )
 
     def until_ready(self, *names: str) -> None:
         limit = self.scheduler.now + 20.0

@@ -91,9 +91,11 @@ class Stage:
         assert self.scheduler.violations == []
 
     def ready(self) -> bool:
+        """Return whether all nodes are ready and no group is changing its leader."""
         nodes = self.cluster.nodes.values()
         return len(nodes) == len(self.cluster.names) and all(
-            n.not_ready_reason() is None for n in nodes
+            n.not_ready_reason() is None and all(x.raft.caught_up for x in n.replicas.values())
+            for n in nodes
         )
 
     def _bootstrapped(self) -> bool:
