@@ -94,7 +94,8 @@ class Membership:
 
         Set once the node receives a status report from the leader of group 0, which stores the
         list, or takes part in bootstrap. A node that has lost its data starts with False, because
-        it copies the list from a peer, and that copy could be outdated.
+        it copies the list from a peer, and that copy could be outdated. A node that detects that
+        its data directory is stale resets the flag.
         """
         self.confirmed_peers: set[str] = set()
         """Connected peers that have reported their own ``confirmed`` flag as set.
@@ -328,8 +329,10 @@ class Membership:
 
         ``latest`` is the incarnation (process start ID) of that process. It is added to the
         persisted incarnations, so that the same loss is not detected again. The current incarnation
-        is raised above ``latest`` if necessary.
+        is raised above ``latest`` if necessary. The membership list is no longer ``confirmed``,
+        because the lost writes may have included a newer list.
         """
+        self.confirmed = False
         self._raise_incarnation_above(latest)
         self.own_incarnations = [latest, self.incarnation]
         self._on_change(self.state)

@@ -668,6 +668,8 @@ class Peers:
             raise WireError(f"peer belongs to another cluster with the same name (ID {info.id})")
         if info.confirmed:
             self.membership.confirmed_peers.add(node)
+        else:
+            self.membership.confirmed_peers.discard(node)
 
     def send(self, node: str, message: Message) -> bool:
         """Queue a message for the frame sent at the end of this event-loop iteration.
@@ -945,6 +947,8 @@ class Peers:
             )
         before = membership.incarnation
         membership.record_lost_incarnation(latest)
+        for node in self._links:
+            self._send_cluster_info(node)  # withdraws the confirmation of the membership list
         if membership.incarnation != before:
             # Close connections made with the old incarnation, which peers would soon treat as a
             # dead process.

@@ -288,3 +288,29 @@ def test_bootstrap_is_not_rejected_after_fixed_members_have_begun_it(
     request = cluster.nodes[name].bootstrap(cluster.nodes[name].now() + 5.0)
     run(cluster, 1.0)
     assert (request.result().pending_reason, request.result().rejection) == (None, None)
+
+
+def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
+    """With the outdated lists of n2 and n3, the blank n1 would restart a group that has moved."""
+    stage = Stage(size=3, groups=1, replication=1)
+    cluster, old = stage.cluster, ("n1", "n2", "n3")
+    stage.write(Set(b"key", b"value"))
+    stage.wait(0.5)
+    copy = cluster.disks["n2"].contents()
+    cluster.crash("n2", power=False)
+    cluster.start("n2")
+    stage.until(lambda: stage.ready() and cluster.incarnation_is_known("n2"))
+    stage.wait(0.5)
+    cluster.crash("n3", power=False)
+    cluster.join("n4")
+    stage.until(lambda: "n4" in cluster.nodes and not stage.node("n4").not_ready_reason(), 10.0)
+    stage.result(stage.node().remove_nodes(RemoveRequest(("n1", "n2")), stage.node().now() + 5.0))
+    stage.until(lambda: [*cluster.committed(0).voters] == ["n4"], 30.0)
+    cluster.network.block_all(bidirectional_links(old, ("n4",)), CutMode.REFUSE)
+    cluster.restore("n2", copy)
+    cluster.wipe("n1")
+    for name in old:
+        cluster.start(name)
+    stage.wait(4.0)
+    assert stage.write(Set(b"key", b"lost"), "n1", 0.2).status is Status.UNAVAILABLE
+    assert stage.read(b"key", "n4").value == b"value"
