@@ -739,6 +739,11 @@ class Node:
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
         self.transactions.begin(op, deadline, finish)
 
+    def read_locked(
+        self, op: Atomic, deadline: float, finish: FinishCallback
+    ) -> Callable[[], None]:
+        return self.transactions.read_locked(op, deadline, finish)
+
     def _attempt_once(self, op: Idempotent, finish: FinishCallback) -> None:
         deadline = self.now() + self.settings.default_timeout
         if isinstance(op.op, Atomic):

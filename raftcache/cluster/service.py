@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -546,6 +546,21 @@ class Service(Protocol):
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
         """Apply ``op`` atomically, even if its keys span several groups. ``finish`` receives one
         result.
+        """
+        ...
+
+    def read_locked(
+        self, op: Atomic, deadline: float, finish: FinishCallback
+    ) -> Callable[[], None]:
+        """Execute the reads in ``op`` atomically, and keep their keys locked if they succeed.
+
+        The locks expire after about 1 s, so a write that depends on the results must still watch
+        the keys.
+
+        Returns:
+            A function that releases the locks once ``finish`` has received its one result. A
+            transaction that is submitted immediately after that call normally gets the keys before
+            the requests that have been waiting for them.
         """
         ...
 

@@ -153,6 +153,14 @@ class Transactions:
         """
         Coordinator(self, op, deadline, finish).begin()
 
+    def read_locked(
+        self, op: Atomic, deadline: float, finish: FinishCallback
+    ) -> Callable[[], None]:
+        """Start a cross-group read that keeps its keys locked. See ``Service.read_locked``."""
+        read = LockingRead(self, op, deadline, finish)
+        read.begin()
+        return read.unlock
+
     # -- group clocks and versions
 
     def voters(self, groups: Sequence[int]) -> TransactionVoters:
@@ -322,9 +330,13 @@ class Coordinator:
         else:
             owner.runtime.call_soon(self._split, steps)
             return
-        groups = [each.group for each in self._slices]
         if self._deadline > owner.runtime.now():
-            self._deadline += extra_time_s(groups)
+            self._deadline += extra_time_s([each.group for each in self._slices])
+        self._execute()
+
+    def _execute(self) -> None:
+        """Execute the transaction with the cheapest protocol that suits its operations."""
+        owner, groups = self._owner, [each.group for each in self._slices]
         if len(groups) == 1 and (self._atomic.ops or self._session is not None):
             owner.router.submit((self._op,), self._deadline, self._finish, group=groups[0])
         elif self._read_only and self._session is None and not self._long:
@@ -438,7 +450,7 @@ class Coordinator:
             owner.recover(txn, voters)
             self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
             return
-        owner.decide(txn, voters, commit=commit)
+        self._decide(txn, voters, commit=commit)
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
@@ -465,6 +477,34 @@ class Coordinator:
 
     def _results(self, replies: Sequence[Result]) -> tuple[Result, ...]:
         return merge_results(self._atomic, self._slices, replies)
+
+    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        self._owner.decide(txn, voters, commit=commit)
+
+
+class LockingRead(Coordinator):
+    """A read-only transaction that withholds its commit decision, so that its keys stay locked.
+
+    The locks end with ``unlock``, or when a leader recovers the transaction after ``RECOVER_MS``.
+    """
+
+    _commit: Callable[[], None] | None = None
+
+    def _execute(self) -> None:
+        self._prepare(sequential=True)
+
+    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        if commit:
+            self._owner.coordinated.discard(txn)
+            self._commit = partial(self._owner.decide, txn, voters, commit=True)
+        else:
+            self._owner.decide(txn, voters, commit=False)
+
+    def unlock(self) -> None:
+        """Release the locks. Does nothing if the read has failed or the locks were released."""
+        commit, self._commit = self._commit, None
+        if commit is not None:
+            commit()
 
 
 class Round:

@@ -10,7 +10,10 @@ scripts, and a long script occupies only one node.
 The jobs of a group run in batches called *rounds*. Each job sees the writes of the preceding jobs,
 and all writes of a round are committed together, so scripts never force each other to retry. If
 another write forces a retry, the round's keys are locked until the round commits (see
-``cluster.replica.lock_table``).
+``cluster.replica.lock_table``). Those locks exist only in the groups that this node leads, and
+cross-group transactions ignore them. A cross-group round without scripts therefore locks its keys
+through the log instead (see ``Service.read_locked``). Scripts do not, because those locks also
+block reads and a script can run for seconds.
 
 If a key's group is led by another node, the key is read before the round runs. Its value comes from
 the local replica if there is one, and is otherwise transferred in full.
@@ -321,6 +324,10 @@ class JobQueue:
         The keys are locked after a write conflict, so that other writes cannot make the retry fail
         too.
         """
+        self._unlock: Callable[[], None] | None = None
+        """The function that releases the current batch's cross-group locks, or None if the batch
+        has no such locks (see ``_read_locked``).
+        """
         self._libraries = b""
         """The encoded Redis Function libraries, as read for the current batch."""
 
@@ -354,6 +361,7 @@ class JobQueue:
         if self._hold is not None:
             self._hold.release()
             self._hold = None
+        self._release_locks()
         if self._waiting:
             self._backend.call_soon(self._start_round)
         else:
@@ -384,6 +392,11 @@ class JobQueue:
         except RedisError as exc:
             text = str(exc)
         self._end_round([error(text)] * count)
+
+    def _release_locks(self) -> None:
+        if self._unlock is not None:
+            self._unlock()
+            self._unlock = None
 
     def _deadline(self) -> float:
         return max(job.deadline for job in self._round)
@@ -420,7 +433,29 @@ class JobQueue:
         else:
             self._on_keys_read((), ())
 
-    def _on_keys_read(self, ops: Sequence[Get | Export], results: Sequence[Result]) -> None:
+    def _read_locked(self, keys: Sequence[bytes]) -> None:
+        """Fetch and lock ``keys``, which span several groups, and then run the current batch.
+
+        If the read fails, for example because the values exceed ``ROUND_BYTES``, the batch runs
+        without these locks.
+        """
+        ops = tuple(map(Export, keys))
+
+        def on_read(results: Sequence[Result]) -> None:
+            if results[0].status is Status.OK:
+                mark("cross-group command retried with locked keys")
+                self._on_keys_read(ops, results[0].parts, locked=True)
+            else:
+                self._release_locks()
+                self._hold_and_read(keys)
+
+        self._unlock = self._backend.service.read_locked(
+            Atomic(ops, max_reply_bytes=ROUND_BYTES), self._deadline(), on_read
+        )
+
+    def _on_keys_read(
+        self, ops: Sequence[Get | Export], results: Sequence[Result], *, locked: bool = False
+    ) -> None:
         found: dict[bytes, Result] = {}
         for op, result in zip(ops, results, strict=True):
             if result.status not in (Status.OK, Status.NOT_FOUND, Status.WRONG_TYPE):
@@ -429,14 +464,17 @@ class JobQueue:
             if result.status is not Status.WRONG_TYPE or type(op) is Export:
                 found[op.key] = result
         rounds = self._jobs.rounds[self._round[0].has_scripts]
-        rounds.run(partial(self._run, rounds, RoundSource(self._backend, found)))
+        rounds.run(partial(self._run, rounds, RoundSource(self._backend, found), locked))
 
     # -- running a round
 
-    async def _run(self, rounds: RoundRunner, source: RoundSource) -> None:
+    async def _run(self, rounds: RoundRunner, source: RoundSource, locked: bool) -> None:
         """Run the current batch of scripts or commands in order, and commit their writes together.
 
         After ``ROUND_S`` seconds, leave the remaining scripts or commands for the next batch.
+
+        Args:
+            locked: Whether the entries in ``source.found`` were read together, with locks.
         """
         now, tick, replies = self._backend.now, self._backend.tick, list[bytes]()
         messages: list[Sequence[Publication]] = []
@@ -457,10 +495,11 @@ class JobQueue:
             if tick.exhausted:
                 await tick.pause()
         atomic, on_committed = state.to_atomic(), partial(self._on_committed, replies, messages)
-        # A single key that was read for this round is already a consistent snapshot. In all other
-        # cases, an ``Atomic``, even without operations, must validate that the reads are consistent
-        # and current.
-        if not atomic.ops and len(state.copied) <= 1 and state.copied.keys() <= source.found.keys():
+        # A single key that was read for this round is already a consistent snapshot, and so are
+        # keys that were read with locks. In all other cases, an ``Atomic``, even without
+        # operations, must validate that the reads are consistent and current.
+        snapshot = len(state.copied) <= 1 or locked
+        if not atomic.ops and snapshot and state.copied.keys() <= source.found.keys():
             on_committed()
         else:
             self._write(rounds, atomic, state.written, len(replies), on_committed)
@@ -542,6 +581,7 @@ class JobQueue:
 
         if self._hold is not None:
             self._hold.exempt_watch = atomic.watched
+        self._release_locks()
         self._backend.service.atomically(atomic, self._deadline(), on_written)
 
     def _retry_round(self, atomic: Atomic, count: int) -> None:
@@ -560,9 +600,18 @@ class JobQueue:
         if expired := sum(job.deadline <= now for job in self._round):
             self._end_round([error(_CONTENDED)] * expired)
             return
+        keys = [*dict.fromkeys(key for key, _ in atomic.watched)]
+        if self._hold or self._round[0].has_scripts or backend.in_one_group(keys):
+            self._hold_and_read(keys)
+        else:
+            self._read_locked(keys)
+
+    def _hold_and_read(self, keys: Sequence[bytes]) -> None:
+        """Reserve ``keys`` in the groups that this node leads, and run the current batch again."""
+        backend = self._backend
         if self._hold is None:
             self._hold = KeyHold()
         else:
             mark("key changed while held for transaction retry")
-        backend.service.local.hold(self._hold, [key for key, _ in atomic.watched])
+        backend.service.local.hold(self._hold, keys)
         backend.call_soon(self._read)
