@@ -16,9 +16,12 @@ DEFECTS: Final = {
         "acknowledgments carry no term, so a delayed one can commit an entry that only a"
         " minority has"
     ),
-    "truncating-appends": (
-        "an append truncates all later entries even if they match, and entries are sent repeatedly"
-    ),
+    "truncating-appends": "an append truncates all later entries even if they match",
+    "repeated-appends": "every acknowledgment makes the leader resend the entries in flight",
+    "oversized-appends": "a message can exceed its size limit by a whole entry",
+    "unverified-commit": "a follower commits entries that it has not compared with the leader's",
+    "linear-commit": "a new leader examines every entry after its commit index",
+    "unbounded-apply": "all committed entries are applied in one tick",
     "amnesia": "the in-memory journal loses the term, vote and log on restart",
     "unsynced-votes": "the term and vote are not synced to disk, and read errors are ignored",
     "stored-commit-index": "the stored commit index may be beyond the end of the log",
@@ -103,7 +106,7 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class AvoidedDefect:
-    """PySyncObj defects that cannot occur because the affected code is not used.
+    """PySyncObj defects that cannot occur because the engine overrides or avoids the affected code.
 
     ``reason`` explains how the design avoids them.
     """
@@ -119,14 +122,15 @@ AVOIDED_DEFECTS: Final = (
         "no-member-changes",
         ("overlapping-changes", "unchecked-membership", "members-after-restart"),
         (3,),
-        "PySyncObj's membership changes are never used: raftcache tracks the voters itself and"
-        " presents all other voters to PySyncObj as one fixed virtual peer",
+        "PySyncObj is given the voters of the latest configuration entry; its own membership"
+        " changes are never used",
     ),
     AvoidedDefect(
-        "no-commit-index",
+        "opaque-commands",
         ("stored-commit-index", "unchecked-membership", "network-pickles"),
         (4, 11),
-        "PySyncObj receives no acknowledgments or commit indexes, so it never applies an entry",
+        "PySyncObj passes every entry to the group without interpreting it, and its commit index"
+        " starts at the restored snapshot",
     ),
     AvoidedDefect(
         "tls-records",
@@ -143,12 +147,19 @@ AVOIDED_DEFECTS: Final = (
         " (timeout_now) arrives, so the request never stays pending",
     ),
     AvoidedDefect(
-        "custom-replication",
-        ("truncating-appends", "snapshot-flood", "pipelined-conflicts"),
+        "paced-replication",
+        ("repeated-appends", "snapshot-flood", "pipelined-conflicts"),
         (2,),
-        "PySyncObj sees no connections, so it sends no entries and announces no snapshots. A"
-        " raftcache leader sends each entry once per connection, and pipelines only after the"
-        " follower has accepted a first AppendEntries",
+        "PySyncObj builds one AppendEntries on request and announces no snapshots. A leader sends"
+        " each entry once per connection, and pipelines only after the follower has accepted a"
+        " first AppendEntries",
+    ),
+    AvoidedDefect(
+        "verified-commit",
+        ("unverified-commit", "linear-commit"),
+        (2,),
+        "a follower's engine receives a commit index only up to the last entry of the message,"
+        " and a leader's engine examines only the entries of its own term",
     ),
     AvoidedDefect(
         "custom-storage",
@@ -165,16 +176,17 @@ AVOIDED_DEFECTS: Final = (
     ),
     AvoidedDefect(
         "applied-once",
-        ("callback-exceptions",),
+        ("callback-exceptions", "unbounded-apply"),
         (10,),
-        "log entries are applied by raftcache, not by PySyncObj; if the state machine raises an"
-        " exception, the replica stops at that entry",
+        "PySyncObj applies one entry on request and never retries it; if the state machine raises"
+        " an exception, the replica stops at that entry",
     ),
     AvoidedDefect(
         "unsplit-entries",
-        ("split-entries",),
+        ("split-entries", "oversized-appends"),
         (2,),
-        "an entry of any size is sent in one message; PySyncObj never splits it",
+        "an entry of any size is sent in one message, and only a message with a single entry can"
+        " exceed the size limit",
     ),
     AvoidedDefect(
         "no-pickle",

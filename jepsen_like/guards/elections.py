@@ -20,13 +20,8 @@ _on_append_reply = Replication.on_append_reply
 
 def _count_duplicate_votes(self: Election, node: str, message: wire.Vote) -> None:
     self._network.merge_incarnations(message.incarnations)
-    term, votes = self._votes
-    if message.term == term and self._is_current_incarnation(
-        node, self._network.incarnation_of(node)
-    ):
-        votes[f"{node} {len(votes)}"] = 0
-        if term == self._log.term and len(votes) + 1 >= self._group.majority:
-            self._engine.become_leader()
+    if self._is_current_incarnation(node, self._network.incarnation_of(node)):
+        self._engine._deliver(node, {"type": "response_vote", "term": message.term})
 
 
 def _assume_sender_is_member(self: Replication, node: str, message: wire.AppendReply) -> None:

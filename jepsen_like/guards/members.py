@@ -15,14 +15,14 @@ from raftcache.cluster.messages import GroupReport
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.raft.configuration import ConfigurationTracker
 from raftcache.raft.log import Log
-from raftcache.raft.progress import Followers
+from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.read_index import LeaderReads
 from raftcache.raft.reconfiguration import Reconfiguration
 from raftcache.raft.recovery import Recovery, RecoveryPhase
 
 _step = Reconfiguration._step
 _reconfigure_reads = LeaderReads.reconfigure
-_reconfigure_followers = Followers.reconfigure
+_reconfigure_engine = Engine.reconfigure
 _on_led = ReplicaManager.on_leader_report
 
 
@@ -60,9 +60,10 @@ def _keep_lease(self: LeaderReads) -> None:
     self._lease = lease
 
 
-def _count_learner_as_voter(self: Followers, voters: Sequence[str], learner: str | None) -> None:
-    _reconfigure_followers(self, voters, learner)
-    self.voters = [*self.values()]
+def _count_learner_as_voter(self: Engine, voters: Sequence[str], learner: str | None) -> None:
+    _reconfigure_engine(self, voters, learner)
+    if learner is not None:
+        self._SyncObj__otherNodes = {*voters, learner}
 
 
 def _assume_settled(self: ReplicaManager, leader: str, report: GroupReport) -> None:
@@ -123,7 +124,7 @@ GUARDS: Final = (
         (),
         (1, 13),
         "an entry is committed although only the leader and a learner have it",
-        ((Followers, "reconfigure", _count_learner_as_voter),),
+        ((Engine, "reconfigure", _count_learner_as_voter),),
     ),
     Guard(
         "bootstrap-once",

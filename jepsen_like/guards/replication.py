@@ -10,27 +10,28 @@ from typing import Any, Final
 from jepsen_like.guards.catalog import Guard
 from raftcache.raft import messages as wire
 from raftcache.raft.election import Election
-from raftcache.raft.progress import Followers
+from raftcache.raft.pysyncobj.engine import Engine
+from raftcache.raft.pysyncobj.journal import Journal
 from raftcache.raft.replication import Replication
 from raftcache.raft.snapshot_transfer import SnapshotTransfer, _Incoming
 
 _on_chunk = SnapshotTransfer.on_chunk
 
 
-def _always_truncate(self: Replication, node: str, message: wire.Append) -> None:
-    self._replace(node, message, message.prev_index, message.prev_term, message.entries)
+def _always_truncate(self: Journal, command: bytes, idx: int, term: int) -> None:
+    if idx <= self._log.last_index:
+        self._log.truncate(idx)
+    self._log.append(command, term)
 
 
-def _backtrack_one_entry(self: Replication, node: str, message: wire.Append) -> None:
-    self._check_uncommitted(message.prev_index)
-    self.follow(node, message.term)
-    self._reject(node, message.prev_index)
+def _count_unsynced_log(self: Engine) -> None:
+    self.match_index[self._host.node] = self._log.last_index
+    self.doTick()
 
 
 def _commit_on_chunk(self: SnapshotTransfer, node: str, message: wire.SnapshotChunk) -> None:
     if message.term >= self._log.term:
-        self._replication.follow(node, message.term)
-        self._group.commit(min(message.index, self._log.last_index))
+        self._group.engine.follow(node, message.term, message.index)
     _on_chunk(self, node, message)
 
 
@@ -74,21 +75,21 @@ GUARDS: Final = (
         ("truncating-appends",),
         (2,),
         "a delayed append truncates acknowledged entries even though they match",
-        ((Replication, "_match", _always_truncate),),
+        ((Journal, "add", _always_truncate),),
     ),
     Guard(
         "committed-entries",
         ("truncating-appends",),
         (2,),
         "a faulty leader makes a follower overwrite a committed entry",
-        ((Replication, "_check_uncommitted", _noop),),
+        ((Replication, "_check_committed", _noop),),
     ),
     Guard(
         "fast-backtracking",
         ("slow-backtracking",),
         (2,),
         "a follower with a conflicting log backtracks one entry per round trip",
-        ((Replication, "_on_conflict", _backtrack_one_entry),),
+        ((Replication, "_skip_conflicting_term", lambda self, next_index: next_index),),
     ),
     Guard(
         "term-notice",
@@ -110,7 +111,7 @@ GUARDS: Final = (
         ("unsynced-entries",),
         (4,),
         "a power failure on the leader loses entries that it counted toward the quorum",
-        ((Followers, "_own_match", lambda self: self._log.last_index),),
+        ((Engine, "advance_commit", _count_unsynced_log),),
     ),
     Guard(
         "vote-durability",

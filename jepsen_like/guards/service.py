@@ -23,7 +23,7 @@ from raftcache.raft.clock import GroupClock
 from raftcache.raft.election import Election
 from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.proposals import ProposalOutcome, Proposals
+from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
 from raftcache.raft.read_index import LeaderReads, ReadCallback
 from raftcache.server.resp.connection import Connection
 
@@ -48,15 +48,14 @@ def _reply_without_quorum(self: FollowerReads, node: str, message: wire.ReadInde
     self._send(node, wire.ReadIndexReply(self._group.id, message.id, index))
 
 
-def _take_ignoring_term(self: Proposals, index: int, term: int) -> Any:
-    return self.pop(index, None)
+def _complete_ignoring_term(self: Proposal, executed: Any, discarded: int) -> None:
+    self.done(ProposalOutcome.APPLIED, None if discarded else executed[1])
 
 
 def _fail_when_deposed(self: RaftGroup) -> None:
     _notify_leadership(self)
     if not self.is_leader:
-        for index in list(self.proposals):
-            self.proposals.pop(index).done(ProposalOutcome.NOT_APPLIED, None)
+        self.proposals._complete(list(self.proposals), ProposalOutcome.NOT_APPLIED)
 
 
 def _sync_keeping_local_lead(self: GroupClock, term: int, reading_ms: int) -> None:
@@ -192,7 +191,7 @@ GUARDS: Final = (
         (10,),
         "a proposal is reported as applied although another entry was committed at its index",
         (
-            (Proposals, "take", _take_ignoring_term),
+            (Proposal, "__call__", _complete_ignoring_term),
             (Proposals, "complete_overwritten", _noop),
         ),
     ),

@@ -1,21 +1,22 @@
 """Raft consensus: log replication that keeps acknowledged entries if a minority of replicas fails.
 
-This package replicates opaque bytes and has no knowledge of the cache. Unmodified PySyncObj decides
-who leads each term; everything else is implemented here. Every proposal completes as applied, not
-applied or unknown. Linearizable reads are confirmed by a quorum. Data from the network is never
-unpickled. "Raft" with a section or figure number refers to the paper (Ongaro and Ousterhout, 2014),
-and "Raft dissertation" to Ongaro's thesis.
+This package replicates opaque bytes and has no knowledge of the cache. PySyncObj is the replication
+engine, and the other modules supply timers, durability, networking and the features that it lacks.
+Every proposal completes as applied, not applied or unknown. Linearizable reads are confirmed by a
+quorum. Data from the network is never unpickled. "Raft" with a section or figure number refers to
+the paper (Ongaro and Ousterhout, 2014), and "Raft dissertation" to Ongaro's thesis.
 
 Write path, in order:
 
 - ``group``: one replica of a Raft group, with proposals, reads and leadership transfer. It owns the
   components below, which access each other through it.
 - ``batching``: scheduling of log entries and ReadIndex rounds.
+- ``pysyncobj``: the engine. It counts votes, and appends, replicates, commits and applies entries.
 - ``log``: in-memory term, vote and entries. ``storage.group_log`` adds persistence.
 - ``log_entries``: log entry and snapshot types.
-- ``replication``: AppendEntries, on the leader and on followers.
+- ``replication``: sending and validating the engine's AppendEntries messages and their replies.
 - ``thrifty``: selection of the followers that receive new entries first.
-- ``progress``: per-follower replication progress and commit index calculation.
+- ``progress``: per-follower flow control and health.
 - ``proposals``: pending proposals and their outcomes.
 
 Reads that bypass the log:
@@ -26,7 +27,6 @@ Reads that bypass the log:
 Other components of a group:
 
 - ``election``: election timeouts, PreVote, RequestVote and withholding votes during a lease.
-- ``pysyncobj``: the adapter to PySyncObj, which decides elections, votes and log truncation.
 - ``leadership_transfer``: planned changes of leader, using ``TimeoutNow``.
 - ``configuration``: the set of voters.
 - ``reconfiguration``: membership changes.

@@ -6,8 +6,8 @@ stickiness, section 4.2.3), so a node that rejoins after a partition does not de
 leader. If the connection to the leader closes, followers do not wait for the timeout. A crashed
 leader is replaced within tens of milliseconds, unless it holds a lease.
 
-A vote counts once per voter and term, and is sent only after it is durable. PySyncObj decides
-whether to grant it (see ``pysyncobj``). A candidate counts only votes from its own configuration. A
+A vote counts once per voter and term, and is sent only after it is durable. The engine grants and
+counts votes (see ``pysyncobj``). A candidate counts only votes from its own configuration. A
 replica votes regardless of its configuration, which may be outdated (Raft dissertation, section
 4.1).
 """
@@ -258,11 +258,11 @@ class Election:
         self.was_transfer = transfer
         if not log.term and self._network.first_term > 1:
             self._engine.step_down(self._network.first_term - 1)
-        self._engine.campaign()
+        requests = self._engine.campaign()
         self._votes = (log.term, {})
         for node in group.other_voters:
-            last = log.last_index, log.last_term
-            self._send_durable(node, wire.RequestVote(group.id, log.term, *last, transfer))
+            request = wire.RequestVote(group.id, log.term, *requests[node], transfer)
+            self._send_durable(node, request)
         self._count_votes()
 
     def _can_win(self) -> bool:
@@ -376,7 +376,7 @@ class Election:
         self._count_votes()
 
     def _count_votes(self) -> None:
-        """Become leader if a quorum has voted for this node.
+        """Pass the valid votes to the engine, which makes this node leader if they are a quorum.
 
         Votes from nodes that have since lost their state do not count (see ``recovery``). This
         node's own vote counts only once it is durable. Nothing is counted while this replica is
@@ -389,11 +389,13 @@ class Election:
         valid = [
             voter
             for voter, incarnation in votes.items()
-            if voter in group.other_voters and self._is_current_incarnation(voter, incarnation)
+            if self._is_current_incarnation(voter, incarnation)
         ]
-        if len(valid) + 1 >= group.majority:
+        self._engine.count_votes([group.node, *valid])
+        if group.is_leader:
+            self._pre_votes = None
+        if group.leader is not None:
             self._votes = _NO_CAMPAIGN
-            self._engine.become_leader()
 
     def _is_current_incarnation(self, voter: str, incarnation: int) -> bool:
         """Return whether a vote is still valid, which requires that ``voter`` has not restarted

@@ -247,7 +247,7 @@ class FailStop:
         ]
 
     def _append(self, command: bytes) -> int:
-        index = self._log.append(command, self._log.term)
+        index = self._group.engine.append(command)
         self._group.replication.send_new()
         self._group.schedule()
         return index

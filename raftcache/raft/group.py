@@ -25,7 +25,7 @@ from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CORRUPTION_REMEDY
 from raftcache.raft.log_trimming import trim
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.progress import Followers
-from raftcache.raft.proposals import ProposalCallback, ProposalOutcome, Proposals
+from raftcache.raft.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.read_index import LeaderReads, ReadCallback
 from raftcache.raft.reconfiguration import Reconfiguration
@@ -100,7 +100,11 @@ class RaftGroup:
         self.is_leader = False
         """Whether this node believes that it is the leader."""
         self.commit_index = self.applied_index = self._restore()
-        """Highest index known to be committed, and highest index applied to the state machine."""
+        """Highest index known to be committed, and highest index applied to the state machine.
+
+        These are copies of the engine's indexes. Only the engine's callbacks and the installation
+        of a snapshot may change them.
+        """
         self._notified: tuple[str | None, int, bool] = (None, -1, False)
         """Leadership status that was last reported to the state machine.
 
@@ -114,9 +118,11 @@ class RaftGroup:
         peer may still have a replica with the old history. The peer stays in this set until it
         reports that it knows of the forced recovery (see the ``recovery`` module).
         """
-        self.engine = Engine(self.node, log, self._on_leader)
-        self.followers = Followers(log)
         self.proposals = Proposals()
+        self._decoded: Any = None
+        """The decoded command of the entry being applied, if this node has proposed it."""
+        self.engine = Engine(self)
+        self.followers = Followers(log, self.engine)
         self.fail_stop = FailStop(self)
         self.state_check = StateCheck(self)
         self.election = Election(self)
@@ -197,7 +203,8 @@ class RaftGroup:
 
     # -- leadership
 
-    def _on_leader(self, leader: str | None) -> None:
+    def on_leader(self, leader: str | None) -> None:
+        """Record the leader of the current term, or None if it is unknown. Called by the engine."""
         self.leader, self.is_leader = leader, leader == self.node
         self.reconfiguration.stop()
         if self.is_leader:
@@ -300,8 +307,7 @@ class RaftGroup:
         if not self.accepts_proposals:
             done(self.rejection_outcome(), None)
             return
-        term = self.log.term
-        self.proposals.add(self.log.append(COMMAND + payload, term), term, decoded, done)
+        self.engine.append(COMMAND + payload, Proposal(decoded, done))
         self.replication.send_new()
         if not self.other_voters:
             self.schedule()
@@ -484,7 +490,7 @@ class RaftGroup:
         )
 
     def commit(self, index: int) -> None:
-        """Advance the commit index to ``index`` if it is higher."""
+        """Record that the log is committed up to ``index``. Called by the engine."""
         if index > self.commit_index:
             self.commit_index = index
 
@@ -527,31 +533,45 @@ class RaftGroup:
             if admitted is None:
                 return
             bytes_left -= len(command)
-            self.applied_index = index
-            proposal = self.proposals.take(index, term)
             if command[0] == COMMAND[0] and admitted:
-                decoded = None if proposal is None else proposal.decoded
-                short = len(command) <= MAX_COPY_BYTES
-                payload = command[1:] if short else memoryview(command)[1:]
-                started_at = now()
-                result = fail_stop.apply(index, payload, decoded)
-                log.applying_s += now() - started_at
+                self._decoded = self.proposals.decoded(index, term) if self.proposals else None
+                self.engine.apply_next(self._execute)
                 if fail_stop.stop is not None:
-                    if proposal is not None:
-                        proposal.done(ProposalOutcome.UNKNOWN, None)
                     return
-                if proposal is not None:
-                    proposal.done(ProposalOutcome.APPLIED, result)
             else:
-                if command[0] == CONFIGURATION[0]:
-                    self._apply_configuration()
-                if proposal is not None:  # the entry was skipped
-                    proposal.done(ProposalOutcome.UNKNOWN, None)
+                self.engine.apply_next(self._pass_over)
                 self.proposals.complete_overwritten(term)
             if index == self.state_check.pending_index:
                 self.state_check.begin()
         if self.applied_index < self.commit_index:
             self.schedule()
+
+    def _execute(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
+        """Apply a command to the state machine, and return the outcome and result of its proposal.
+
+        If the state machine raises an exception, the replica stops before ``index`` and the outcome
+        is unknown, because other replicas may apply the entry.
+        """
+        self.applied_index = index
+        decoded, self._decoded = self._decoded, None
+        payload = command[1:] if len(command) <= MAX_COPY_BYTES else memoryview(command)[1:]
+        started_at = self.runtime.now()
+        result = self.fail_stop.apply(index, payload, decoded)
+        self.log.applying_s += self.runtime.now() - started_at
+        if self.fail_stop.stop is not None:
+            return ProposalOutcome.UNKNOWN, None
+        return ProposalOutcome.APPLIED, result
+
+    def _pass_over(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
+        """Apply an entry that does not reach the state machine.
+
+        This is a no-op, a configuration, a ``Skip``, or a command that an operator chose to skip.
+        Only a skipped command can have a proposal, whose outcome is unknown.
+        """
+        self.applied_index = index
+        if command[0] == CONFIGURATION[0]:
+            self._apply_configuration()
+        return ProposalOutcome.UNKNOWN, None
 
     def _apply_configuration(self) -> None:
         """Mark the oldest pending configuration as committed, because its entry is being applied.
@@ -572,6 +592,7 @@ class RaftGroup:
         ``index``.
         """
         self.commit_index = self.applied_index = index
+        self.engine.on_snapshot()
         self.proposals.complete_compacted(index, self.log.last_term)
         self.fail_stop.on_installed(index)
         self.schedule()
@@ -589,6 +610,7 @@ class RaftGroup:
                 self.log.configurations.on_applied()
         self.commit(index)
         self.applied_index = index
+        self.engine.on_snapshot()
         self.log.compact(index)
         self.fail_stop.on_installed(index)
 
@@ -615,5 +637,4 @@ class RaftGroup:
         self.follower_reads.close()
         self.snapshots.close()
         self.state_check.cancel()
-        self.engine.close()
         self.log.close()

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 NO_OP: Final = b"\x01"
-"""Command of the no-op entry that starts every term."""
+"""Command of the no-op entry with which PySyncObj starts every term."""
 COMMAND: Final = b"\x40"
 """First byte of every proposed command. PySyncObj uses other values for its own entries."""
 CONFIGURATION: Final = b"\x41"

@@ -1,6 +1,7 @@
-"""Per-follower replication progress (nextIndex and matchIndex in Raft figure 2).
+"""Per-follower flow control and health on the leader.
 
-The leader derives the commit index from the progress of all followers.
+The engine tracks nextIndex and matchIndex (Raft figure 2). This module tracks the state of each
+follower's connection, which determines when the follower is sent a message.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Final
 
 from raftcache.raft.log import Log
 from raftcache.raft.messages import ReplicaStop
+from raftcache.raft.pysyncobj.engine import Engine
 
 NEVER: Final = -1e18
 LIVENESS_HEARTBEATS: Final = 4.0
@@ -49,6 +51,7 @@ class Progress:
     """
 
     __slots__ = (
+        "_engine",
         "acknowledged",
         "commit_sent",
         "congested",
@@ -56,34 +59,26 @@ class Progress:
         "disk_writable",
         "healthy",
         "last_reply_at",
-        "match",
         "node",
         "rewound_at",
         "rewound_to",
-        "sent",
         "sent_at",
         "state",
         "stop",
     )
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, engine: Engine) -> None:
         self.node = node
+        self._engine = engine
         self.state = ProgressState.DISCONNECTED
         self.congested = False
         """Whether the connection's send buffer is full. Nothing is sent until it drains."""
-        self.match = 0
-        """Highest index that the follower has reported as durable (Raft's matchIndex).
-
-        Reset to 0 when the connection closes, because the follower may return without its data.
-        """
         self.acknowledged = 0
         """Highest index that the follower has acknowledged in this term.
 
         Unlike ``match``, this value survives a reconnect. A follower that later lacks this entry
         has lost data, for example by being restored from an older copy.
         """
-        self.sent = 0
-        """Highest index sent or optimistically assumed to be replicated (nextIndex - 1)."""
         self.commit_sent = 0
         """Last commit index sent to the follower."""
         self.deferred = False
@@ -115,12 +110,22 @@ class Progress:
         """
         self.rewound_at = NEVER
 
-    def begin_term(self, last_index: int) -> None:
-        """Reset progress for a new term, assuming that the follower has the log up to
-        ``last_index``.
+    @property
+    def match(self) -> int:
+        """Highest index that the follower has reported as durable (Raft's matchIndex).
+
+        Reset to 0 when the connection closes, because the follower may return without its data.
         """
-        self.match = self.acknowledged = self.commit_sent = 0
-        self.sent = last_index
+        return self._engine.match_index[self.node]
+
+    @property
+    def sent(self) -> int:
+        """Highest index sent or optimistically assumed to be replicated (nextIndex - 1)."""
+        return self._engine.next_index[self.node] - 1
+
+    def begin_term(self) -> None:
+        """Reset progress after this node was elected. The engine resets ``match`` and ``sent``."""
+        self.acknowledged = self.commit_sent = 0
         self.deferred = False
         if self.state is REPLICATE:
             self.state = PROBE
@@ -134,8 +139,9 @@ class Progress:
         self.state = ProgressState.DISCONNECTED
         self.congested = self.deferred = self.healthy = False
         self.disk_writable = True
-        self.sent = self.acknowledged or self.sent
-        self.match = self.commit_sent = 0
+        self._engine.resume_after(self.node, self.acknowledged or self.sent)
+        self._engine.forget(self.node, 0)
+        self.commit_sent = 0
         self.sent_at = self.rewound_at = NEVER
 
     def is_responsive(self, now: float, heartbeat_s: float) -> bool:
@@ -146,12 +152,6 @@ class Progress:
         """
         recent = now - self.last_reply_at < LIVENESS_HEARTBEATS * heartbeat_s
         return recent and self.state is not ProgressState.DISCONNECTED
-
-    def acknowledge(self, index: int) -> None:
-        """Record that the follower has persisted the log up to ``index``."""
-        self.match = max(self.match, index)
-        self.acknowledged = max(self.acknowledged, index)
-        self.sent = max(self.sent, index)
 
     @property
     def can_pipeline(self) -> bool:
@@ -164,7 +164,7 @@ class Progress:
         The follower enters the ``PROBE`` state, with ``index`` as the first guess.
         """
         self.state = PROBE
-        self.sent = max(index, self.match)
+        self._engine.resume_after(self.node, max(index, self.match))
         self.sent_at = NEVER
 
 
@@ -173,9 +173,10 @@ class Followers(dict[str, Progress]):
     learner.
     """
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, engine: Engine) -> None:
         super().__init__()
         self._log = log
+        self._engine = engine
         self.voters: list[Progress] = []
         """Followers that count toward a quorum."""
         self._majority = 1
@@ -189,33 +190,11 @@ class Followers(dict[str, Progress]):
     def reconfigure(self, voters: Sequence[str], learner: str | None) -> None:
         """Replace the set of followers. Existing followers keep their progress."""
         nodes = [*voters] if learner is None else [*voters, learner]
-        followers = {node: self.get(node) or Progress(node) for node in nodes}
+        followers = {node: self.get(node) or Progress(node, self._engine) for node in nodes}
         self.clear()
         self.update(followers)
         self.voters = [self[node] for node in voters]
         self._majority = (len(voters) + 1) // 2 + 1
-
-    def begin_term(self) -> None:
-        """Reset the progress of all followers after this node was elected."""
-        for follower in self.values():
-            follower.begin_term(self._log.last_index)
-
-    def compute_commit_index(self, commit_index: int) -> int:
-        """Return the leader's new commit index, or ``commit_index`` if it cannot advance.
-
-        This is the highest index that a quorum has persisted, provided that the entry is from the
-        current term (Raft section 5.4.2). The leader's own disk counts like any other (Raft
-        dissertation, section 10.2.1).
-        """
-        matches = [follower.match for follower in self.voters]
-        matches.append(self._own_match())
-        matches.sort(reverse=True)
-        index = matches[self._majority - 1]
-        return (
-            index
-            if index > commit_index and self._log.term_at(index) == self._log.term
-            else commit_index
-        )
 
     @property
     def disks_full(self) -> bool:
@@ -244,11 +223,7 @@ class Followers(dict[str, Progress]):
             if follower.disk_writable and follower.state is not disconnected
         ]
 
-    def _own_match(self) -> int:
-        """Return the highest index that this node has persisted."""
-        return self._log.durable_index
-
     def update_match_all(self) -> None:
         """Recompute ``match_all`` on the leader."""
         matches = [follower.match for follower in self.values()]
-        self.match_all = max(self.match_all, min([self._own_match(), *matches]))
+        self.match_all = max(self.match_all, min([self._log.durable_index, *matches]))

@@ -7,8 +7,10 @@ index. Its outcome is unknown if a snapshot covers its index.
 from __future__ import annotations
 
 import enum
+from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.callbacks import for_each
@@ -31,43 +33,52 @@ class ProposalOutcome(enum.Enum):
 ProposalCallback = Callable[[ProposalOutcome, Any], None]
 
 
-class Proposal(NamedTuple):
-    """A proposal that is in the log but has not been applied yet.
+@dataclass(slots=True)
+class Proposal:
+    """A proposal that is in the log but has not been applied yet. The engine calls it back.
 
     Attributes:
-        term: Term in which the entry was appended.
         decoded: The command before encoding, which is passed to the local state machine.
         done: Callback for the outcome.
     """
 
-    term: int
     decoded: Any
     done: ProposalCallback
 
+    def __call__(self, executed: tuple[ProposalOutcome, Any], discarded: int) -> None:
+        """Complete the proposal after the engine has passed its log index.
 
-class Proposals(dict[int, Proposal]):
-    """This node's pending proposals in one group, by log index."""
-
-    def add(self, index: int, term: int, decoded: Any, done: ProposalCallback) -> None:
-        """Register a proposal that this leader has appended at ``index``."""
-        earlier = self.get(index)
-        self[index] = Proposal(term, decoded, done)
-        if earlier is not None:
-            # An earlier proposal at this index was truncated from the local log, but other replicas
-            # may still have it.
-            earlier.done(ProposalOutcome.UNKNOWN, None)
-
-    def take(self, index: int, term: int) -> Proposal | None:
-        """Remove and return the local proposal for the committed entry at ``index``, if any.
-
-        A proposal at that index from a different term was overwritten and completes as not applied.
+        Args:
+            executed: The outcome and result of executing the entry.
+            discarded: Nonzero if an entry from another term was committed at the proposal's index.
+                ``executed`` is then meaningless.
         """
-        proposal = self.pop(index, None)
-        if proposal is not None and proposal.term != term:
+        if discarded:
             mark("proposal overwritten by entry of another term")
-            proposal.done(ProposalOutcome.NOT_APPLIED, None)
-            return None
-        return proposal
+            self.done(ProposalOutcome.NOT_APPLIED, None)
+        else:
+            self.done(*executed)
+
+
+class Proposals(defaultdict[int, list[tuple[int, Proposal]]]):
+    """This node's pending proposals in one group, with their terms, by log index.
+
+    The engine adds a proposal when it appends the entry, and removes it when it applies that index.
+    The ``complete`` methods handle the cases in which the engine would call a proposal late or
+    never.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(list)
+
+    def decoded(self, index: int, term: int | None) -> Any:
+        """Return the decoded command of the entry with ``index`` and ``term``, or None if this node
+        has no proposal for that entry.
+        """
+        for proposed_term, proposal in self.get(index, ()):
+            if proposed_term == term:
+                return proposal.decoded
+        return None
 
     def complete_overwritten(self, term: int) -> None:
         """Report the pending proposals from terms before ``term`` as not applied.
@@ -76,7 +87,8 @@ class Proposals(dict[int, Proposal]):
         entry, and terms never decrease within a log, so those with an earlier term can never
         commit.
         """
-        self._complete([i for i in self if self[i].term < term], ProposalOutcome.NOT_APPLIED)
+        overwritten = [index for index, pending in self.items() if pending[-1][0] < term]
+        self._complete(overwritten, ProposalOutcome.NOT_APPLIED)
 
     def complete_compacted(self, index: int, term: int) -> None:
         """Report an unknown outcome for the proposals that an installed snapshot covers.
@@ -99,5 +111,5 @@ class Proposals(dict[int, Proposal]):
         self._complete(list(self), ProposalOutcome.UNKNOWN)
 
     def _complete(self, indexes: list[int], outcome: ProposalOutcome) -> None:
-        proposals = [self.pop(index) for index in indexes]
+        proposals = [proposal for index in indexes for _, proposal in self.pop(index)]
         for_each(proposals, lambda proposal: proposal.done(outcome, None))

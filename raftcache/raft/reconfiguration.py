@@ -150,6 +150,6 @@ class Reconfiguration:
         self._append(configuration.encode())
 
     def _append(self, command: bytes) -> None:
-        self._log.append(command, self._log.term)
+        self._group.engine.append(command)
         self._group.replication.send_new()
         self._group.schedule()

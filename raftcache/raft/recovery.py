@@ -342,6 +342,7 @@ class Recovery:
         version = max(configuration.version, self._log.configurations.latest.version)
         term = max(self._log.term, version, self._group.network.first_term) + skipped
         self._engine.step_down(term)
+        # The engine appends only as leader, but the election already needs the new voters.
         self._log.append(Configuration(term, configuration.voters, epoch=term).encode(), term)
         self._campaign_if_due()
         self._group.schedule()

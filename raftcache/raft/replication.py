@@ -1,14 +1,12 @@
-"""Log replication with AppendEntries, on the leader and on followers (Raft section 5.3).
+"""AppendEntries between the engine and the network (Raft section 5.3).
 
-PySyncObj is involved only when a follower must truncate conflicting entries. Everything else is
-implemented here, with these guarantees:
+The engine builds and handles the messages (see ``pysyncobj``). This module decides when each
+follower is sent one, validates incoming messages, and adds these guarantees:
 
 - An acknowledgment counts only on the current connection and in the current term.
-- Followers skip entries that they already have and never overwrite a committed entry. No entry is
-  sent twice on a connection. A follower with a conflicting log replies with the first index of the
-  conflicting term, so the leader does not backtrack one entry at a time.
-- A follower acknowledges only durable entries, and the leader counts only the durable part of its
-  own log (see ``progress``).
+- A follower acknowledges only durable entries, and never overwrites a committed entry.
+- A follower with a conflicting log replies with the first index of the conflicting term, so the
+  leader does not backtrack one entry at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, decode_skip
+from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, Entry, decode_skip
 from raftcache.raft.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
 from raftcache.raft.thrifty import Thrifty
 from raftcache.runtime.buggify import buggify, mark
@@ -65,6 +63,8 @@ class Replication:
         """The log's last index when ``send_new`` last ran or the term began. Later entries are
         new.
         """
+        self._highest_ack = 0
+        """Highest index that any follower has acknowledged in this term."""
         self._resumed = False
         """Whether replication to a follower has resumed, so that ``send_new`` must run again.
 
@@ -87,6 +87,7 @@ class Replication:
     def reconfigure(self, learner: str | None) -> None:
         """Update the set of followers after the voters or the learner have changed."""
         group, old_followers = self._group, [*self._followers]
+        self._engine.reconfigure(group.voters, learner)
         self._followers.reconfigure(group.other_voters, learner)
         self._thrifty.reconfigure(group.network.batching.writes.ranking_for(group.other_voters))
         for node in old_followers:
@@ -142,8 +143,9 @@ class Replication:
 
     def begin_term(self) -> None:
         """Initialize the leader state after winning an election."""
-        self._followers.begin_term()
-        self._elected_at = self._now()
+        for follower in self._followers.values():
+            follower.begin_term()
+        self._elected_at, self._highest_ack = self._now(), 0
         self._handled_index, self._resumed = self._log.last_index, True
 
     @property
@@ -203,41 +205,31 @@ class Replication:
             return
         if not self._group.is_leader:
             return
-        log, prev_index = self._log, follower.sent
-        prev_term = log.term_at(prev_index)
-        if prev_term is None:
+        last = self._log.last_index
+        if follower.sent < self._log.first_index:
             # The entry was trimmed before the follower replied. Probe at the end of the log; the
             # follower rejects the probe if it lacks entries.
-            follower.probe(log.last_index)
-            prev_index, prev_term = log.last_index, log.last_term
-        pairs: list[tuple[bytes, int]] = []
-        size, limit = 0, 1 if buggify("append of one entry") else self._max_append_bytes
-        empty = probing and (follower.sent_at != NEVER or buggify("probe without entries"))
-        entries = [] if empty else log.entries_after(prev_index)
-        for command, index, entry_term in entries:
-            if pairs and size + len(command) > limit:
-                if probing:
-                    break
-                self._append(follower, prev_index, prev_term, pairs)
-                prev_index, prev_term, pairs, size = index - 1, pairs[-1][1], [], 0
-            pairs.append((command, entry_term))
-            size += len(command)
-        self._append(follower, prev_index, prev_term, pairs)
+            follower.probe(last)
+        max_bytes = 1 if buggify("append of one entry") else self._max_append_bytes
+        if probing and (follower.sent_at != NEVER or buggify("probe without entries")):
+            max_bytes = 0
+        while self._send_next(follower, max_bytes) < last and not probing:
+            pass
 
-    def _append(
-        self, follower: Progress, prev_index: int, prev_term: int, pairs: list[tuple[bytes, int]]
-    ) -> None:
-        now, commit = self._now(), self._group.commit_index
-        follower.sent, follower.sent_at = prev_index + len(pairs), now
+    def _send_next(self, follower: Progress, max_bytes: int) -> int:
+        """Send the engine's next AppendEntries to ``follower``, and return the last index sent."""
+        prev_index, prev_term, commit, entries = self._engine.next_append(follower.node, max_bytes)
+        now, sent = self._now(), prev_index + len(entries)
         if self._log.skips:
-            commit = self._group.fail_stop.commit_for(follower.sent)
-        follower.commit_sent = commit
+            commit = self._group.fail_stop.commit_for(sent)
+        follower.sent_at, follower.commit_sent = now, commit
         clock_ms, match_all = self._clock.at_ms(now), self._followers.match_all
-        term = self._log.term
+        term, pairs = self._log.term, [(entry[0], entry[2]) for entry in entries]
         self._send(
             follower.node,
             wire.Append(self._id, term, prev_index, prev_term, commit, pairs, clock_ms, match_all),
         )
+        return sent
 
     def send_commit(self, node: str) -> None:
         """Send the commit index to ``node`` immediately, unless it has already been sent.
@@ -277,9 +269,11 @@ class Replication:
         return CHECK_QUORUM_TIMEOUTS * self._group.options.election_timeout_s + longest_apply_s
 
     def advance_commit(self) -> None:
-        """Advance the commit index to the highest entry that a quorum has persisted."""
-        if self._group.is_leader:
-            self._group.commit(self._followers.compute_commit_index(self._group.commit_index))
+        """Have the engine advance the commit index, if an uncommitted entry may have a quorum."""
+        group = self._group
+        limit = self._highest_ack if self._followers.voters else self._log.durable_index
+        if limit > group.commit_index and group.is_leader:
+            self._engine.advance_commit()
 
     # -- leader: handling replies
 
@@ -305,7 +299,9 @@ class Replication:
         if not 1 <= next_index <= self._log.last_index + 1:
             return
         if success:
-            follower.acknowledge(next_index - 1)
+            self._engine.acknowledge(node, next_index - 1)
+            follower.acknowledged = max(follower.acknowledged, next_index - 1)
+            self._highest_ack = max(self._highest_ack, next_index - 1)
             self.advance_commit()
             self._thrifty.on_ack(node, next_index - 1)
             if follower.state is PROBE:
@@ -314,7 +310,7 @@ class Replication:
                     self._send_missing(follower)
         elif reset:
             if not healthy:  # earlier acknowledgments may come from a since-deleted replica
-                follower.match = min(follower.match, next_index - 1)
+                self._engine.forget(node, next_index - 1)
             self._rewind(follower, next_index - 1)
 
     def _is_current(self, term: int) -> bool:
@@ -352,12 +348,12 @@ class Replication:
         """Record that ``node`` has installed a snapshot up to ``index``, not necessarily
         durably.
         """
-        self._followers[node].sent = max(self._followers[node].sent, index)
+        self._engine.resume_after(node, max(self._followers[node].sent, index))
 
     # -- follower: receiving entries
 
     def on_append(self, node: str, message: wire.Append) -> None:
-        """Handle AppendEntries from ``node``, skipping entries that are already in the log."""
+        """Validate AppendEntries from ``node``, pass it to the engine, and reply."""
         _, term, prev_index, prev_term, commit, pairs, clock_ms, match_all = astuple(message)
         group, log = self._group, self._log
         if term < log.term:
@@ -367,114 +363,53 @@ class Replication:
         self.leader_commit = commit
         self._followers.match_all = max(self._followers.match_all, match_all)
         check_commands(pairs)
-        if (
-            prev_index == log.last_index
-            and prev_term == log.last_term
-            and group.follows(node, term)
-            and log.backlog <= MAX_BACKLOG_BYTES
-            and not buggify("append compared entry by entry")
-        ):
-            self._extend(node, term, prev_index, pairs, commit)
-            matches = True
-        else:
-            matches = self._match(node, message) and log.term == term
-        if matches and log.last_index <= prev_index + len(pairs):
-            self._clock.sync(term, clock_ms)
-
-    def _extend(
-        self, node: str, term: int, prev_index: int, pairs: list[tuple[bytes, int]], commit: int
-    ) -> None:
-        """Append entries from the current leader that directly follow the end of the log."""
-        log = self._log
-        for command, entry_term in pairs:
-            prev_index = log.append(command, entry_term)
-        self._group.commit(min(commit, prev_index))
-        self._acknowledge(node, term, prev_index + 1)
-
-    def _match(self, node: str, message: wire.Append) -> bool:
-        """Handle an AppendEntries message that does not simply extend the log.
-
-        Existing entries that match are never removed.
-
-        Returns:
-            Whether the log now matches the leader's up to the last entry of the message.
-        """
-        log, prev_index, pairs = self._log, message.prev_index, message.entries
         if log.backlog > MAX_BACKLOG_BYTES or buggify("append dropped"):
             # Drop the entries. The next append will leave a gap, and its rejection carries the
             # index from which to resume.
-            self.follow(node, message.term)
+            self.follow(node, term)
             self._reply(node, 1, success=False)
-            return False
-        first, last = log.first_index, log.last_index
-        if prev_index > last:
-            self.follow(node, message.term)
-            self._reject(node, last + 1)
-            return False
-        if prev_index < first:
-            # A local snapshot covers these entries, so they are committed and must match.
-            skipped = min(first - prev_index, len(pairs))
-            self.check_covered(pairs[skipped - 1][1] if skipped else message.prev_term, first)
-            prev_index, pairs = prev_index + skipped, pairs[skipped:]
-            if prev_index < first:
-                self.on_verified(node, message.term, prev_index, message.commit)
-                return True
-        elif log.term_at(prev_index) != message.prev_term:
-            self._on_conflict(node, message)
-            return False
-        matched = 0
-        while matched < len(pairs) and log.term_at(prev_index + matched + 1) == pairs[matched][1]:
-            matched += 1
-        prev_index, pairs = prev_index + matched, pairs[matched:]
-        if prev_index < last:
-            if not pairs:
-                # The log already has these entries and later ones. Bypass PySyncObj, which would
-                # truncate the later entries.
-                mark("append contained only entries already in log")
-                self.on_verified(node, message.term, prev_index, message.commit)
-                return True
-            self._check_uncommitted(prev_index + 1)
-        if prev_index == last and self._group.follows(node, message.term):
-            self._extend(node, message.term, prev_index, pairs, message.commit)
+            return
+        entries = [(pair[0], index, pair[1]) for index, pair in enumerate(pairs, prev_index + 1)]
+        if prev_index < log.first_index:
+            # A local snapshot covers these entries, so they are committed and must match. The
+            # engine would reject the message because it cannot find the previous entry.
+            covered = log.first_index - prev_index
+            if entries:
+                _, prev_index, prev_term = entries[:covered][-1]
+                del entries[:covered]
+            self.check_covered(prev_term, log.first_index)
+            if prev_index < log.first_index:
+                self.on_verified(node, term, prev_index)
+                return
+        if prev_index <= group.commit_index:
+            self._check_committed(prev_index, prev_term, entries)
+        next_index, matches = self._engine.on_append(
+            node, term, prev_index, prev_term, commit, entries
+        )
+        if not matches:
+            self._reject(node, self._skip_conflicting_term(next_index))
+            return
+        self._acknowledge(node, term, next_index)
+        if log.last_index < next_index:
+            self._clock.sync(term, clock_ms)
         else:
-            self._replace(node, message, prev_index, log.term_at(prev_index), pairs)
-        return True
+            mark("append contained only entries already in log")
+            if commit >= next_index:
+                mark("follower capped commit index at last matching entry")
 
-    def _replace(
-        self,
-        node: str,
-        message: wire.Append,
-        prev_index: int,
-        prev_term: int | None,
-        pairs: list[tuple[bytes, int]],
-    ) -> None:
-        """Replace all log entries after ``prev_index`` with the ``(command, term)`` entries in
-        ``pairs``, and reply to the leader.
+    def _check_committed(self, prev_index: int, prev_term: int, entries: list[Entry]) -> None:
+        """Raise ``WireError`` if an AppendEntries message conflicts with a committed entry.
 
-        The Raft library PySyncObj performs the replacement.
-        """
-        if prev_index < self._log.last_index:
-            mark("follower replaced conflicting log entries")
-        entries = [(pair[0], prev_index + 1 + i, pair[1]) for i, pair in enumerate(pairs)]
-        position = prev_index, prev_term
-        next_index, success = self._engine.replace(node, message.term, *position, entries)
-        if success:
-            self._acknowledge(node, self._log.term, next_index)
-        else:
-            self._reject(node, next_index)
-        self._group.commit(min(message.commit, prev_index + len(pairs)))
-
-    def _check_uncommitted(self, index: int) -> None:
-        """Raise ``WireError`` if ``index`` is committed.
-
-        A leader has every committed entry (Raft section 5.4.3), so overwriting one is a protocol
+        A leader has every committed entry (Raft section 5.4.3), so such a conflict is a protocol
         violation.
         """
-        if index <= max(self._group.commit_index, self._log.first_index):
-            mark("append overwriting committed entry rejected")
-            raise wire.WireError(
-                f"append would overwrite committed entry {index}{_FORCED_RECOVERY_HINT}"
-            )
+        committed = entries[: self._group.commit_index - prev_index]
+        for _, index, term in ((b"", prev_index, prev_term), *committed):
+            if self._log.term_at(index) != term:
+                mark("append overwriting committed entry rejected")
+                raise wire.WireError(
+                    f"append would overwrite committed entry {index}{_FORCED_RECOVERY_HINT}"
+                )
 
     def check_covered(self, term: int, committed: int) -> None:
         """Raise ``WireError`` if the leader's log contradicts this replica's committed entries.
@@ -492,37 +427,30 @@ class Replication:
                 f" log{_FORCED_RECOVERY_HINT}"
             )
 
-    def _on_conflict(self, node: str, message: wire.Append) -> None:
-        """Reject an AppendEntries whose previous entry has a different term in the local log.
+    def _skip_conflicting_term(self, next_index: int) -> int:
+        """Return the index to request after the engine has rejected an AppendEntries message.
 
-        The reply carries the first index of the conflicting local term, so that the leader can
-        backtrack over the whole term in one step (end of Raft section 5.3).
+        The engine requests ``next_index``. If the log has an entry there, that entry conflicts with
+        the leader's. The result is then the first uncommitted index of the entry's term, so that
+        the leader can backtrack over the whole term in one step (end of Raft section 5.3).
         """
-        log, index = self._log, message.prev_index
-        self._check_uncommitted(index)
-        floor = max(self._group.commit_index, log.first_index)
-        term = log.term_at(index)
-        while index - 1 > floor and log.term_at(index - 1) == term:
+        log, index, term = self._log, next_index, self._log.term_at(next_index)
+        while index - 1 > self._group.commit_index and log.term_at(index - 1) == term:
             index -= 1
-        if index < message.prev_index:
+        if index < next_index:
             mark("follower backtracked over a conflicting term")
-        self.follow(node, message.term)
-        self._reject(node, index)
+        return index
 
     def follow(self, node: str, term: int) -> None:
         """Become a follower of ``node`` in ``term``, unless this replica already is one."""
         if not self._group.follows(node, term):
             self._engine.follow(node, term)
 
-    def on_verified(self, node: str, term: int, index: int, commit: int) -> None:
-        """Acknowledge the log up to ``index``, which is known to match the leader's log.
-
-        The commit index advances to the leader's ``commit``, but not beyond ``index``.
+    def on_verified(self, node: str, term: int, index: int) -> None:
+        """Commit and acknowledge the log up to ``index``, which a snapshot shows to be committed
+        and to match the log of the leader ``node``.
         """
-        self.follow(node, term)
-        if index < min(commit, self._log.last_index):
-            mark("follower capped commit index at last matching entry")
-        self._group.commit(min(commit, index))
+        self._engine.follow(node, term, index)
         self._acknowledge(node, self._log.term, index + 1)
 
     # -- follower: replying

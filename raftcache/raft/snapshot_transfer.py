@@ -290,7 +290,7 @@ class SnapshotTransfer:
             mark("snapshot received while log has uncommitted entries")
         if self._is_redundant(message):
             mark("redundant snapshot ignored")
-            self._replication.on_verified(node, message.term, message.index, message.index)
+            self._replication.on_verified(node, message.term, message.index)
             self._reply(node, message, 0, done=True)
             self._incoming = None
             return
@@ -410,7 +410,7 @@ class SnapshotTransfer:
                 self._group.on_installed(first.index)
             size = incoming.received
             _logger.info("snapshot installed", group=self._id, index=first.index, bytes=size)
-        self._replication.on_verified(incoming.leader, first.term, first.index, first.index)
+        self._replication.on_verified(incoming.leader, first.term, first.index)
         self._reply(incoming.leader, first, incoming.received, done=True)
 
     def _reject(self, incoming: _Incoming, reason: Exception) -> None:

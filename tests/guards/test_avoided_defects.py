@@ -1,4 +1,4 @@
-"""Tests for PySyncObj defects that cannot occur because the affected code is not used.
+"""Tests for PySyncObj defects that cannot occur because the engine overrides or avoids the code.
 
 ``jepsen_like.guards.catalog.AVOIDED_DEFECTS`` lists them. Those about proposal outcomes are tested
 in ``test_outcomes``.
@@ -19,7 +19,6 @@ from pysyncobj.serializer import Serializer
 from raftcache.raft import messages as wire
 from raftcache.raft import replication as transport
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.pysyncobj.transport import CoreNode
 from raftcache.storage import group_log as durable
 from tests.support.raft.harness import GROUP, RaftCluster
 from tests.support.raft.peers import Net, PickleBomb, Relay
@@ -71,18 +70,10 @@ def test_pysyncobj_journals_and_dumps_are_never_used(
     run_mixed_workload(c)
 
 
-class PickledMember:
-    """An object that unpickles as the given group member."""
-
-    def __init__(self, name: str, position: int) -> None:
-        self._args = name, position
-
-    def __reduce__(self) -> tuple[type, tuple[str, int]]:
-        return CoreNode, self._args
-
-
-@avoided_defect("no-commit-index")
-def test_pysyncobj_never_applies_entries(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@avoided_defect("opaque-commands")
+def test_pysyncobj_never_interprets_entries(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """PySyncObj unpickles committed commands and obeys membership entries even if disabled.
 
     Such entries must have no effect, even if they bypass validation and are committed.
@@ -92,15 +83,15 @@ def test_pysyncobj_never_applies_entries(monkeypatch: pytest.MonkeyPatch, tmp_pa
     leader = c.elect("a")
     log = leader.raft_log
     log.append(b"\x00" + pickle.dumps((0, (PickleBomb(marker),))), log.term)
-    log.append(b"\x02" + pickle.dumps(["rem", "c", PickledMember("c", 2)]), log.term)
+    log.append(b"\x02" + pickle.dumps(["rem", "c"]), log.term)
     c.write("a", b"after")
     c.converge()
     c.run_for(1.0)
     for member in c.members.values():
-        core = member.group.engine._core
+        engine = member.group.engine
         assert member.state == [b"after"] and member.commit == 5
-        assert core.raftCommitIndex == core.raftLastApplied == 1
-        assert [node.id for node in core.otherNodes] == ["*"] and member.group.voters == c.names
+        assert engine.raftCommitIndex == engine.raftLastApplied == 5
+        assert engine.otherNodes == {"", *c.names} and member.group.voters == c.names
     assert not os.path.exists(marker)
 
 
@@ -126,7 +117,7 @@ def test_unactionable_timeout_now_is_discarded() -> None:
     assert leader.is_leader and leader.term == term
 
 
-@avoided_defect("custom-replication")
+@avoided_defect("paced-replication")
 def test_entries_are_sent_once_per_connection() -> None:
     """PySyncObj rewinds to the acknowledged index on every reply and resends from there."""
     c = RaftCluster("abc", options=SMALL_MESSAGES)
@@ -143,7 +134,7 @@ def test_entries_are_sent_once_per_connection() -> None:
     assert len(sent) == len(set(sent)) == 19
 
 
-@avoided_defect("custom-replication")
+@avoided_defect("paced-replication")
 def test_divergent_follower_catches_up_with_pipelined_messages() -> None:
     """Replies to later in-flight messages must not override the conflict reply.
 
@@ -156,7 +147,7 @@ def test_divergent_follower_catches_up_with_pipelined_messages() -> None:
     assert len(entries_sent(c, leader, "a")) <= 60
 
 
-@avoided_defect("custom-replication")
+@avoided_defect("paced-replication")
 def test_lagging_follower_receives_one_snapshot() -> None:
     """PySyncObj announces the snapshot repeatedly for the whole duration of a tick."""
     c = RaftCluster("abc", options=TINY_LOG)
@@ -168,6 +159,19 @@ def test_lagging_follower_receives_one_snapshot() -> None:
     c.reconnect("a")
     c.converge()
     assert leader.group.snapshots.sent == 1
+
+
+@avoided_defect("verified-commit")
+def test_heartbeat_does_not_commit_divergent_tail() -> None:
+    """PySyncObj would commit up to the end of the follower's log, whatever the message verifies."""
+    c = RaftCluster("abc")
+    a = c.elect("a")
+    c.isolate("a")
+    index, term = a.raft_log.last_index, a.term
+    a.propose(b"lost")
+    a.group.on_message("b", wire.Append(GROUP, term + 1, index, term, index + 1, [], 0))
+    c.run_pending()
+    assert (a.commit, a.raft_log.last_index, a.state) == (index, index + 1, [])
 
 
 @avoided_defect("no-pickle")
@@ -185,7 +189,7 @@ def test_pysyncobj_unpickles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @avoided_defect("no-member-changes")
 def test_pysyncobj_membership_never_changes() -> None:
-    """PySyncObj has one virtual peer, before and after a restart.
+    """PySyncObj has the group's voters and the abstainer, before and after a restart.
 
     Only no-ops and raftcache's own entry types can enter a log, through an append or a snapshot.
     """
@@ -205,9 +209,8 @@ def test_pysyncobj_membership_never_changes() -> None:
     assert b.log == before
     run_mixed_workload(c)
     for member in c.members.values():
-        others = {node.id for node in member.group.engine._core.otherNodes}
-        assert others == {"*"} and member.group.voters == c.names
-        assert member.group.engine._core.conf.dynamicMembershipChange is False
+        assert member.group.engine.otherNodes == {"", *c.names} and member.group.voters == c.names
+        assert member.group.engine.conf.dynamicMembershipChange is False
 
 
 @avoided_defect("unsplit-entries")

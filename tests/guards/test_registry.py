@@ -17,7 +17,7 @@ from jepsen_like.guards import (
     format_table,
     without,
 )
-from raftcache.raft.replication import Replication
+from raftcache.raft.pysyncobj.journal import Journal
 
 
 def marks(name: str) -> list[pytest.Mark]:
@@ -67,11 +67,11 @@ def test_guard_is_restored_after_context(name: str) -> None:
 
 
 def test_unknown_guard_error_lists_valid_names() -> None:
-    match = Replication._match
+    add = Journal.add
     raises = pytest.raises(UnknownGuardError, match=r"nonsense.*available guards: .*read-index")
     with raises, without("matching-prefix", "nonsense"):
         pass
-    assert Replication._match is match
+    assert Journal.add is add
 
 
 def test_table_lists_all_names() -> None:

@@ -1,277 +1,568 @@
-"""Tests for the behavior of PySyncObj 0.3.17 on which ``raft/pysyncobj`` relies.
+"""Tests for the replication engine, a subclass of PySyncObj 0.3.17.
 
-PySyncObj is used unmodified, through public and single-underscore names and two module globals.
-These tests fail if a new version changes any of them.
+Each ``test_defect`` test reproduces a defect in the unmodified class (``Stock``) and then shows its
+absence in the engine (``Host``). If a new release fixes the defect, the test fails and the override
+can be removed.
 """
 
 from __future__ import annotations
 
+import ast
+import hashlib
 import importlib.metadata
 import inspect
+import math
+import pickle
+import random
+from pathlib import Path
+from typing import Any
 
-import pysyncobj.syncobj as core_module
+import pysyncobj
+import pysyncobj.journal
+import pysyncobj.syncobj as base_module
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
-from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.journal import Journal as CoreJournal
+from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SnapshotHeader
+from raftcache.raft.log_entries import COMMAND, NO_OP, Entry
+from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
+from raftcache.raft.pysyncobj import engine as engine_module
 from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.pysyncobj.journal import Journal
+from tests.support.raft.harness import ListMachine, RaftCluster, outcomes
+
+X, Y, Z = (COMMAND + name for name in (b"x", b"y", b"z"))
 
 
-class EngineFixture:
-    """An engine with its log and a record of its leader notifications."""
+class Stock(Transport):  # type: ignore[misc]
+    """An unmodified ``SyncObj`` named "a", with a transport that records its messages."""
 
-    def __init__(self, log: Log | None = None) -> None:
-        self.log = log or Log()
+    def __init__(self, others: str = "bc", **options: Any) -> None:
+        super().__init__(None, None, None)
+        self.sent: list[tuple[str, dict[str, Any]]] = []
+        conf = pysyncobj.SyncObjConf(
+            autoTick=False,
+            appendEntriesPeriod=1e4,
+            leaderFallbackTimeout=1e5,
+            raftMinTimeout=1e5,
+            raftMaxTimeout=2e5,
+            connectionTimeout=2e5,
+            **options,
+        )
+        self.core = pysyncobj.SyncObj(Node("a"), map(Node, others), conf, transport=self)
+        self.log = self.core._SyncObj__raftLog
+        self.others = others
+        for other in others:
+            self._onNodeConnected(Node(other))
+
+    def send(self, node: Node, message: dict[str, Any]) -> None:
+        self.sent.append((node.id, message))
+
+    def deliver(self, node: str, **message: Any) -> None:
+        self._onMessageReceived(Node(node), message)
+
+    def campaign(self) -> None:
+        timeout_now = {"type": "timeout_now", "term": self.core.raftCurrentTerm}
+        self._onMessageReceived(self.core._getLeader(), timeout_now)
+        self.core.doTick()
+
+    def lead(self, *commands: bytes) -> Stock:
+        self.campaign()
+        for other in self.others:
+            self.deliver(other, type="response_vote", term=self.core.raftCurrentTerm)
+        for command in commands:
+            self.core._applyCommand(command, None)
+        self.core.doTick()
+        return self
+
+    def ack(self, node: str, index: int) -> None:
+        self.deliver(node, type="next_node_idx", next_node_idx=index + 1, success=True, reset=False)
+
+    def commit(self, node: str, index: int) -> int:
+        """Deliver an acknowledgment, run a tick, and return the commit index."""
+        self.ack(node, index)
+        self.core.doTick()
+        return int(self.core.raftCommitIndex)
+
+    def appends(self) -> list[dict[str, Any]]:
+        """Return the messages that the next heartbeat sends to "b"."""
+        self.sent.clear()
+        self.core._SyncObj__sendAppendEntries()
+        return [message for node, message in self.sent if node == "b"]
+
+    def on_append(self, commit: int, entries: list[Entry]) -> None:
+        """Deliver AppendEntries from term 2 with ``entries`` that follow the initial entry."""
+        previous = {"prevLogIdx": 1, "prevLogTerm": 0}
+        self.deliver(
+            "b", type="append_entries", term=2, commit_index=commit, entries=entries, **previous
+        )
+
+
+class Host:
+    """The engine of node "a", with a minimal ``EngineHost``."""
+
+    def __init__(
+        self, others: str = "bc", learner: str | None = None, log: Log | None = None
+    ) -> None:
+        self.node, self.others, self.log = "a", others, log or Log()
         self.leaders: list[tuple[str | None, int]] = []
         """Each reported leader, with the last log index at that time."""
-        self.engine = Engine(
-            "a", self.log, lambda leader: self.leaders.append((leader, self.log.last_index))
-        )
+        self.commit_index = self.applied_index = 1
+        self.proposals = Proposals()
+        self.executed: list[bytes] = []
+        self.engine = Engine(self)
+        self.engine.reconfigure(["a", *others], learner)
 
     @property
     def leader(self) -> str | None:
         return self.leaders[-1][0] if self.leaders else None
 
-    def lead(self) -> None:
+    def on_leader(self, leader: str | None) -> None:
+        self.leaders.append((leader, self.log.last_index))
+
+    def commit(self, index: int) -> None:
+        self.commit_index = index
+
+    def execute(self, index: int, command: bytes) -> tuple[ProposalOutcome, int]:
+        self.applied_index = index
+        self.executed.append(command)
+        return ProposalOutcome.APPLIED, index
+
+    def lead(self, *commands: bytes) -> Host:
         self.engine.campaign()
-        self.engine.become_leader()
+        self.engine.count_votes(["a", *self.others])
         assert self.leader == "a"
+        for command in commands:
+            self.engine.append(command)
+        return self
 
-    def append(self, leader: str, term: int, *commands: bytes) -> tuple[int, bool]:
-        last = self.log.last_index
-        entries = [(command, last + 1 + i, term) for i, command in enumerate(commands)]
-        return self.engine.replace(leader, term, last, self.log.last_term, entries)
+    def ack(self, node: str, index: int) -> int:
+        """Deliver an acknowledgment and return the commit index."""
+        self.engine.acknowledge(node, index)
+        self.engine.advance_commit()
+        assert self.engine.raftCommitIndex == self.commit_index
+        return self.commit_index
 
 
-# -- version and patches
+# -- the release and its private names
 
 
-def test_pysyncobj_version_is_pinned() -> None:
+def test_pysyncobj_source_is_pinned() -> None:
+    """Review every override and correction in the engine before changing the hash."""
     assert importlib.metadata.version("pysyncobj") == "0.3.17"
+    source = inspect.getsource(base_module).encode()
+    assert hashlib.sha256(source).hexdigest()[:16] == "e8bdf06797085d73"
 
 
-def test_pysyncobj_has_required_names() -> None:
-    for name in ("createJournal", "PIPE_NOTIFIER_ENABLED"):
-        assert hasattr(core_module, name)
-    for name in ("doTick", "destroy", "_isLeader", "_getLeader"):
-        assert hasattr(SyncObj, name), name
-    for name in ("_onMessageReceived", "_onNodeConnected"):
-        assert hasattr(Transport, name), name
+def test_private_names_exist_in_pysyncobj() -> None:
+    """A misspelled attribute or override would silently have no effect."""
+    nodes = list(ast.walk(ast.parse(inspect.getsource(engine_module))))
+    names = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    names |= {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    private = {name for name in names if name.startswith("__") and not name.endswith("__")}
+    used = {"_poller", *(f"_{Engine.__name__}{name}" for name in private)}
+    assert len(used) > 20 and used <= set(dir(Stock().core))
+
+
+def test_own_names_do_not_shadow_pysyncobj() -> None:
+    host = Host().lead()
+    host.engine.apply_next(host.execute)
+    own = {name for name in (*vars(Engine), *vars(host.engine)) if "__" not in name}
+    inherited = {"_poller", "_methodToID", "_idToMethod", "_idToConsumer"}
+    assert own & set(dir(Stock().core)) == inherited
+
+
+def test_configured_options_exist_in_pysyncobj() -> None:
+    """``SyncObjConf`` silently ignores unknown options."""
+    (call,) = (
+        node
+        for node in ast.walk(ast.parse(inspect.getsource(engine_module)))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "pysyncobj.SyncObjConf"
+    )
+    assert {keyword.arg for keyword in call.keywords} <= set(vars(pysyncobj.SyncObjConf()))
 
 
 def test_journal_signatures_match_base_class() -> None:
     for name, override in vars(Journal).items():
         if callable(override) and name != "__init__":
-            base = getattr(CoreJournal, name)
+            base = getattr(pysyncobj.journal.Journal, name)
             arguments = [list(inspect.signature(method).parameters) for method in (override, base)]
             assert arguments[0] == arguments[1], name
 
 
 def test_create_journal_is_patched_only_during_construction() -> None:
-    before = core_module.createJournal
-    fixture = EngineFixture()
-    assert core_module.createJournal is before
-    assert fixture.log.entries == [(NO_OP, 1, 0)], "PySyncObj must write to the supplied log"
+    before = base_module.createJournal
+    assert Host().log.entries == [(NO_OP, 1, 0)], "PySyncObj must write to the supplied log"
+    assert base_module.createJournal is before
 
 
-def test_pipe_notifier_is_disabled() -> None:
-    """With ``PIPE_NOTIFIER_ENABLED`` off, submitting a command uses no file descriptor."""
-    assert core_module.PIPE_NOTIFIER_ENABLED is False
-    fixture = EngineFixture()
-    assert not hasattr(fixture.engine._core, "_SyncObj__pipeNotifier")
+# -- defects in elections
 
 
-def test_tick_uses_replacement_poller() -> None:
-    """``_poller`` is replaced because there are no file descriptors to poll."""
-    fixture = EngineFixture()
-    polled: list[float] = []
-    fixture.engine._core._poller.poll = polled.append
-    fixture.engine.resign()
-    assert polled == [0.0], "a tick must call the replacement poller"
+@pytest.mark.parametrize("voters", range(1, 8))
+def test_defect_unsynced_votes(voters: int) -> None:
+    stock = Stock("")
+    stock.campaign()
+    assert stock.core._isLeader(), "the node counts its own vote before it can be durable"
+    host = Host("bcdefg"[: voters - 1], learner="l")
+    host.engine.campaign()
+    for votes in range(voters // 2 + 2):
+        assert host.leader is None
+        host.engine.count_votes("l" + "abcdefg"[:votes])
+    assert host.leader == "a"
 
 
-def test_configured_options_exist_in_pysyncobj() -> None:
-    """``SyncObjConf`` silently ignores unknown options."""
-    conf = SyncObjConf()
-    for name in (
-        "autoTick",
-        "commandsQueueSize",
-        "commandsWaitLeader",
-        "appendEntriesUseBatch",
-        "appendEntriesPeriod",
-        "appendEntriesBatchSizeBytes",
-        "raftMinTimeout",
-        "raftMaxTimeout",
-        "connectionTimeout",
-        "leaderFallbackTimeout",
-        "logCompactionMinEntries",
-        "logCompactionMinTime",
-    ):
-        assert hasattr(conf, name), name
+def test_defect_duplicate_votes() -> None:
+    stock, host = Stock("bcde"), Host("bcde")
+    stock.campaign()
+    host.engine.campaign()
+    for _ in range(2):
+        stock.deliver("b", type="response_vote", term=1)
+        host.engine.count_votes("abb")
+    assert stock.core._isLeader() and host.leader is None
 
 
-# -- elections
+def test_defect_no_pre_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PySyncObj's own timer starts an election. The engine ignores the system clock."""
+    stock, state = Stock(), random.getstate()
+    follower, leader = Host(), Host().lead(X)
+    follower.engine.follow("b", 1)
+    assert random.getstate() == state
+    monkeypatch.setattr(base_module, "monotonicTime", lambda: 1e14)
+    for core in (stock.core, follower.engine, leader.engine):
+        core.doTick()
+    assert stock.core.raftCurrentTerm == 1 and stock.core._getLeader() is None
+    assert (follower.log.term, follower.leader, leader.leader) == (1, "b", "a")
+    assert follower.engine._SyncObj__raftElectionDeadline == math.inf
 
 
-@pytest.mark.parametrize("leader", [None, "b"])
-def test_campaign_works_with_or_without_leader(leader: str | None) -> None:
-    fixture = EngineFixture()
-    if leader is not None:
-        fixture.append(leader, 3)
-        assert fixture.leader == leader
-    term = fixture.log.term
-    fixture.engine.campaign()
-    assert (fixture.log.term, fixture.log.voted_for, fixture.leader) == (term + 1, "a", None)
-    fixture.engine.campaign()
-    assert fixture.log.term == term + 2, "a candidate can campaign again"
+def test_defect_stuck_transfer() -> None:
+    stock, host = Stock(), Host()
+    for node in "bc":
+        stock._onNodeDisconnected(Node(node))
+    stock.campaign()
+    assert stock.core.raftCurrentTerm == 0
+    stock._onNodeConnected(Node("b"))
+    stock.core.doTick()
+    assert stock.core.raftCurrentTerm == 1, "the election starts at an arbitrary later time"
+    assert host.engine.campaign()["b"] == (1, 0) and host.log.term == 1
 
 
-def test_deposed_leader_can_campaign_again() -> None:
-    fixture = EngineFixture()
-    fixture.lead()
-    fixture.engine.step_down(5)
-    fixture.engine.campaign()
-    assert fixture.log.term == 6
+# -- defects in replication
 
 
-def test_new_leader_appends_noop() -> None:
-    fixture = EngineFixture()
-    fixture.engine.campaign()
-    assert fixture.leader is None, "the node's own vote is never sufficient for PySyncObj"
-    fixture.engine.become_leader()
-    assert fixture.log.entry_at(2) == (NO_OP, 2, 1)
-    assert fixture.leaders == [("a", 1)], "the notification must precede the first append"
+def test_defect_truncating_appends() -> None:
+    first, second = (X, 2, 2), (Y, 3, 2)
+    stock, host = Stock(), Host()
+    for entries in ([first, second], [first]):
+        stock.on_append(0, entries)
+        host.engine.on_append("b", 2, 1, 0, 0, entries)
+    assert (stock.log[-1], host.log.entries[-1]) == (first, second)
+    assert host.engine.on_append("c", 3, 1, 0, 0, [(Z, 2, 3)]) == (3, True)
+    assert host.log.entries[1:] == [(Z, 2, 3)], "a conflict must truncate the log"
+
+
+def test_defect_repeated_appends() -> None:
+    stock, host = Stock().lead(X, Y), Host().lead(X, Y)
+    stock.appends()
+    stock.ack("b", 3)
+    assert stock.appends()[0]["entries"] == [(Y, 4, 1)]
+    host.engine.next_append("b", 100)
+    host.ack("b", 3)
+    assert host.engine.next_append("b", 100) == (4, 1, 3, [])
+
+
+def test_defect_unverified_commit() -> None:
+    stock, host = Stock(), Host()
+    stock.on_append(0, [(X, 2, 1), (Y, 3, 1)])
+    stock.deliver("b", type="append_entries", term=2, commit_index=3, serialized=None)
+    assert stock.core.raftCommitIndex == 3
+    host.engine.on_append("c", 1, 1, 0, 0, [(X, 2, 1), (Y, 3, 1)])
+    host.engine.on_append("b", 2, 2, 1, 3, [])
+    assert host.commit_index == 2
+
+
+def test_defect_oversized_appends_and_split_entries() -> None:
+    commands = COMMAND + bytes(9), COMMAND + bytes(999), COMMAND + bytes(99_999)
+    stock = Stock(appendEntriesBatchSizeBytes=100).lead(*commands)
+    first, second, *_ = stock.appends()
+    assert [len(entry[0]) for entry in first["entries"]] == [10, 1000]
+    assert second["transmission"] == "start"
+    host = Host().lead(*commands)
+    sent = [host.engine.next_append("b", 100)[3] for _ in range(3)]
+    assert [[len(entry[0]) for entry in each] for each in sent] == [[1, 10], [1000], [100_000]]
+
+
+def test_defect_pipelined_conflicts() -> None:
+    """PySyncObj sends all batches at once, before the follower has accepted the first."""
+    assert len(Stock(appendEntriesBatchSizeBytes=4).lead(*[X] * 10).appends()) == 5
+    host = Host().lead(*[X] * 10)
+    assert host.engine.next_append("b", 4) == (1, 0, 1, [(NO_OP, 2, 1), (X, 3, 1)])
+    for _ in range(2):
+        assert host.engine.next_append("b", 0) == (3, 1, 1, []), "a heartbeat skips no entry"
+
+
+def test_defect_snapshot_flood() -> None:
+    stock = Stock().lead(X)
+    stock.deliver("b", type="next_node_idx", next_node_idx=1, success=False, reset=True)
+    messages = 0
+
+    def count(node: Node, message: dict[str, Any]) -> None:
+        nonlocal messages
+        messages += "serialized" in message
+        if messages == 10:
+            stock._onNodeDisconnected(node)
+
+    stock.send = count  # type: ignore[method-assign]
+    stock.appends()
+    assert messages == 10, "only the disconnect ends the loop"
+    host = Host().lead(X, Y, Z)
+    host.log.trim(5, 0, None)
+    with pytest.raises(LookupError, match="compacted"):
+        host.engine.next_append("b", 100)
+
+
+def test_defect_false_failures() -> None:
+    """A follower forwards a command, and reports a failure although the leader may commit it."""
+    stock, host, errors = Stock(), Host(), list[int]()
+    stock.on_append(0, [])
+    stock.core._applyCommand(X, lambda _result, error: errors.append(error))
+    stock.core.doTick()
+    stock.deliver("c", type="append_entries", term=3, commit_index=0)
+    assert stock.sent[-1][1]["command"] == X and errors == [pysyncobj.FAIL_REASON.LEADER_CHANGED]
+    host.engine.follow("b", 2)
+    with pytest.raises(RuntimeError, match="leader"):
+        host.engine.append(X)
+
+
+def test_defect_overlapping_changes() -> None:
+    """PySyncObj changes the voters twice without a commit. The engine has only the given voters."""
+    stock = Stock(dynamicMembershipChange=True).lead()
+    stock.commit("b", 2)
+    for node in "de":
+        stock.core.addNodeToCluster(Node(node))
+    stock.core.doTick()
+    assert stock.core.raftCommitIndex == 2 and len(stock.core.otherNodes) == 4
+    host = Host().lead(X)
+    host.engine.acknowledge("b", 3)
+    host.engine.reconfigure("abd", "e")
+    assert host.engine.match_index == {"": 0, "a": 0, "b": 3, "d": 0, "e": 0}
+    with pytest.raises(Exception, match="disabled"):
+        host.engine.addNodeToCluster(Node("f"))
+
+
+# -- defects in committing
+
+
+def test_defect_unsynced_entries() -> None:
+    assert Stock().lead(X).commit("b", 3) == 3, "PySyncObj has no notion of a durable entry"
+    host = Host().lead(X)
+    host.log.durable_index = 2
+    assert host.ack("b", 3) == 2, "the leader counts only its durable entries"
+    assert host.ack("c", 3) == 3, "two followers form a quorum without the leader"
+
+
+def test_defect_amnesia() -> None:
+    stock, host = Stock("bcde").lead(), Host("bcde").lead()
+    stock.ack("b", 2)
+    stock._onNodeDisconnected(Node("b"))
+    assert stock.commit("c", 2) == 2, "b may have restarted without the entry"
+    host.ack("b", 2)
+    host.engine.forget("b", 0)
+    assert host.ack("c", 2) == 1
+
+
+def test_defect_linear_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    entries = [(NO_OP, index, 1) for index in range(2, 102)]
+    stock, host = Stock(), Host()
+    stock.on_append(0, entries)
+    host.engine.on_append("b", 2, 1, 0, 0, entries)
+
+    def record_lookups(core: Any) -> list[Any]:
+        lookups, get = list[Any](), core._SyncObj__getEntries
+
+        def recording(*args: Any) -> Any:
+            lookups.append(args)
+            return get(*args)
+
+        monkeypatch.setattr(core, "_SyncObj__getEntries", recording)
+        return lookups
+
+    stock_lookups, lookups = record_lookups(stock.lead().core), record_lookups(host.lead().engine)
+    assert stock.commit("b", 102) == host.ack("b", 102) == 102
+    assert len(stock_lookups) > 100 and len(lookups) == 1
+
+
+def test_defect_stored_commit_index(tmp_path: Path) -> None:
+    """After a crash that loses the journal's tail, PySyncObj commits without replicating."""
+    path = str(tmp_path / "journal")
+    journal = pysyncobj.journal.createJournal(path)
+    journal.setRaftCommitIndex(9)
+    journal.onOneSecondTimer()
+    journal._destroy()
+    stock = Stock(journalFile=path)
+    assert stock.core.raftCommitIndex == 9 > len(stock.log)
+    stock.core.destroy()
+    host = Host().lead(X)
+    host.ack("b", 3)
+    assert Host(log=host.log).engine.raftCommitIndex == 1
+
+
+# -- defects in applying and compaction
+
+
+def test_defect_unbounded_apply() -> None:
+    stock, host = Stock().lead(*[X] * 100), Host().lead(*[X] * 100)
+    assert stock.commit("b", 102) == host.ack("b", 102) == stock.core.raftLastApplied
+    assert host.executed == [], "a tick must not apply entries"
+    host.engine.apply_next(host.execute)
+    assert host.executed == [NO_OP] and host.engine.raftLastApplied == 2
+
+
+def test_defect_network_pickles_and_unchecked_membership() -> None:
+    removal = b"\x02" + pickle.dumps(["rem", "c", Node("c")])
+    stock, host = Stock(), Host()
+    stock.on_append(2, [(removal, 2, 2)])
+    stock.core.doTick()
+    assert stock.core.otherNodes == {Node("b")}
+    host.engine.on_append("b", 2, 1, 0, 2, [(removal, 2, 2)])
+    host.engine.apply_next(host.execute)
+    assert host.executed == [removal] and "c" in host.engine.otherNodes
+
+
+def test_defect_callback_exceptions() -> None:
+    def fail(*_args: Any) -> None:
+        raise ZeroDivisionError
+
+    stock, host = Stock().lead(), Host().lead()
+    stock.core._applyCommand(X, fail)
+    stock.core.doTick()
+    with pytest.raises(ZeroDivisionError):
+        stock.commit("b", 3)
+    assert stock.core.raftLastApplied == 2, "entry 3 will be applied again"
+    host.ack("b", host.engine.append(X, Proposal(None, fail)))
+    host.engine.apply_next(host.execute)
+    with pytest.raises(ZeroDivisionError):
+        host.engine.apply_next(host.execute)
+    host.engine.apply_next(host.execute)
+    assert host.executed == [NO_OP, X]
+
+
+def test_defect_compaction_to_memory() -> None:
+    stock, host = Stock().lead(*[X] * 5000), Host().lead(*[X] * 5000)
+    for _ in range(2):
+        stock.commit("b", 5002)
+        host.ack("b", 5002)
+        host.engine.apply_next(host.execute)
+    host.engine.advance_commit()
+    host.engine.advance_commit()
+    assert (len(stock.log), len(host.log.entries)) == (2, 5002)
+
+
+@pytest.mark.parametrize("error", [ValueError(), base_module.SyncObjExceptionWrongVer(1)])
+def test_state_machine_exception_stops_replica_at_entry(error: Exception) -> None:
+    """PySyncObj swallows ``SyncObjExceptionWrongVer`` and continues with the next entry."""
+    attempts: list[bytes] = []
+
+    class FailingMachine(ListMachine):
+        def apply(self, index: int, payload: bytes | memoryview, decoded: Any) -> tuple[int, Any]:
+            attempts.append(bytes(payload))
+            if payload == b"bad":
+                raise error
+            return super().apply(index, payload, decoded)
+
+    c = RaftCluster("a", machine_type=FailingMachine)
+    leader = c.elect("a")
+    before = leader.group.applied_index
+    proposals = leader.propose(b"good", b"bad", b"later")
+    c.run_for(1.0)
+    assert attempts == [b"good", b"bad"]
+    assert outcomes(proposals) == [ProposalOutcome.APPLIED, *[ProposalOutcome.UNKNOWN] * 2]
+    assert leader.group.engine.raftLastApplied == leader.group.applied_index == before + 1
+
+
+# -- behavior of PySyncObj on which the group relies
+
+
+@given(
+    st.integers(1, 7),
+    st.integers(2, 20),
+    st.lists(st.tuples(st.sampled_from("bcdefgl"), st.integers(2, 20)), max_size=12),
+)
+def test_commit_index_is_highest_index_on_quorum(
+    voters: int, durable: int, acks: list[tuple[str, int]]
+) -> None:
+    host = Host("bcdefg"[: voters - 1], learner="l").lead(*[X] * 18)
+    host.log.durable_index = durable
+    host.engine.advance_commit()
+    matches = {"a": durable} | dict.fromkeys(host.others, 1)
+    for node, index in acks:
+        if node in (*host.others, "l"):
+            host.ack(node, index)
+        if node in matches:
+            matches[node] = max(matches[node], index)
+    assert host.commit_index == sorted(matches.values(), reverse=True)[voters // 2]
+
+
+def test_only_current_term_entries_commit_by_counting() -> None:
+    """See Raft section 5.4.2 and figure 8."""
+    host = Host()
+    host.engine.on_append("b", 1, 1, 0, 0, [(X, 2, 1), (Y, 3, 1)])
+    assert host.lead().ack("b", 3) == 1
+    assert host.ack("b", 4) == 4
+
+
+def test_acknowledgments_from_earlier_term_are_discarded() -> None:
+    host = Host("bcde").lead(X, Y)
+    host.ack("b", 4)
+    host.engine.on_append("c", 2, 1, 0, 0, [(Z, 2, 2)])
+    assert host.lead().ack("c", 3) == 1
+
+
+def test_proposals_at_same_index_complete_by_term() -> None:
+    completed: list[tuple[ProposalOutcome, Any]] = []
+    host = Host().lead(X)
+    host.engine.append(Y, Proposal("old", lambda *result: completed.append(result)))
+    host.engine.on_append("b", 2, 1, 0, 0, [(NO_OP, 2, 2)])
+    assert host.lead().engine.append(Z, Proposal("new", lambda *r: completed.append(r))) == 4
+    assert host.proposals.decoded(4, host.log.term) == "new"
+    for _ in range(host.ack("b", 4)):
+        host.engine.apply_next(host.execute)
+    assert completed == [(ProposalOutcome.NOT_APPLIED, None), (ProposalOutcome.APPLIED, 4)]
+    assert not host.proposals
+
+
+def test_vote_is_granted_once_per_term_to_up_to_date_log() -> None:
+    """See Raft section 5.4.1."""
+    host = Host()
+    host.engine.on_append("b", 2, 1, 0, 0, [(X, 2, 2)])
+    assert not host.engine.grant_vote("c", 3, 1, 2) and not host.engine.grant_vote("c", 3, 9, 1)
+    assert [host.engine.grant_vote(node, 3, 2, 2) for node in "bcb"] == [True, False, False]
+    assert (host.log.term, host.log.voted_for, type(host.log.voted_for)) == (3, "b", str)
+    assert not Host(log=host.log).engine.grant_vote("c", 3, 9, 9), "the vote survives a restart"
+
+
+def test_new_leader_is_reported_before_its_noop() -> None:
+    host = Host().lead()
+    assert host.leaders == [("a", 1)] and host.log.entry_at(2) == (NO_OP, 2, 1)
 
 
 def test_candidate_cannot_win_after_following_another_leader() -> None:
-    fixture = EngineFixture()
-    fixture.engine.campaign()
-    fixture.engine.follow("b", fixture.log.term)
-    fixture.engine.become_leader()
-    assert fixture.leader == "b"
+    host = Host()
+    host.engine.campaign()
+    host.engine.follow("b", host.log.term)
+    host.engine.count_votes("abc")
+    assert host.leader == "b"
 
 
-def test_leaders_are_distinguished_despite_single_virtual_peer() -> None:
-    fixture = EngineFixture()
-    for term, leader in enumerate("bcb", 1):
-        fixture.engine.follow(leader, term)
-        assert fixture.leader == leader
-
-
-def test_step_down_adopts_term_without_voting() -> None:
-    """Stepping down uses a RequestVote with last_log_term -1, which is always denied."""
-    fixture = EngineFixture()
-    fixture.lead()
-    fixture.engine.step_down(9)
-    assert (fixture.log.term, fixture.log.voted_for, fixture.leader) == (9, None, None)
-
-
-def test_resign_steps_down_immediately_in_same_term() -> None:
-    """``leaderFallbackTimeout`` is measured from the election."""
-    fixture = EngineFixture()
-    fixture.lead()
-    fixture.engine.resign()
-    assert (fixture.log.term, fixture.leader) == (1, None)
-
-
-def test_vote_is_granted_once_per_term() -> None:
-    fixture = EngineFixture()
-    granted = [fixture.engine.grant_vote(candidate, 4, 1, 0) for candidate in "bcb"]
-    assert granted == [True, False, False]
-    assert (fixture.log.term, fixture.log.voted_for) == (4, "b")
-
-
-def test_vote_is_denied_to_outdated_log() -> None:
-    """This is the election restriction of Raft section 5.4.1."""
-    fixture = EngineFixture()
-    fixture.append("b", 2, COMMAND + b"x")
-    assert not fixture.engine.grant_vote("c", 3, 1, 2)
-    assert not fixture.engine.grant_vote("c", 3, 9, 1)
-    assert fixture.log.term == 3, "the candidate's term is adopted anyway"
-    assert fixture.engine.grant_vote("c", 3, 2, 2)
-
-
-# -- log
-
-
-def test_pysyncobj_commits_nothing() -> None:
-    """PySyncObj receives no acknowledgments or commit indexes, so it never sees a quorum."""
-    fixture = EngineFixture()
-    fixture.lead()
-    fixture.log.append(COMMAND + b"x", 1)
-    fixture.engine.resign()
-    assert fixture.engine._core.raftCommitIndex == fixture.engine._core.raftLastApplied == 1
-
-
-def test_follow_does_not_modify_log() -> None:
-    fixture = EngineFixture()
-    fixture.append("b", 2, COMMAND + b"x", COMMAND + b"y")
-    fixture.engine.follow("c", 3)
-    assert (fixture.log.term, fixture.leader, fixture.log.last_index) == (3, "c", 3)
-
-
-def test_replace_overwrites_conflicting_entries() -> None:
-    fixture = EngineFixture()
-    assert fixture.append("b", 2, COMMAND + b"x", COMMAND + b"y") == (4, True)
-    assert fixture.engine.replace("c", 3, 2, 2, [(COMMAND + b"z", 3, 3)]) == (4, True)
-    assert fixture.log.entries[1:] == [(COMMAND + b"x", 2, 2), (COMMAND + b"z", 3, 3)]
-    assert fixture.engine.replace("c", 3, 9, 3, []) == (4, False), "entry 9 does not exist"
-    assert fixture.engine.replace("c", 3, 3, 2, []) == (3, False), "entry 3 has a different term"
-
-
-def test_log_prefix_can_be_trimmed_at_any_time() -> None:
-    """PySyncObj rereads the first index on every access, and its own compaction never runs."""
-    fixture = EngineFixture()
-    for _ in range(50):
-        fixture.lead()
-        for i in range(9):
-            last = fixture.log.append(COMMAND + b"%d" % i, fixture.log.term)
-        fixture.log.trim(last, 0, None)
-        fixture.engine.step_down(fixture.log.term + 1)
-    assert fixture.log.last_index == 501 and len(fixture.log.entries) <= 3
-
-
-def test_engine_resumes_from_stored_log() -> None:
-    """The term, vote and entries come from the log, but the commit index does not.
-
-    It must be received from a leader or computed as leader.
-    """
-    log = Log()
-    log.append(NO_OP, 0)
-    log.append(COMMAND + b"x", 3)
-    log.vote(7, "b")
-    fixture = EngineFixture(log=log)
-    assert fixture.engine._core.raftCommitIndex == 1
-    assert not fixture.engine.grant_vote("c", 7, 9, 9), (
-        "the node has already voted for b in this term"
-    )
-
-
-def test_election_time_is_independent_of_log_index() -> None:
-    """PySyncObj scans every entry after its commit index."""
-    log = Log()
-    log.install(SnapshotHeader(10**12, 4, 3, COMMAND + b"last", Configuration(0, ("n1",)).encode()))
-    log.vote(4, None)
-    fixture = EngineFixture(log)
-    fixture.lead()
-    assert fixture.log.entry_at(10**12 + 1) == (NO_OP, 10**12 + 1, 5)
-
-
-@settings(max_examples=50, deadline=None)
-@given(st.binary(max_size=200))
-def test_payload_is_never_unpickled(payload: bytes) -> None:
-    """PySyncObj does not know our entry types, and commits nothing because it has no quorum."""
-    known = {v for k, v in vars(core_module._COMMAND_TYPE).items() if not k.startswith("_")}
-    assert not {COMMAND[0], CONFIGURATION[0]} & known
-    fixture = EngineFixture()
-    fixture.lead()
-    fixture.log.append(COMMAND + payload, 1)
-    fixture.engine.resign()
-    assert fixture.engine._core.raftLastApplied == 1
+def test_leader_can_resign_step_down_and_campaign() -> None:
+    host = Host().lead()
+    host.engine.resign()
+    assert (host.log.term, host.log.voted_for, host.leader) == (1, "a", None)
+    host.lead().engine.step_down(9)
+    assert (host.log.term, host.log.voted_for, host.leader) == (9, None, None)
+    host.lead().engine.campaign()
+    assert (host.log.term, host.log.voted_for, host.leader) == (11, "a", None)

@@ -122,6 +122,11 @@ def _new_keys(node: SimNode, table: Any) -> float:
     return _while_index_retained(node, table) if indexed else 0
 
 
+def _engine_nodes(node: SimNode, _: Any) -> int:
+    """Return the number of members plus 1, for the engine's voter that always abstains."""
+    return _members(node, _) + 1
+
+
 def _members_or_groups(node: SimNode, _: Any) -> int:
     return max(_members(node, _), _groups(node, _))
 
@@ -179,8 +184,9 @@ ALLOWED: Final[dict[str, Bound]] = {
     # One per member or group.
     "connection to a node": lambda node, _: _members(node, _) - 1,
     "Peers._open_links|Thrifty._preferred|Channels._senders|StateCheck._digests": _members,
-    "SyncObj._SyncObj__raftNextIndex|SyncObj._SyncObj__raftMatchIndex": _members,
-    "SyncObj._SyncObj__lastResponseTime": _members,
+    "SyncObj._SyncObj__raftNextIndex|SyncObj._SyncObj__raftMatchIndex": _engine_nodes,
+    "SyncObj.next_index|SyncObj.match_index": _engine_nodes,
+    "SyncObj._SyncObj__otherNodes|SyncObj._SyncObj__lastResponseTime": _engine_nodes,
     "Peers._logged_failures": lambda node, _: _members(node, _) + 1,
     "Peers._unauthenticated_logged_at": lambda *_: 30,  # one per rejection reason
     "PeerRanking.nodes|Followers.voters": _members_or_groups,
@@ -218,10 +224,9 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Backend.settings": lambda *_: len(config.NO_EFFECT_SETTINGS),
     "timer Pause._check_expiry": lambda *_: 1,
     "MemcachedBackend._flush_timers|timer MemcachedBackend._flush": lambda *_: 1,
-    # These hold no resources: totals of work, statistics of other nodes and the last message.
+    # These hold no resources: totals of work and statistics of other nodes.
     "Meter.bytes|Meter.steps|PythonMeter.bytes|PythonMeter.steps": _unbounded,
     "GroupStatistics.bytes|NodeStatistics.bytes|GroupReport.bytes|MoveStatus.bytes": _unbounded,
-    "Engine._reply": _unbounded,
     # The simulator's own record of the keys that the last entry evicted.
     "Table.evicted": _unbounded,
 }

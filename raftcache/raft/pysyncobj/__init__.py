@@ -1,14 +1,13 @@
-"""Adapter for unmodified PySyncObj. No other part of ``raftcache`` imports the library.
+"""PySyncObj 0.3.17, the replication engine of every Raft group. No other package imports it.
 
-PySyncObj decides which node leads each term, whether to grant a vote, and which conflicting entries
-a follower truncates. Its other features are disabled: it sends no messages, starts no elections,
-applies no entries and does not compact the log. When appending, sending and counting
-acknowledgments went through it, they took nearly 50% of the CPU time per entry on 3 nodes.
+PySyncObj grants and counts votes, appends to the log, builds and handles AppendEntries, tracks
+nextIndex and matchIndex, advances the commit index, and applies committed entries. The rest of
+``raft`` supplies timers, flow control, durability and snapshots.
 
-- ``engine``: ``Engine``, the public interface.
-- ``journal``: adapter from ``Log`` to PySyncObj's journal interface.
-- ``transport``: adapters for PySyncObj's node and transport interfaces.
+- ``engine``: ``Engine``, a subclass of ``SyncObj`` that corrects the defects of this release.
+- ``journal``: PySyncObj's journal interface, implemented on ``Log``.
+- ``outbox``: PySyncObj's transport interface, which collects outgoing messages for the caller.
 
-This package uses or replaces some private names and two module globals of PySyncObj.
-``tests/raft/test_engine.py`` fails if a new release changes any of them.
+This package uses private names of PySyncObj. ``tests/raft/test_engine.py`` checks those names and
+fails if the library's source code changes.
 """

@@ -1,191 +1,410 @@
-"""Elections, votes and log truncation, delegated to PySyncObj."""
+"""The replication engine: a subclass of PySyncObj's ``SyncObj`` that replicates one group's log.
 
+The subclass has the same name as its base class, so Python mangles ``self.__name`` to PySyncObj's
+own private name. Do not rename it. Other modules use the alias ``Engine``.
+
+Each override and correction names the defect that it addresses. ``docs/development/pysyncobj.md``
+describes the defects, and ``tests/raft/test_engine.py`` reproduces them in the base class.
+
+The engine performs no I/O and is deterministic. PySyncObj reads the system clock, but none of its
+timeouts can expire. It keeps nodes in sets, but no result depends on their iteration order.
+"""
+
+# ruff: noqa: N802
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from typing import Any, Final
+import math
+import queue
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Protocol
 
-import pysyncobj.syncobj as core_module
-from pysyncobj import SyncObj, SyncObjConf
+import pysyncobj
+import pysyncobj.node
+import pysyncobj.syncobj as base_module
 
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import Entry
+from raftcache.raft.proposals import Proposal, Proposals
 from raftcache.raft.pysyncobj.journal import Journal
-from raftcache.raft.pysyncobj.transport import CallbackTransport, CoreNode
+from raftcache.raft.pysyncobj.outbox import Message, Outbox
 
-_NEVER_S: Final = 1e15
-_IMMEDIATE_S: Final = 1e-9
-_UNBOUNDED_BYTES: Final = 2**60
+_UNREACHABLE: Final = 1e15
+"""A duration in seconds, or a size in bytes, that is never reached."""
+_ABSTAINER: Final = ""
+"""Name of an additional voter that never votes or acknowledges an entry.
 
-# PySyncObj logs a warning whenever a follower needs a snapshot, but ``snapshot_transfer`` sends
-# snapshots instead.
-logging.getLogger("pysyncobj.serializer").disabled = True
-
-core_module.PIPE_NOTIFIER_ENABLED = False
-
-
-class _NoPoller:
-    """No-op replacement for PySyncObj's poller, which saves one system call per tick."""
-
-    def poll(self, timeout: float) -> None:
-        pass
+PySyncObj starts every count at 1 for the local node, before the vote or entry is durable (defects
+``unsynced-votes`` and ``unsynced-entries``). Its set of other nodes therefore holds all n voters,
+including the local node, and the abstainer. Its quorum test ``1 + k > (n + 2) / 2`` then reduces to
+``k > n / 2``, and the local node is among the k only once its own disk has the vote or entry.
+"""
 
 
-def _peer(name: str) -> CoreNode:
-    """Return a PySyncObj node named ``name`` that stands in for all other voters.
+class EngineHost(Protocol):
+    """The replica for which an engine replicates the log."""
 
-    PySyncObj is configured with only this one peer instead of the real membership (see ``Engine``).
-    """
-    return CoreNode(name, 1)
+    node: str
+    log: Log
+    proposals: Proposals
+    commit_index: int
+    applied_index: int
 
+    def on_leader(self, leader: str | None) -> None:
+        """Handle a change of the current term's known leader.
 
-class Engine:
-    """Wrapper around one ``SyncObj``. The caller must validate the messages that it passes in.
-
-    PySyncObj's membership changes cannot be made safe, so PySyncObj is never given the real
-    configuration. It sees only ``node`` and one virtual peer, which represents all other voters.
-    The caller counts the real votes and calls ``become_leader`` once it has a quorum, which casts
-    the virtual peer's vote.
-
-    ``on_leader`` is called with the leader of the current term, or None, whenever that changes.
-    After this node wins an election, ``on_leader`` is called before the first entry is appended.
-    """
-
-    def __init__(self, node: str, log: Log, on_leader: Callable[[str | None], None]) -> None:
-        self._node = node
-        self._log = log
-        self._on_leader = on_leader
-        self._leader: str | None = None
-        self._virtual_peer, self._non_member = CoreNode("*", 1), CoreNode("", 2)
-        self._reply: dict[str, Any] = {}
-        self._transport = CallbackTransport(self._on_reply)
-        conf = SyncObjConf(
-            autoTick=False,
-            commandsQueueSize=0,
-            commandsWaitLeader=False,
-            appendEntriesUseBatch=True,
-            appendEntriesPeriod=_IMMEDIATE_S,
-            appendEntriesBatchSizeBytes=_UNBOUNDED_BYTES,
-            raftMinTimeout=_NEVER_S,
-            raftMaxTimeout=2 * _NEVER_S,
-            connectionTimeout=3 * _NEVER_S,
-            leaderFallbackTimeout=2 * _IMMEDIATE_S,
-            logCompactionMinEntries=_UNBOUNDED_BYTES,
-            logCompactionMinTime=_NEVER_S,
-            onStateChanged=lambda _before, _now: self._check_leader(),
-        )
-        create_journal = core_module.createJournal
-        core_module.createJournal = lambda _file: Journal(log)
-        try:
-            self._core = SyncObj(
-                CoreNode(node, 0), [self._virtual_peer], conf, transport=self._transport
-            )
-        finally:
-            core_module.createJournal = create_journal
-        self._core._poller = _NoPoller()
-        # PySyncObj campaigns only if some node is connected. This node is not a member, so nothing
-        # is sent to it.
-        self._transport._onNodeConnected(self._non_member)
-
-    def _check_leader(self) -> None:
-        """Call ``on_leader`` if the leader has changed."""
-        node = self._core._getLeader()
-        leader = node.name or None if node is not None else None
-        if leader == self._node and not self._core._isLeader():
-            leader = None
-        if leader != self._leader:
-            self._leader = leader
-            self._on_leader(leader)
-
-    def _on_reply(self, _node: str, message: dict[str, Any]) -> None:
-        self._reply = message
-
-    def _deliver(self, node: CoreNode | None, **message: Any) -> dict[str, Any]:
-        """Pass a Raft message from ``node`` to PySyncObj and return its reply, or an empty dict if
-        there is none.
-
-        The message's term must not be lower than the current term.
+        After this node wins an election, the call precedes the first append of the term.
         """
-        self._reply = {}
-        self._transport._onMessageReceived(node, message)
-        self._check_leader()
-        return self._reply
+
+    def commit(self, index: int) -> None:
+        """Record that the log is committed up to ``index``."""
+
+
+class _Node(str, pysyncobj.node.Node):  # type: ignore[misc]
+    """A node name with an ``id`` attribute, which PySyncObj needs to record a vote."""
+
+
+class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
+    """PySyncObj's Raft implementation for one replica.
+
+    The caller must validate the messages that it passes in, and must delay votes and
+    acknowledgments until they are durable.
+    """
+
+    def __init__(self, host: EngineHost) -> None:
+        self._host, self._log = host, host.log
+        self._outbox = Outbox()
+        self._leader: str | None = None
+        """The leader that was last reported to the host."""
+        self._max_bytes = 0
+        """Size limit for the entries of the AppendEntries message that is being built."""
+        self._execute: Callable[[int, bytes], Any]
+        """The function that applies the current entry (see ``apply_next``)."""
+        conf = pysyncobj.SyncObjConf(
+            autoTick=False,
+            appendEntriesBatchSizeBytes=_UNREACHABLE,  # defect ``split-entries``
+            appendEntriesPeriod=_UNREACHABLE,
+            leaderFallbackTimeout=math.inf,
+            # These three have no effect, but PySyncObj requires them to exceed the period above.
+            raftMinTimeout=4 * _UNREACHABLE,
+            raftMaxTimeout=5 * _UNREACHABLE,
+            connectionTimeout=math.inf,
+            onStateChanged=lambda _before, _now: self._report_leader(),
+        )
+        # The simulator replaces ``host.commit`` later, so it must be looked up on each call.
+        journal = Journal(host.log, host.commit_index, lambda index: host.commit(index))
+        # PySyncObj has no parameter for a custom journal.
+        create_journal, base_module.createJournal = base_module.createJournal, lambda _: journal
+        try:
+            super().__init__(_Node(host.node), [], conf, transport=self._outbox)
+        finally:
+            base_module.createJournal = create_journal
+        self._poller = self._outbox
+        self.__connectedNodes = self._outbox.connected
+        self.__commandsQueue: Any = queue.SimpleQueue()  # faster than PySyncObj's locked queue
+        self.__commandsWaitingCommit = host.proposals
+        self.__raftCommitIndex: int
+        self.__raftLastApplied = host.applied_index
+        self.next_index: dict[str, int] = self.__raftNextIndex
+        """Raft's nextIndex for each voter and the learner. Only the engine may modify it."""
+        self.match_index: dict[str, int] = self.__raftMatchIndex
+        """Raft's matchIndex for each voter and the learner. Only the engine may modify it."""
+
+    # -- overrides of private methods
+
+    def __getEntries(
+        self, index: int, _count: int | None = None, batch_bytes: float | None = None
+    ) -> list[Entry]:
+        """Return the entry at ``index``, or a message's entries if ``batch_bytes`` is given.
+
+        With a single entry, a follower sees no tail to remove (defect ``truncating-appends``), and
+        entries are applied one at a time (``unbounded-apply``). A message exceeds its size limit
+        only if it has a single entry (``oversized-appends``).
+        """
+        entries, start = self._log.entries, index - self._log.first_index
+        if batch_bytes is None:
+            return entries[start : start + 1] if start >= 0 else []
+        size = 0
+        for end in range(start, len(entries)):
+            size += len(entries[end][0])
+            if size > self._max_bytes and end > start:
+                return entries[start:end]
+        return entries[start:]
+
+    def __doApplyCommand(self, command: bytes) -> Any:
+        """Apply an entry without unpickling or interpreting it (defects ``network-pickles`` and
+        ``unchecked-membership``).
+        """
+        return self._execute(self.__raftLastApplied + 1, command)
+
+    def __applyLogEntries(self) -> None:
+        """Apply nothing during a tick (defect ``unbounded-apply``). Only ``apply_next`` applies."""
+
+    def __tryLogCompaction(self) -> None:
+        """Leave compaction to ``Log`` (defects ``in-place-compaction`` and
+        ``compaction-to-memory``).
+        """
+
+    def __generateRaftTimeout(self) -> float:
+        """Disable PySyncObj's election timer (defect ``no-pre-vote``)."""
+        return math.inf
+
+    def __connectedToAnyone(self) -> bool:
+        """Let ``campaign`` take effect immediately (defect ``stuck-transfer``)."""
+        return True
+
+    def __getCurrentLogIndex(self) -> int:
+        """Return the last index. This override only saves a call to the journal."""
+        return self._log.last_index
+
+    # -- configuration
+
+    def reconfigure(self, voters: Iterable[str], learner: str | None) -> None:
+        """Set the voters and the learner, which PySyncObj treats as a read-only node.
+
+        Nodes that remain keep their progress. PySyncObj's own membership changes are not used
+        (defects ``overlapping-changes`` and ``members-after-restart``).
+        """
+        self.__otherNodes = {*voters, _ABSTAINER}
+        self.__readonlyNodes = set() if learner is None else {learner}
+        nodes = sorted(self.__otherNodes | self.__readonlyNodes)
+        for table, initial in (
+            (self.next_index, self._log.last_index + 1),
+            (self.match_index, 0),
+            (self.__lastResponseTime, 0),
+        ):
+            kept = {node: table.get(node, initial) for node in nodes}
+            table.clear()
+            table.update(kept)
 
     # -- elections (Raft section 5.2)
 
-    def campaign(self) -> None:
-        """Become a candidate in the next term and vote for this node."""
-        # PySyncObj campaigns on its next tick after ``timeout_now`` from its known leader, which
-        # may be None.
-        self._deliver(self._core._getLeader(), type="timeout_now", term=self._log.term)
-        self._tick()
+    def campaign(self) -> dict[str, tuple[int, int]]:
+        """Become a candidate in the next term and vote for this node.
+
+        Returns:
+            The last log index and term of the RequestVote message for each voter. The order of the
+            keys is unspecified.
+        """
+        self.resign()
+        self.__raftElectionDeadline = -math.inf
+        self.doTick()
+        requests, self._outbox.messages = self._outbox.messages, []
+        return {node: (each["last_log_index"], each["last_log_term"]) for node, each in requests}
 
     def grant_vote(self, candidate: str, term: int, last_index: int, last_term: int) -> bool:
         """Return whether ``candidate`` gets this node's vote, given its last log index and term.
 
         A higher ``term`` becomes the current term even if the vote is denied.
         """
-        return bool(self._request_vote(_peer(candidate), term, last_index, last_term))
+        request = {
+            "type": "request_vote",
+            "term": term,
+            "last_log_index": last_index,
+            "last_log_term": last_term,
+        }
+        return bool(self._deliver(_Node(candidate), request))
 
-    def _request_vote(
-        self, candidate: CoreNode, term: int, last_index: int, last_term: int
-    ) -> dict[str, Any]:
-        return self._deliver(
-            candidate,
-            type="request_vote",
-            term=term,
-            last_log_index=last_index,
-            last_log_term=last_term,
-        )
+    def count_votes(self, nodes: Iterable[str]) -> None:
+        """Become leader if this node is a candidate and ``nodes`` include a quorum of the voters.
 
-    def become_leader(self) -> None:
-        """Become leader after a quorum has voted in the current term, if still a candidate."""
-        self._deliver(self._virtual_peer, type="response_vote", term=self._log.term)
+        Every call counts from the start, so each voter counts once (defect ``duplicate-votes``)
+        and a vote that has become invalid no longer counts.
+
+        Args:
+            nodes: All nodes with a valid, durable vote for this node in the current term,
+                including this node.
+        """
+        self.__votesCount = 1
+        for voter in sorted(self.__otherNodes.intersection(nodes)):
+            self._deliver(voter, {"type": "response_vote", "term": self._log.term})
 
     def step_down(self, term: int) -> None:
-        """Become a follower in ``term``, which must be higher than the current term.
-
-        This delivers a RequestVote for ``term`` to PySyncObj. The request has a last log term of
-        -1, so PySyncObj adopts the term but always denies the vote.
-        """
-        self._request_vote(self._non_member, term, 0, -1)
+        """Become a follower in ``term`` if it is higher than the current term."""
+        if term > self._log.term:
+            self.__setCurrentTerm(term, None)
+            self.resign()
 
     def resign(self) -> None:
-        """Step down as leader without changing the term."""
-        # A leader steps down on any tick, because ``leaderFallbackTimeout`` has always elapsed.
-        self._tick()
+        """Become a follower without a known leader, and keep the current term."""
+        self.__raftLeader = None
+        self.__setState(base_module._RAFT_STATE.FOLLOWER)
+        self._report_leader()
 
-    def _tick(self) -> None:
-        self._core.doTick(0.0)
-        self._check_leader()
+    # -- leader (Raft section 5.3)
 
-    # -- AppendEntries (Raft section 5.3)
+    def append(self, command: bytes, proposal: Proposal | None = None) -> int:
+        """Append ``command`` to the leader's log and return its index.
 
-    def follow(self, leader: str, term: int) -> None:
-        """Become a follower of ``leader`` in ``term``."""
-        self._deliver(_peer(leader), type="append_entries", term=term, commit_index=0)
+        ``proposal`` is called when the entry at that index is applied.
 
-    def replace(
-        self, leader: str, term: int, prev_index: int, prev_term: int | None, entries: list[Entry]
-    ) -> tuple[int, bool]:
-        """Replace all entries after ``prev_index`` with the leader's ``entries``.
+        Raises:
+            RuntimeError: This node is not the leader. PySyncObj would forward the command and could
+                report a wrong outcome (defects ``false-failures`` and ``reused-request-ids``).
+        """
+        if not self._isLeader():
+            raise RuntimeError("only the leader can append a log entry")
+        self._applyCommand(command, proposal)
+        self._checkCommandsToApply()
+        return self._log.last_index
+
+    def next_append(self, node: str, max_bytes: int) -> tuple[int, int, int, list[Entry]]:
+        """Build the next AppendEntries message for ``node`` and advance its nextIndex.
+
+        PySyncObj would send all missing entries at once, even to a follower whose log may conflict
+        (defect ``pipelined-conflicts``).
+
+        Args:
+            max_bytes: Size limit for the entries, or 0 for a heartbeat without entries.
 
         Returns:
-            The next index needed, and whether the replacement succeeded. It fails if the entry at
-            ``prev_index`` is missing or its term is not ``prev_term``.
+            The previous entry's index and term, the commit index, and the entries.
+
+        Raises:
+            LookupError: The previous entry has been compacted. PySyncObj would start its own
+                snapshot transfer (defect ``snapshot-flood``).
         """
-        reply = self._deliver(
-            _peer(leader),
-            type="append_entries",
-            term=term,
-            commit_index=0,
-            entries=entries,
-            prevLogIdx=prev_index,
-            prevLogTerm=prev_term,
-        )
+        next_index = self.next_index[node]
+        if next_index <= self._log.first_index:
+            raise LookupError(f"log entry {next_index - 1} has been compacted")
+        self._max_bytes = max_bytes
+        self._outbox.connected.add(node)
+        self.__sendAppendEntries()
+        message = self._outbox.messages.pop()[1]
+        entries = message["entries"]
+        if not max_bytes:
+            self.next_index[node], entries = next_index, []
+        return message["prevLogIdx"], message["prevLogTerm"], message["commit_index"], entries
+
+    def acknowledge(self, node: str, index: int) -> None:
+        """Record that ``node`` has persisted the log up to ``index``.
+
+        PySyncObj would also lower nextIndex and resend the entries that are in flight (defect
+        ``repeated-appends``).
+        """
+        next_index = self.next_index[node]
+        reply = {
+            "type": "next_node_idx",
+            "next_node_idx": index + 1,
+            "success": True,
+            "reset": False,
+        }
+        self.__onMessageReceived(node, reply)
+        if next_index > index + 1:
+            self.next_index[node] = next_index
+
+    def resume_after(self, node: str, index: int) -> None:
+        """Make the next AppendEntries for ``node`` start after ``index``, if this node leads."""
+        reply = {
+            "type": "next_node_idx",
+            "next_node_idx": index + 1,
+            "success": False,
+            "reset": True,
+        }
+        self.__onMessageReceived(node, reply)
+
+    def forget(self, node: str, index: int) -> None:
+        """Stop counting the entries after ``index`` as stored on ``node``, which may have lost them
+        (defect ``amnesia``).
+        """
+        self.match_index[node] = min(self.match_index[node], index)
+
+    def advance_commit(self) -> None:
+        """Advance the leader's commit index to the last entry of its term that a quorum has
+        persisted (Raft section 5.4.2).
+
+        The leader's own disk counts like any other (Raft dissertation, section 10.2.1).
+        """
+        self.match_index[self._host.node] = self._log.durable_index
+        # PySyncObj examines every entry after its commit index, which after a restart is the entire
+        # log (defect ``linear-commit``). Raise that index to the start of the term for one tick.
+        # This is safe only because a tick neither applies entries nor sends messages.
+        committed = self.__raftCommitIndex
+        self.__raftCommitIndex = start = max(committed, self.__noopIDx - 1)
+        self.doTick()
+        if self.__raftCommitIndex == start:
+            self.__raftCommitIndex = committed
+
+    # -- follower (Raft section 5.3)
+
+    def on_append(
+        self,
+        leader: str,
+        term: int,
+        prev_index: int,
+        prev_term: int,
+        commit: int,
+        entries: list[Entry],
+    ) -> tuple[int, bool]:
+        """Handle AppendEntries from ``leader``, whose ``term`` must not be below the current term.
+
+        The commit index advances only over entries that the message has verified (defect
+        ``unverified-commit``).
+
+        Returns:
+            The next index needed, and whether the log matches the leader's below that index.
+        """
+        message = {
+            "type": "append_entries",
+            "term": term,
+            "prevLogIdx": prev_index,
+            "prevLogTerm": prev_term,
+            "commit_index": min(commit, prev_index + len(entries)),
+            "entries": entries,
+        }
+        reply = self._deliver(leader, message)
         return reply["next_node_idx"], reply["success"]
 
-    def close(self) -> None:
-        """Release PySyncObj's resources."""
-        self._core.destroy()
+    def follow(self, leader: str, term: int, commit: int = 0) -> None:
+        """Become a follower of ``leader`` in ``term``, and commit the log up to ``commit``.
+
+        The log must be known to match the leader's up to ``commit``.
+        """
+        self._deliver(leader, {"type": "append_entries", "term": term, "commit_index": commit})
+
+    # -- applying
+
+    def apply_next(self, execute: Callable[[int, bytes], Any]) -> None:
+        """Apply the next committed entry, and then call the proposals for its index.
+
+        PySyncObj would apply an entry again after an exception (defect ``callback-exceptions``),
+        and cannot stop at an entry. The host's ``applied_index`` therefore decides whether the
+        entry counts as applied. Exceptions propagate to the caller.
+
+        Args:
+            execute: Called with the entry's index and command. It must set the host's
+                ``applied_index`` to that index, unless the replica stops at the entry. Its return
+                value is passed to the entry's proposal.
+        """
+        self._execute = execute
+        try:
+            super().__applyLogEntries()
+        finally:
+            self.__raftLastApplied = self._host.applied_index
+
+    def on_snapshot(self) -> None:
+        """Adopt the host's commit index and applied index after it has installed a snapshot."""
+        self.__raftCommitIndex = self._host.commit_index
+        self.__raftLastApplied = self._host.applied_index
+
+    # -- helpers
+
+    def _deliver(self, node: str, message: Message) -> Message:
+        """Pass a message from ``node`` to PySyncObj and return the reply, or an empty dict."""
+        self.__onMessageReceived(node, message)
+        if self.__raftLeader != self._leader:
+            self._report_leader()
+        replies = self._outbox.messages
+        return replies.pop()[1] if replies else {}
+
+    def _report_leader(self) -> None:
+        """Notify the host if the leader has changed."""
+        leader, node = self.__raftLeader, self._host.node
+        if leader == node:
+            # PySyncObj changes its role before it clears the leader.
+            leader = node if self._isLeader() else None
+        if leader != self._leader:
+            self._leader = leader
+            self._host.on_leader(leader)
+
+
+Engine = SyncObj

@@ -1,55 +1,64 @@
-"""Adapter from ``Log`` to PySyncObj's journal, which uses list positions instead of indexes."""
+"""PySyncObj's journal interface, implemented on ``Log``."""
 
+# ruff: noqa: N802, N803
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 
-from pysyncobj.journal import Journal as CoreJournal
+import pysyncobj.journal
 
 from raftcache.raft.log import Log
+from raftcache.raft.log_entries import Entry
+from raftcache.runtime.buggify import mark
 
 
-class Journal(CoreJournal):  # type: ignore[misc]
+class Journal(pysyncobj.journal.Journal):  # type: ignore[misc]
     """A group's log as a PySyncObj journal.
 
-    Methods that are not overridden are never called, and raise ``NotImplementedError``.
+    The inherited methods that delete entries raise ``NotImplementedError``, so PySyncObj can
+    truncate the log only through ``add``.
+
+    Args:
+        commit_index: Initial commit index, which is the index of the restored snapshot. The commit
+            index is not persisted (defect ``stored-commit-index``).
+        on_commit: Called with PySyncObj's commit index whenever it may have advanced.
     """
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, commit_index: int, on_commit: Callable[[int], None]) -> None:
         self._log = log
+        self._initial_commit_index = commit_index
+        self._on_commit = on_commit
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        self._log.append(command, term)
+        """Append an entry unless the log already contains it.
 
-    def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
-        self._log.truncate(self._log.first_index + entryFrom)
+        Only a conflicting entry truncates the log (Raft figure 2, defect ``truncating-appends``).
+        """
+        log = self._log
+        if idx <= log.last_index:
+            if log.term_at(idx) == term:
+                return
+            mark("follower replaced conflicting log entries")
+            log.truncate(idx)
+        log.append(command, term)
 
-    def __getitem__(self, item: Any) -> Any:
+    def __getitem__(self, item: int) -> Entry:
         return self._log.entries[item]
 
     def __len__(self) -> int:
         return len(self._log.entries)
 
-    def _destroy(self) -> None:
-        pass
+    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
+        self._on_commit(raftCommitIndex)
 
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Do nothing, because raftcache tracks the commit index itself and always passes 0 to
-        PySyncObj.
-        """
+    def getRaftCommitIndex(self) -> int:
+        return self._initial_commit_index
 
-    def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """Return the index of the oldest retained entry as PySyncObj's initial commit index.
-
-        That entry is always committed.
-        """
-        return max(1, self._log.first_index)
-
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
+    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         self._log.vote(term, votedForNodeId)
 
-    def getCurrentTerm(self) -> int:  # noqa: N802
+    def getCurrentTerm(self) -> int:
         return self._log.term
 
-    def getVotedForNodeId(self) -> str | None:  # noqa: N802
+    def getVotedForNodeId(self) -> str | None:
         return self._log.voted_for
