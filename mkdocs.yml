@@ -109,6 +109,7 @@ nav:
       - Contributing: development/contributing.md
       - Code layout: development/code-layout.md
       - Write and read paths: development/request-paths.md
+      - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
       - Simulator: development/simulator.md
       - Fault-injection harness: development/fault-injection.md
