@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.http import HttpVersion10, RawRequestMessage
-from aiohttp.streams import StreamReader
+from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 from multidict import CIMultiDictProxy
 from yarl import URL
 
@@ -229,8 +229,9 @@ class SingleRequestHandler(web.RequestHandler):
         self.data_received(chunk)
         message, body = self._messages[-1] if len(self._messages) > queued else (None, None)
         if message is not None and not isinstance(message, RawRequestMessage):
+            error = message.exc.with_traceback(None)  # its frames would keep the input in memory
             raise framing.problem_for_error(
-                message.exc, chunk, self.max_line_size, in_body=self.head is not None
+                error, chunk, self.max_line_size, in_body=self.head is not None
             )
         self.size += len(chunk)
         if self.head is not None:
@@ -250,7 +251,7 @@ class SingleRequestHandler(web.RequestHandler):
         # raised if a reader is waiting: the buffer is empty
         with contextlib.suppress(RuntimeError):
             self.body.read_nowait()
-        self.body.set_exception(problem)
+        self.body.set_exception(problem.with_traceback(None))
         self.body.feed_eof()  # otherwise a reader that aiohttp has just woken would block again
 
     def pause_reading(self) -> None:
@@ -329,6 +330,12 @@ class SingleRequestHandler(web.RequestHandler):
             self.connection_lost(None)
         elif not self.complete:
             self.fail(framing.incomplete_request())
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Stop aiohttp's task, and break the reference cycles that would retain the body."""
+        super().connection_lost(exc)
+        self.body = EMPTY_PAYLOAD
+        self._messages.clear()
 
     def on_transport_closed(self) -> None:
         """Handle aiohttp closing its transport, which it does at the latest when its task ends."""

@@ -187,6 +187,7 @@ async def read_body(
                     raise size_error
         if (problem := stream.exception()) is not None:
             raise problem
+        result = bytes(body)
     except TimeoutError:
         raise ProblemError(
             ProblemType.REQUEST_TIMEOUT,
@@ -194,9 +195,11 @@ async def read_body(
             " Use ?timeout= to allow more time.",
             close=True,
         ) from None
+    finally:
+        body.clear()  # an error's traceback keeps it alive until the next garbage collection
     # again: the permission may have been revoked while the body was in transit
     authorize(request)
-    return bytes(body)
+    return result
 
 
 def reject_content_codings(request: web.Request) -> None:

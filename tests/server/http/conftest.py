@@ -36,8 +36,9 @@ async def http(
 
 
 @pytest.fixture(autouse=True)
-def no_internal_errors() -> Iterator[None]:
-    """Fail any test in which a request handler raises an unexpected exception."""
+def no_internal_errors(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Fail any test in which a handler raises an unexpected exception, or aiohttp logs one."""
     with structlog.testing.capture_logs() as logs:
         yield
     assert [entry for entry in logs if entry["event"] == "request failed"] == []
+    assert [record for record in caplog.get_records("call") if record.exc_info] == []
