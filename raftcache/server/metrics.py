@@ -446,7 +446,8 @@ def _group_counter_metrics(groups: Mapping[int, GroupMetrics]) -> Iterable[Metri
 def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]:
     requests = _Counter(
         "raftcache_requests",
-        "Total number of completed HTTP and memcached requests, by operation and status code.",
+        "Total number of completed HTTP and memcached requests, by operation and status code."
+        " Code 499 means that an HTTP connection was lost before the response began.",
         labels=["protocol", "operation", "code"],
     )
     seconds = HistogramMetricFamily(
