@@ -231,6 +231,13 @@ static int put_field(Buffer *out, const char *name, uint64_t number, const char 
     return put_text(out, name) && put_decimal(out, number) && put_text(out, end);
 }
 
+/* Append the header fields with the version and the fencing token of the entry that was read or stored. */
+static int put_versions(Buffer *out, const OpResult *res)
+{
+    return put_field(out, "\r\nETag: \"", res->version, "\"")
+        && put_field(out, "\r\nRaftcache-Fencing-Token: ", res->token ? res->token : res->version, "");
+}
+
 /* Append the response to a request. Returns 1 on success, 0 if Python must render it, or -1 if out of memory. */
 static int put_http_reply(const FastPath *fastpath, Command *command, const ResultRef *ref, Output *out)
 {
@@ -245,12 +252,12 @@ static int put_http_reply(const FastPath *fastpath, Command *command, const Resu
         return -1;
     if (!is_get) {
         command->kind = created ? HTTP_CREATED : HTTP_PUT;
-        return put_field(text, "\r\nETag: \"", res->version, "\"\r\nContent-Length: 0\r\n\r\n") ? 1 : -1;
+        return put_versions(text, res) && put_text(text, "\r\nContent-Length: 0\r\n\r\n") ? 1 : -1;
     }
     int ok = put_text(text,
                       "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff"
                       "\r\nCache-Control: no-cache")
-        && put_field(text, "\r\nETag: \"", res->version, "\"")
+        && put_versions(text, res)
         && (res->ttl_ms < 0 || put_field(text, "\r\nRaftcache-TTL-Ms: ", (uint64_t)res->ttl_ms, ""))
         && (flags == 0 || put_field(text, "\r\nRaftcache-Flags: ", flags, ""))
         && put_field(text, "\r\nContent-Length: ", result_value(ref->results, res).length, "\r\n\r\n")

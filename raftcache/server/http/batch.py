@@ -32,6 +32,7 @@ from raftcache.server.http.operations import (
     IncrOperation,
     Item,
     Operation,
+    Write,
     convert,
     make_idempotent,
     parse,
@@ -103,6 +104,13 @@ class BatchResult(msgspec.Struct, omit_defaults=True):
     flags: Annotated[
         int,
         Meta(description="Opaque integer that a client stored with the key's value. Omitted if 0."),
+    ] = 0
+    fencing_token: Annotated[
+        int,
+        Meta(
+            description="For `get`, `set`, `expire` and `check`, the key's fencing token, which is"
+            " the value for `if_fencing_token`."
+        ),
     ] = 0
 
 
@@ -207,7 +215,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
                 results += [Result(Status.UNAVAILABLE)] * (len(ops) - len(results))
                 break
     # An atomic batch that writes has already checked the response size before committing.
-    committed = atomic and any(type(each) is not GetOperation for each in operations)
+    committed = atomic and any(isinstance(each, Write) for each in operations)
     returned = results if committed else trim_results(results, limits.max_response_bytes)
     async with server.encode_lock:  # a response is charged to the client only once it is written
         encoded = [b'{"results":[']
@@ -264,14 +272,16 @@ def _render(
         output = BatchResult(status, code, result.version)
         if code < 300:
             kind = type(operation)
-            if kind is GetOperation:
-                _fill_entry(output, result, binary)
-            elif kind is IncrOperation:
-                output.value = result.number
+            if kind is IncrOperation:
+                output.value, output.ttl_ms = result.number, result.ttl_ms
             elif kind is DeleteOperation:
                 output.version = 0
-            elif kind is ExpireOperation:
-                output.ttl_ms = result.ttl_ms
+            else:
+                output.fencing_token = result.fencing_token
+                if kind is GetOperation:
+                    _fill_entry(output, result, binary)
+                elif kind is ExpireOperation:
+                    output.ttl_ms = result.ttl_ms
         yield output
 
 

@@ -12,8 +12,9 @@ both headers are present, both must hold. Every combination can be expressed as 
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Annotated, Final
 
+from msgspec import Meta
 from multidict import CIMultiDictProxy
 
 from raftcache.cache.ops import INT64_MAX, Condition, Match
@@ -59,6 +60,9 @@ MAX_TAGS: Final = 256
 """Maximum number of entity tags per header, which bounds parsing time. The header size limit alone
 would allow about 10,000.
 """
+
+Token = Annotated[int, Meta(ge=1, le=INT64_MAX)]
+"""A fencing token or the token of a refresh lease."""
 
 Tags = str | tuple[int, ...]
 """A parsed ``If-Match`` or ``If-None-Match`` value: ``*`` (``ANY``) or a tuple of key versions."""

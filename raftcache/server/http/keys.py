@@ -12,11 +12,13 @@ from msgspec import Meta
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
+    Condition,
     Delete,
     Expire,
     Get,
     Idempotent,
     Incr,
+    Match,
     Result,
     Set,
     Status,
@@ -25,6 +27,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.service import Consistency
 from raftcache.server.http.conditions import (
     CONDITION_HEADERS,
+    Token,
     foreign_tag,
     read_status,
     write_condition,
@@ -76,7 +79,21 @@ ETAG: Final[Json] = {
         "schema": {"type": "string", "pattern": '^"[1-9][0-9]*"$'},
     }
 }
+FENCING_TOKEN: Final = "Raftcache-Fencing-Token"
+_VERSION_HEADERS: Final[Json] = {
+    **ETAG,
+    FENCING_TOKEN: {
+        "description": (
+            "The version at which the value was last written without `fencing_token`. Unlike the"
+            " ETag, it does not change when a lock is renewed. Every later holder of the lock gets"
+            " a greater token."
+        ),
+        "required": True,
+        "schema": {"type": "integer", "minimum": 1},
+    },
+}
 RECACHE: Final = "Raftcache-Recache"
+RECACHE_TOKEN: Final = "Raftcache-Recache-Token"
 _RECACHE: Final[Json] = {
     RECACHE: {
         "description": (
@@ -85,10 +102,25 @@ _RECACHE: Final[Json] = {
             " within the `recache` duration. Other clients normally receive `pending`."
         ),
         "schema": {"type": "string", "enum": ["granted", "pending"]},
-    }
+    },
+    RECACHE_TOKEN: {
+        "description": (
+            "The value for `recache_token` in the `PUT` that stores the recomputed value. Sent with"
+            " `granted`, unless the cluster could not record the refresh lease."
+        ),
+        "schema": {"type": "integer", "minimum": 1},
+    },
+}
+_CONDITION_FAILURES: Final = {
+    Match.FENCING_TOKEN: "The key does not have this fencing token, so nothing was applied. The"
+    " lock has expired or was released, and another client may hold it. Stop using the protected"
+    " resource.",
+    Match.REFRESH_LEASE: "The refresh lease has ended, so the value was not stored. The key was"
+    " written or invalidated, or the recache duration has passed. To store a value, read the key"
+    " with recache again and recompute the value.",
 }
 _ENTRY_HEADERS: Final[Json] = {
-    **ETAG,
+    **_VERSION_HEADERS,
     **_RECACHE,
     **CACHE_CONTROL,
     "Raftcache-TTL-Ms": {
@@ -102,11 +134,15 @@ _ENTRY_HEADERS: Final[Json] = {
 }
 
 
-class IncrResponse(msgspec.Struct):
+class IncrResponse(msgspec.Struct, omit_defaults=True):
     """The result of an increment."""
 
     value: Annotated[int, Meta(description="Value of the counter after the increment.")]
     version: Annotated[int, Meta(description="New version of the key.")]
+    ttl_ms: Annotated[
+        int,
+        Meta(description="The key's remaining TTL in milliseconds. Omitted if it does not expire."),
+    ] = -1
 
 
 class ExpireResponse(msgspec.Struct):
@@ -145,7 +181,19 @@ class ReadQuery(TimeoutQuery, frozen=True):
     ] = None
 
 
-class PutQuery(TimeoutQuery, frozen=True):
+class WriteQuery(TimeoutQuery, frozen=True):
+    """Query parameters of every write to a key."""
+
+    fencing_token: Annotated[
+        Token | None,
+        Meta(
+            description="Apply the write only if the key has this `Raftcache-Fencing-Token`, and"
+            " preserve the token. Cannot be combined with another condition."
+        ),
+    ] = None
+
+
+class PutQuery(WriteQuery, frozen=True):
     """Query parameters of ``put``."""
 
     ttl: Annotated[
@@ -164,9 +212,16 @@ class PutQuery(TimeoutQuery, frozen=True):
             description="Opaque integer to store with the key's value. Reads return it unchanged.",
         ),
     ] = 0
+    recache_token: Annotated[
+        Token | None,
+        Meta(
+            description="Store the value only if the refresh lease with this"
+            " `Raftcache-Recache-Token` has not ended. Cannot be combined with another condition."
+        ),
+    ] = None
 
 
-class IncrQuery(TimeoutQuery, frozen=True):
+class IncrQuery(WriteQuery, frozen=True):
     """Query parameters of ``incr``."""
 
     by: Annotated[
@@ -177,9 +232,17 @@ class IncrQuery(TimeoutQuery, frozen=True):
             description="Amount to add to the counter; may be negative.",
         ),
     ] = 1
+    ttl: Annotated[
+        Duration | None,
+        Meta(
+            description="Time to live if the increment creates the key, at least 1 ms. The TTL of"
+            " an existing key does not change.",
+            examples=["60s"],
+        ),
+    ] = None
 
 
-class ExpireQuery(TimeoutQuery, frozen=True, kw_only=True):
+class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
     """Query parameters of ``expire``."""
 
     ttl: Annotated[
@@ -239,6 +302,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         # If the write fails, it is better for two clients to recompute the value than none.
         another = lease.status is Status.PRECONDITION_FAILED
         headers[RECACHE] = "pending" if another else "granted"
+        if lease.status is Status.CREATED:
+            headers[RECACHE_TOKEN] = str(lease.number)
     if result.status is not Status.OK:
         raise problem_for_result(result, headers)
     status = read_status(request.headers, result.version)
@@ -263,8 +328,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         " is not supported.",
     ),
     responses={
-        200: Content(None, "The value was replaced", ETAG),
-        201: Content(None, "The key was created", ETAG),
+        200: Content(None, "The value was replaced", _VERSION_HEADERS),
+        201: Content(None, "The key was created", _VERSION_HEADERS),
     },
     problems=(*WRITE_PROBLEMS, *BODY_PROBLEMS, ProblemType.VALUE_TOO_LARGE),
 )
@@ -276,7 +341,7 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     """
     key, condition, keep_ttl, ttl_ms = (
         key_of(request),
-        write_condition(request.headers),
+        _condition(request, query),
         query.keep_ttl == "true",
         0,
     )
@@ -299,9 +364,9 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     responses={204: Content(None, "The key was deleted")},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
-async def delete(request: web.Request, query: TimeoutQuery) -> web.Response:
+async def delete(request: web.Request, query: WriteQuery) -> web.Response:
     """Delete a key."""
-    await _write(request, query, Delete(key_of(request), write_condition(request.headers)))
+    await _write(request, query, Delete(key_of(request), _condition(request, query)))
     return web.Response(status=204)
 
 
@@ -322,12 +387,14 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     """Increment a counter.
 
     Atomically adds to the value, which must be a signed 64-bit decimal integer. A missing key is
-    treated as 0.
+    treated as 0. With `ttl`, the counter is a fixed-window rate limit.
     """
-    result = await _write(
-        request, query, Incr(key_of(request), query.by, write_condition(request.headers))
-    )
-    return json_response(IncrResponse(result.number, result.version), _etag(result))
+    ttl_ms = 0
+    if query.ttl is not None:
+        ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
+    operation = Incr(key_of(request), query.by, _condition(request, query), ttl_ms)
+    result = await _write(request, query, operation)
+    return json_response(IncrResponse(result.number, result.version, result.ttl_ms), _etag(result))
 
 
 @endpoint(
@@ -335,16 +402,38 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     "POST /v1/keys/{key}/expire",
     acl_command="expire",
     request_headers=(*CONDITION_HEADERS, IDEMPOTENCY_KEY),
-    responses={200: Content(ExpireResponse, "The TTL was updated", ETAG)},
+    responses={200: Content(ExpireResponse, "The TTL was updated", _VERSION_HEADERS)},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
 async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
     """Set or remove the TTL of a key."""
     ttl_ms = int(query.ttl) and check_ttl(query.ttl, zero_hint="use 0 to remove the TTL")
     result = await _write(
-        request, query, Expire(key_of(request), ttl_ms, write_condition(request.headers))
+        request, query, Expire(key_of(request), ttl_ms, _condition(request, query))
     )
-    return json_response(ExpireResponse(result.version, ttl_ms or None), _etag(result))
+    return json_response(ExpireResponse(result.version, ttl_ms or None), _version_headers(result))
+
+
+def _condition(request: web.Request, query: WriteQuery) -> Condition | None:
+    """Return the condition of a write, or None if it is unconditional.
+
+    Raises:
+        ProblemError: A conditional header is malformed, or a token is combined with another
+            condition.
+    """
+    condition = write_condition(request.headers)
+    recache_token = query.recache_token if isinstance(query, PutQuery) else None
+    tokens = (Match.FENCING_TOKEN, query.fencing_token), (Match.REFRESH_LEASE, recache_token)
+    for match, token in tokens:
+        if token is None:
+            continue
+        if condition is not None:
+            raise bad_request(
+                "fencing_token and recache_token cannot be combined with each other, with If-Match"
+                " or with If-None-Match. Send only one condition."
+            )
+        condition = Condition(match, (token,))
+    return condition
 
 
 async def _write(
@@ -368,6 +457,8 @@ async def _write(
     if result.version == 0 and isinstance(operation, Delete | Expire):
         # Conditions are ignored if the response would otherwise be 404 (RFC 9110 section 13.2.1).
         raise problem_for_result(Result(Status.NOT_FOUND))
+    if operation.condition and (text := _CONDITION_FAILURES.get(operation.condition.match)):
+        raise ProblemError(ProblemType.PRECONDITION_FAILED, text, version=result.version)
     raise _precondition_failed(request, result.version)
 
 
@@ -408,11 +499,15 @@ def _etag(result: Result) -> dict[str, str]:
     return {"ETag": f'"{result.version}"'}
 
 
+def _version_headers(result: Result) -> dict[str, str]:
+    return _etag(result) | {FENCING_TOKEN: str(result.fencing_token)}
+
+
 def get_response(result: Result) -> web.Response:
     """Return the response to a ``GET``, or raise ``ProblemError`` if the read failed."""
     if result.status is not Status.OK:
         raise problem_for_result(result)
-    headers = _VALUE_HEADERS | _etag(result)
+    headers = _VALUE_HEADERS | _version_headers(result)
     if result.ttl_ms >= 0:
         headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
     if flags := flags_of(result):
@@ -427,5 +522,5 @@ def put_response(result: Result) -> web.Response:
     if result.status not in (Status.OK, Status.CREATED):
         raise problem_for_result(result)
     return web.Response(
-        status=201 if result.status is Status.CREATED else 200, headers=_etag(result)
+        status=201 if result.status is Status.CREATED else 200, headers=_version_headers(result)
     )

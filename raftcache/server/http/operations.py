@@ -15,6 +15,7 @@ from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
     MAX_TTL_MS,
+    Check,
     Condition,
     Delete,
     Expire,
@@ -27,7 +28,7 @@ from raftcache.cache.ops import (
 from raftcache.config.limits import Limits
 from raftcache.config.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http import query as q
-from raftcache.server.http.conditions import ABSENT, EXISTS, NEVER
+from raftcache.server.http.conditions import ABSENT, EXISTS, NEVER, Token
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.recaching import MAX_FLAGS
 
@@ -114,7 +115,7 @@ class _Operation(
 
 
 class _Conditional(_Operation, frozen=True):
-    """Base class of write operations, which may be conditional."""
+    """Base class of operations that may have conditions."""
 
     if_version: (
         Annotated[
@@ -132,10 +133,26 @@ class _Conditional(_Operation, frozen=True):
     if_exists: Annotated[
         bool, msgspec.Meta(description="Apply this operation only if the key exists.")
     ] = False
+    if_fencing_token: (
+        Annotated[
+            Token,
+            msgspec.Meta(
+                description="Apply this operation only if the key has this fencing token, and"
+                " preserve the token. Cannot be combined with `if_version`."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class GetOperation(_Operation, tag="get", frozen=True):
     """Get a key."""
+
+    acl_command = "get"
+
+
+class CheckOperation(_Conditional, tag="check", frozen=True):
+    """Abort an atomic batch unless a key satisfies the conditions. The key is not modified."""
 
     acl_command = "get"
 
@@ -177,12 +194,14 @@ class DeleteOperation(_Conditional, tag="delete", frozen=True):
 
 
 class IncrOperation(_Conditional, tag="incr", frozen=True):
-    """Increment a counter."""
+    """Increment a counter. A TTL applies only if the operation creates the key."""
 
     acl_command = "incrby"
     by: Annotated[
         Int64, msgspec.Meta(description="Amount to add to the counter; may be negative.")
     ] = 1
+    ttl: Duration | UnsetType = UNSET
+    ttl_ms: Milliseconds | UnsetType = UNSET
 
 
 class ExpireOperation(_Conditional, tag="expire", frozen=True):
@@ -203,10 +222,10 @@ class ExpireOperation(_Conditional, tag="expire", frozen=True):
     ) = UNSET
 
 
-Item = Get | Set | Delete | Incr | Expire | Idempotent
+Item = Get | Check | Set | Delete | Incr | Expire | Idempotent
 
-Operation = GetOperation | SetOperation | DeleteOperation | IncrOperation | ExpireOperation
 Write = SetOperation | DeleteOperation | IncrOperation | ExpireOperation
+Operation = GetOperation | CheckOperation | Write
 
 
 class BatchRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -229,9 +248,9 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
     _DecodeBudget.remaining = limit
     try:
         if body.lstrip(b" \t\r\n")[:1] == b"[":
-            return _decode_list(body), False
-        request = _decode_request(body)
-        return request.operations, request.atomic
+            request = BatchRequest(_decode_list(body))
+        else:
+            request = _decode_request(body)
     except (msgspec.DecodeError, RecursionError) as error:
         if isinstance(error.__cause__, _TooManyError):
             raise ProblemError(
@@ -239,6 +258,12 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
                 f"The batch has more than {limit} operations. Nothing was applied.",
             ) from None
         raise bad_request(f"The batch is malformed and was not applied: {error}.") from None
+    if not request.atomic and CheckOperation in map(type, request.operations):
+        raise bad_request(
+            'A check operation requires "atomic": true. Otherwise, the other operations would be'
+            " applied even if the check failed. Nothing was applied."
+        )
+    return request.operations, request.atomic
 
 
 def convert(operations: Sequence[Operation], limits: Limits, first: int = 0) -> list[Item]:
@@ -279,8 +304,12 @@ def _key(operation: Operation, limits: Limits) -> bytes:
     return key
 
 
-def _condition(write: Write) -> Condition | None:
-    version, absent, exists = write.if_version, write.if_absent, write.if_exists
+def _condition(operation: _Conditional) -> Condition | None:
+    version, absent, exists = operation.if_version, operation.if_absent, operation.if_exists
+    if (token := operation.if_fencing_token) is not UNSET:
+        if version is not UNSET:
+            raise bad_request("'if_fencing_token' and 'if_version' are mutually exclusive.")
+        return NEVER if absent else Condition(Match.FENCING_TOKEN, (token,))
     if version is UNSET:
         if not absent and not exists:
             return None
@@ -300,6 +329,15 @@ def _ttl_ms(text: str | UnsetType, milliseconds: int | UnsetType) -> int | None:
 
 def _get(operation: GetOperation, limits: Limits) -> Item:
     return Get(_key(operation, limits))
+
+
+def _check(operation: CheckOperation, limits: Limits) -> Item:
+    condition = _condition(operation)
+    if condition is None:
+        raise bad_request(
+            "check requires 'if_version', 'if_fencing_token', 'if_exists' or 'if_absent'."
+        )
+    return Check(_key(operation, limits), condition)
 
 
 def _set(operation: SetOperation, limits: Limits) -> Item:
@@ -329,7 +367,10 @@ def _delete(operation: DeleteOperation, limits: Limits) -> Item:
 
 
 def _incr(operation: IncrOperation, limits: Limits) -> Item:
-    return Incr(_key(operation, limits), operation.by, _condition(operation))
+    ttl_ms = _ttl_ms(operation.ttl, operation.ttl_ms)
+    if ttl_ms is not None:
+        q.check_ttl(ttl_ms, zero_hint="omit ttl for a key that does not expire")
+    return Incr(_key(operation, limits), operation.by, _condition(operation), ttl_ms or 0)
 
 
 def _expire(operation: ExpireOperation, limits: Limits) -> Item:
@@ -343,6 +384,7 @@ def _expire(operation: ExpireOperation, limits: Limits) -> Item:
 
 _CONVERT: Final[dict[type, Callable[[Any, Limits], Item]]] = {
     GetOperation: _get,
+    CheckOperation: _check,
     SetOperation: _set,
     DeleteOperation: _delete,
     IncrOperation: _incr,

@@ -68,9 +68,14 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
             raise bad_request(f"The query parameter {name!r} is given more than once.")
         found[name] = unquote(value, errors="surrogateescape")
     try:
-        return msgspec.convert(found, kind, strict=False, dec_hook=_convert)
+        query = msgspec.convert(found, kind, strict=False, dec_hook=_convert)
     except (msgspec.ValidationError, UnicodeError) as error:
         raise bad_request(f"The query is malformed: {error}.") from None
+    for name in found:
+        # msgspec converts the text ``null``, which would silently drop a condition or a TTL.
+        if getattr(query, name) is None:
+            raise bad_request(f"The query parameter {name!r} must not be null. Omit it instead.")
+    return query
 
 
 def _convert(kind: type, text: Any) -> object:

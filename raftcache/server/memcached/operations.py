@@ -311,8 +311,12 @@ def _decrement(value: bytes, delta: int) -> bytes:
 def mark_stale(name: bytes, cas: int | None, expiration: Expiry | None) -> SubSteps:
     """Mark an existing value as stale (outdated but still served), and set its ``expiration`` if
     one is given.
+
+    Like a deletion, this ends the refresh lease on the key even if the key is missing.
     """
-    return _read_modify_write(name, lambda value: value, INT64_MAX, cas, expiration, stale_flags)
+    return _read_modify_write(
+        name, lambda value: value, INT64_MAX, cas, expiration, stale_flags, invalidates=cas is None
+    )
 
 
 def stale_flags(flags: int) -> int:
@@ -335,6 +339,8 @@ def _read_modify_write(
     cas: int | None,
     expiration: Expiry | None = None,
     change_flags: Callable[[int], int] = lambda flags: flags,
+    *,
+    invalidates: bool = False,
 ) -> SubSteps:
     """Update an existing value with compare-and-set, retrying after concurrent changes.
 
@@ -343,11 +349,16 @@ def _read_modify_write(
         cas: The version that the key must have, or None for any version.
         expiration: The new expiration, or None to keep the TTL.
         change_flags: Maps the old flags to the new flags.
+        invalidates: Whether to end the key's refresh lease if the key is missing.
     """
     yield EXCLUSIVE
     while True:
         (old,) = yield (Get(name),)
         if checked(old).value is None:
+            if invalidates:
+                (old,) = yield (Delete(name, ABSENT),)
+                if checked(old).status is Status.PRECONDITION_FAILED:
+                    continue
             return old
         if cas not in (None, old.version):
             return Result(Status.PRECONDITION_FAILED, old.version)

@@ -63,12 +63,13 @@ async def test_batch_results_are_in_operation_order(http: RunningServer) -> None
             {"op": "incr", "key": "n", "by": INT64_MAX},
         ],
     ) == [
-        {"status": "created", "code": 201, "version": 1},
-        {"status": "ok", "code": 200, "version": 1, "value": "v", "ttl_ms": 30_000, "flags": 7},
+        {"status": "created", "code": 201, "version": 1, "fencing_token": 1},
+        {"status": "ok", "code": 200, "version": 1, "fencing_token": 1}
+        | {"value": "v", "ttl_ms": 30_000, "flags": 7},
         {"status": "created", "code": 201, "version": 2, "value": 5},
         {"status": "ok", "code": 200, "version": 3, "value": 6},
-        {"status": "ok", "code": 200, "version": 4, "ttl_ms": 60_000},
-        {"status": "ok", "code": 200, "version": 5},
+        {"status": "ok", "code": 200, "version": 4, "ttl_ms": 60_000, "fencing_token": 1},
+        {"status": "ok", "code": 200, "version": 5, "fencing_token": 1},
         {"status": "ok", "code": 200},
         {"status": "not_found", "code": 404},
         {"status": "overflow", "code": 409},

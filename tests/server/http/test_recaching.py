@@ -81,3 +81,17 @@ async def test_recache_lease_on_existing_key_ends_on_delete(http: RunningServer)
 async def test_recache_leases_are_not_listed_as_keys(http: RunningServer) -> None:
     await recache_status(http)
     assert json.loads((await http.send("GET", "/v1/keys")).body)["keys"] == []
+
+
+async def test_recache_token_is_rejected_after_invalidation(http: RunningServer) -> None:
+    async def take_token() -> str | None:
+        response = await http.send("GET", "/v1/keys/k?recache=10s")
+        return response.headers.get("raftcache-recache-token")
+
+    outdated = await take_token()
+    assert await take_token() is None
+    await http.send("DELETE", "/v1/keys/k")
+    current = await take_token()
+    rejected = await http.send("PUT", f"/v1/keys/k?recache_token={outdated}", b"outdated")
+    assert (rejected.code, b"refresh lease" in rejected.body) == (412, True)
+    assert (await http.send("PUT", f"/v1/keys/k?recache_token={current}", b"new")).code == 201

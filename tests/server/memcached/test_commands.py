@@ -148,6 +148,13 @@ async def test_mg_chooses_one_client_to_replace_stale_value(served: MemcachedFix
     assert Counter(replies) == {b"VA 3 f7 X W\r\nold\r\n": 1, b"VA 3 f7 Z X\r\nold\r\n": 19}
 
 
+async def test_md_with_invalidate_ends_lease_on_missing_key(served: MemcachedFixture) -> None:
+    node, acquire = served.node, TakeRefreshLease(b"leased", 0, 60_000)
+    assert (await node.write(acquire, node.now() + 60)).status is Status.CREATED
+    assert await served.exchange("md leased I\r\n") == b"NF\r\n"
+    assert (await node.write(acquire, node.now() + 60)).status is Status.CREATED
+
+
 async def test_delayed_flush_all_runs_once(served: MemcachedFixture) -> None:
     """A later ``flush_all`` replaces the scheduled one."""
     await served.exchange("set a 0 0 1\r\n1\r\nflush_all 1000\r\n")

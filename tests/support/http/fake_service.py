@@ -11,17 +11,14 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import (
     Atomic,
-    Delete,
-    Expire,
     Get,
     Idempotent,
-    Incr,
     LogCommand,
     Op,
     Read,
     Result,
     Scan,
-    Set,
+    Simple,
     Status,
     Write,
     encode_keys,
@@ -172,7 +169,7 @@ class FakeService:
         future: asyncio.Future[list[Result]] = self._loop.create_future()
         if atomic and self.fail_with is None:
             plain = [op.op if isinstance(op, Idempotent) else op for op in ops]
-            simple = tuple(op for op in plain if isinstance(op, Get | Set | Delete | Incr | Expire))
+            simple = tuple(op for op in plain if isinstance(op, Simple))
             transaction: Atomic | Idempotent = Atomic(simple)
             first = next((op for op in ops if isinstance(op, Idempotent)), None)
             if first is not None:

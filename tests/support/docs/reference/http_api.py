@@ -59,12 +59,14 @@ _EXAMPLES: Final = {
 $ curl -i -X PUT -d hello 'http://127.0.0.1:8001/v1/keys/greeting?ttl=1h'
 HTTP/1.1 201 Created
 ETag: "1798300586293767"
+Raftcache-Fencing-Token: 1798300586293767
 """,
     "getKey": """
 $ curl -i http://127.0.0.1:8002/v1/keys/greeting
 HTTP/1.1 200 OK
 Content-Type: application/octet-stream
 ETag: "1798300586293767"
+Raftcache-Fencing-Token: 1798300586293767
 Raftcache-TTL-Ms: ...
 
 hello
@@ -88,7 +90,7 @@ $ curl -X POST 'http://127.0.0.1:8001/v1/keys/visits/expire?ttl=1m'
     "batch": """
 $ curl --json '[{"op":"get","key":"missing"},{"op":"incr","key":"visits"}]' \\
     http://127.0.0.1:8001/v1/batch
-{"results":[{"status":"not_found","code":404},{"status":"ok","code":200,"version":...,"value":6}]}
+{"results":[{"status":"not_found","code":404},{"status":"ok","code":200,"version":...,"value":6,...}]}
 """,
     "commands": """
 $ curl --json '["HSET","user:1","name","Ann"]' http://127.0.0.1:8001/v1/commands
