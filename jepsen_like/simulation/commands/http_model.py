@@ -42,8 +42,8 @@ class ModelRequest:
     """A single-key request, a batch or a key listing.
 
     ``method`` is an HTTP method or one of these pseudo-methods: ``INCR`` and ``EXPIRE`` for a
-    ``POST`` with that action, ``BATCH`` for a batch, and ``LIST`` for listing all keys with the
-    prefix ``key``.
+    ``POST`` with that action, ``BATCH`` for a batch, ``CHECK`` for that operation of a batch, and
+    ``LIST`` for listing all keys with the prefix ``key``.
     """
 
     method: str
@@ -63,6 +63,8 @@ class ModelRequest:
     parts: tuple[ModelRequest, ...] = ()
     atomic: bool = False
     in_batch: bool = False
+    fencing_token: int | None = None
+    recache_token: int | None = None
 
 
 def check_response(state: KeyspaceState, request: ModelRequest, actual: Response) -> bool:
@@ -77,13 +79,17 @@ def check_response(state: KeyspaceState, request: ModelRequest, actual: Response
         return actual.status == 200 and set(json.loads(actual.body)["keys"]) == live_keys
     entry = state.lookup(request.key.encode())
     status = _expected_status(request, entry)
+    if request.recache_token is not None and not _holds_lease(state, request):
+        status = 412
     if request.method == "INCR" and status == 200 and _incremented_value(request, entry) is None:
         return actual.status == 409
     if actual.status != status:
         return False
     if request.recache_ms is not None and not _check_recache(state, request, entry, actual):
         return False
-    if request.method == "DELETE" and entry is None and not request.headers:
+    if request.method == "CHECK":
+        return status != 200 or _fencing_token(actual) == (entry.fencing_token if entry else 0)
+    if request.method == "DELETE" and entry is None and not _requires_key(request):
         state.recache_leases.pop(state.qualify(request.key.encode()), None)
     if request.method in ("GET", "HEAD"):
         return status >= 400 or (entry is not None and _check_read(state, request, entry, actual))
@@ -92,12 +98,31 @@ def check_response(state: KeyspaceState, request: ModelRequest, actual: Response
     return True
 
 
+def _requires_key(request: ModelRequest) -> bool:
+    """Return whether the request has a condition that a missing key does not satisfy."""
+    return "If-Match" in request.headers or request.fencing_token is not None
+
+
+def _fencing_token(actual: Response) -> int:
+    return int(actual.headers.get(b"raftcache-fencing-token", b"0"))
+
+
+def _holds_lease(state: KeyspaceState, request: ModelRequest) -> bool:
+    """Return whether the refresh lease with the request's ``recache_token`` is in force."""
+    key = state.qualify(request.key.encode())
+    if key not in state.recache_leases or state.recache_tokens.get(key) != request.recache_token:
+        return False
+    return state.interval.end < state.recache_leases[key] or state.maybe()
+
+
 def _expected_status(request: ModelRequest, entry: ModelEntry | None) -> int:
     """Return the expected status code, given the preconditions and the current entry."""
-    reads, creates = request.method in ("GET", "HEAD"), request.method in ("PUT", "INCR")
+    reads, creates = request.method in ("GET", "HEAD"), request.method in ("PUT", "INCR", "CHECK")
     if_match, if_none_match = request.headers.get("If-Match"), request.headers.get("If-None-Match")
-    if entry is None and not creates and (if_match is None or not request.in_batch):
+    if entry is None and not creates and not (request.in_batch and _requires_key(request)):
         return 404  # preconditions are ignored (RFC 9110, section 13.2.1)
+    if request.fencing_token not in (None, 0 if entry is None else entry.fencing_token):
+        return 412
     tag = "" if entry is None else f'"{entry.version}"'
     if if_match is not None and (entry is None or if_match not in ("*", tag)):
         return 412
@@ -124,9 +149,17 @@ def _check_recache(
         recache == b"pending" and qualified_key not in state.recache_leases
     ):
         return False
-    if recache == b"granted":
-        state.recache_leases[qualified_key] = state.interval.start
     early_ms = request.recache_ms or 0
+    if (token := actual.headers.get(b"raftcache-recache-token")) is not None:
+        held = state.interval.end < state.recache_leases.get(qualified_key, 0.0)
+        if recache != b"granted" or held or int(token) == state.recache_tokens.get(qualified_key):
+            return False
+        state.recache_leases[qualified_key] = state.expires_after(early_ms).earliest
+        state.recache_tokens[qualified_key] = int(token)
+    elif recache == b"granted" and qualified_key not in state.recache_leases:
+        # The outcome of the lease request is unknown.
+        state.recache_leases[qualified_key] = state.interval.start
+        state.recache_tokens.pop(qualified_key, None)
     if entry is None or entry.expiry is None:
         return (recache is None) == (entry is not None)
     min_ms, max_ms = state.remaining_ms(entry.expiry)
@@ -141,15 +174,17 @@ def _check_read(
         return False
     if actual.status == 304:
         return True
-    ttl = actual.headers.get(b"raftcache-ttl-ms")
-    if (ttl is None) != (entry.expiry is None):
+    ttl_ms = int(actual.headers.get(b"raftcache-ttl-ms", b"-1"))
+    if _fencing_token(actual) != entry.fencing_token or not _is_ttl(state, entry.expiry, ttl_ms):
         return False
-    if entry.expiry is not None and ttl is not None:
-        min_ms, max_ms = state.remaining_ms(entry.expiry)
-        if not min_ms <= int(ttl) <= max_ms:
-            return False
     flags = int(actual.headers.get(b"raftcache-flags", b"0"))
     return flags == entry.flags and (request.method == "HEAD" or actual.body == entry.value)
+
+
+def _is_ttl(state: KeyspaceState, expiry: Expiry | None, ttl_ms: int) -> bool:
+    """Return whether a key with ``expiry`` can have the remaining TTL ``ttl_ms`` (-1 for none)."""
+    min_ms, max_ms = (-1, -1) if expiry is None else state.remaining_ms(expiry)
+    return min_ms <= ttl_ms <= max_ms
 
 
 def _incremented_value(request: ModelRequest, entry: ModelEntry | None) -> int | None:
@@ -182,11 +217,20 @@ def _check_write(
     else:
         total = _incremented_value(request, entry)
         value, expected_body = b"%d" % (total or 0), {"value": total, "version": version}
+        expiry, ttl_ms = new if entry is None else expiry, json.loads(actual.body).get("ttl_ms", -1)
+        if not _is_ttl(state, expiry, ttl_ms):
+            return False
+        expected_body |= {} if expiry is None else {"ttl_ms": ttl_ms}
+    # Any write that is not a renewal starts a new lock holder, whose token is the highest so far.
+    renews = request.method == "EXPIRE" or request.fencing_token is not None
+    token = old.fencing_token if renews else version
+    if request.method != "INCR" and _fencing_token(actual) != token:
+        return False
     leases = dict(state.recache_leases)
     state.put(key, value, expiry)
     if request.method == "EXPIRE":  # EXPIRE does not end a refresh lease
         state.recache_leases = leases
-    state.keys[key] = ModelEntry(value, version, expiry, flags)
+    state.keys[key] = ModelEntry(value, version, expiry, flags, fencing_token=token)
     return expected_body is None or json.loads(actual.body) == expected_body
 
 
@@ -210,13 +254,15 @@ def _to_response(part: ModelRequest, result: dict[str, Any]) -> Response:
     """Convert a batch result into the response that a standalone request would have received."""
     version, ttl = result.get("version", 0), result.get("ttl_ms", -1)
     headers = {b"etag": b'"%d"' % version}
+    headers[b"raftcache-fencing-token"] = b"%d" % result.get("fencing_token", 0)
     if ttl >= 0:
         headers[b"raftcache-ttl-ms"] = b"%d" % ttl
     if "flags" in result:
         headers[b"raftcache-flags"] = b"%d" % result["flags"]
     body = str(result.get("value", "")).encode()
     if part.method == "INCR":
-        body = json.dumps({"value": result.get("value"), "version": version}).encode()
+        names = ("value", "version", "ttl_ms")
+        body = json.dumps({name: result[name] for name in names if name in result}).encode()
     if part.method == "EXPIRE":
         body = json.dumps({"version": version, "ttl_ms": part.ttl_ms or None}).encode()
     code = result["code"]

@@ -91,6 +91,8 @@ class HttpTester(Tester):
             await self._check_listing()
         elif self._rng.random() < 0.05:
             await self._exercise_recache()
+        elif self._rng.random() < 0.05:
+            await self._exercise_lock()
         elif self._completed and self._rng.random() < 0.1:
             await self._repeat(*self._rng.choice(self._completed))
         elif self._rng.random() < 0.1 and "BATCH" not in request.method:
@@ -109,8 +111,13 @@ class HttpTester(Tester):
                 replace(each, headers=_batch_preconditions(each), recache_ms=None, in_batch=True)
                 for each in singles
             ]
-            parts = tuple(each for each in singles if each.method != "HEAD")
-            return ModelRequest("BATCH", parts=parts, atomic=rng.random() < 0.5)
+            atomic = rng.random() < 0.5
+            parts = tuple(
+                replace(each, method="CHECK") if each.method == "HEAD" else each
+                for each in singles
+                if each.method != "HEAD" or (atomic and each.headers)
+            )
+            return ModelRequest("BATCH", parts=parts, atomic=atomic)
         return self._generate_single()
 
     def _generate_single(self) -> ModelRequest:
@@ -124,6 +131,9 @@ class HttpTester(Tester):
             headers[rng.choice(("If-Match", "If-None-Match"))] = rng.choice(
                 ("*", tag, tag, '"1"', f"W/{tag}")
             )
+        fencing_token = None
+        if not headers and method not in ("GET", "HEAD") and rng.random() < 0.2:
+            fencing_token = rng.choice((entry.fencing_token, entry.version)) if entry else 1
         ttl_ms = rng.choice((None, None, rng.randint(1, 3000), 100_000))
         if method == "EXPIRE":
             ttl_ms = rng.choice((0, rng.randint(1, 3000), 100_000))
@@ -137,6 +147,7 @@ class HttpTester(Tester):
             by=rng.choice((1, -1, 2**62)),
             recache_ms=rng.choice((None, 500, 99_000)) if method == "GET" else None,
             headers=headers,
+            fencing_token=fencing_token,
         )
 
     # -- sending and checking
@@ -145,15 +156,42 @@ class HttpTester(Tester):
         """Check the ``recache`` parameter, which grants one client the lease to recompute a missing
         value.
 
-        The client requests the lease, usually stores a value, deletes the key, and then requests
-        the lease again.
+        The client requests the lease, sometimes invalidates the key or lets it expire, and usually
+        stores a value with the lease's token. It then deletes the key and requests the lease again.
         """
-        key = self._rng.choice(self._keys)
-        read = ModelRequest("GET", key, recache_ms=99_000)
-        put = ModelRequest("PUT", key, b"made", ttl_ms=self._rng.choice((None, 5)))
-        for request in (ModelRequest("DELETE", key), read, put, ModelRequest("DELETE", key), read):
-            if request is not put or self._rng.random() < 0.7:
-                await self._send_and_check(request)
+        rng, key = self._rng, self._rng.choice(self._keys)
+        read, delete = ModelRequest("GET", key, recache_ms=99_000), ModelRequest("DELETE", key)
+        put = ModelRequest("PUT", key, b"made", ttl_ms=rng.choice((5, 50_000)))
+        between = rng.choice((delete, put, read, ModelRequest("EXPIRE", key, ttl_ms=1)))
+        for request in (rng.choice((delete, put)), read, between):
+            await self._send_and_check(request)
+        state = self._states[0]
+        if rng.random() < 0.7:
+            token = state.recache_tokens.get(state.qualify(key.encode()))
+            await self._send_and_check(replace(put, recache_token=token))
+        for request in (delete, read):
+            await self._send_and_check(request)
+
+    async def _exercise_lock(self) -> None:
+        """Acquire a lock, renew it, write another key while holding it, and release it.
+
+        Every step uses the original fencing token. In between, the lock sometimes expires or gets a
+        new holder.
+        """
+        rng = self._rng
+        lock, other = rng.sample(self._keys, 2)
+        acquire = ModelRequest("PUT", lock, b"holder", rng.choice((5, 50_000)))
+        await self._send_and_check(acquire)
+        entry = self._states[0].keys.get(lock.encode())
+        held = replace(acquire, fencing_token=entry.fencing_token if entry else 1)
+        guarded = replace(held, method="CHECK"), ModelRequest("PUT", other, b"guarded")
+        for request in (
+            replace(held, method="EXPIRE"),
+            rng.choice((held, held, acquire, replace(acquire, headers={"If-None-Match": "*"}))),
+            ModelRequest("BATCH", parts=guarded, atomic=True),
+            replace(held, method="DELETE"),
+        ):
+            await self._send_and_check(request)
 
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
@@ -326,7 +364,10 @@ def _encode(request: ModelRequest) -> EncodedRequest:
         query |= {"keep_ttl": "true"} if request.keep_ttl else {}
     if request.recache_ms is not None:
         query["recache"] = f"{request.recache_ms}ms"
-    if method in ("PUT", "EXPIRE") and request.ttl_ms is not None:
+    for name in ("fencing_token", "recache_token"):
+        if getattr(request, name) is not None:
+            query[name] = str(getattr(request, name))
+    if method in ("PUT", "EXPIRE", "INCR") and request.ttl_ms is not None:
         query["ttl"] = f"{request.ttl_ms}ms"
     if method == "INCR":
         query["by"] = str(request.by)
@@ -349,11 +390,13 @@ def _batch_preconditions(single: ModelRequest) -> dict[str, str]:
 
 def _to_batch_operation(part: ModelRequest) -> dict[str, Any]:
     """Convert a request into the JSON object for a batch operation."""
-    names = {"GET": "get", "PUT": "set", "DELETE": "delete", "INCR": "incr", "EXPIRE": "expire"}
-    operation: dict[str, Any] = {"op": names[part.method], "key": part.key}
+    name = "set" if part.method == "PUT" else part.method.lower()
+    operation: dict[str, Any] = {"op": name, "key": part.key}
+    if part.fencing_token is not None:
+        operation["if_fencing_token"] = part.fencing_token
     if part.method == "PUT":
         operation |= {"value": part.value.decode(), "flags": part.flags, "keep_ttl": part.keep_ttl}
-    if part.method in ("PUT", "EXPIRE") and part.ttl_ms is not None:
+    if part.method in ("PUT", "EXPIRE", "INCR") and part.ttl_ms is not None:
         operation["ttl_ms"] = part.ttl_ms
     if part.method == "INCR":
         operation["by"] = part.by

@@ -153,6 +153,8 @@ class ModelEntry(NamedTuple):
 
     The memcached command ``mg`` creates such an entry on a miss if it has the ``N`` flag.
     """
+    fencing_token: int = 0
+    """The fencing token that an HTTP client expects."""
 
 
 QualifiedKey = tuple[int, bytes]
@@ -207,8 +209,10 @@ class KeyspaceState:
         """Keys for which a client holds the lease to recompute the value.
 
         Each key maps to the Unix time before which the server must not grant another lease. A write
-        to the key ends the lease.
+        to the key ends the lease, but the key's expiration does not.
         """
+        self.recache_tokens: dict[QualifiedKey, int] = {}
+        """The token of each key's last lease that was granted to an HTTP client."""
         self.tokens: dict[QualifiedKey, int] = {}
         """Highest CAS token observed for each key, including deleted keys."""
         self.version = 0
@@ -227,7 +231,7 @@ class KeyspaceState:
         self._choices: list[bool] = []
 
     def __eq__(self, other: object) -> bool:
-        names = ("databases", "sessions", "scripts", "recache_leases", "tokens")
+        names = ("databases", "sessions", "scripts", "recache_leases", "recache_tokens", "tokens")
         return isinstance(other, KeyspaceState) and all(
             getattr(self, name) == getattr(other, name) for name in names
         )
@@ -266,7 +270,7 @@ class KeyspaceState:
         state.sessions = {number: each.copy() for number, each in self.sessions.items()}
         state.other_keys, state.recache_leases = self.other_keys, dict(self.recache_leases)
         state.version, state._removed = self.version, dict(self._removed)
-        state.tokens = dict(self.tokens)
+        state.tokens, state.recache_tokens = dict(self.tokens), dict(self.recache_tokens)
         return state
 
     def _fork(
@@ -309,7 +313,9 @@ class KeyspaceState:
         interval, expiry = self.interval, entry.expiry
         if interval.end >= expiry.earliest:
             if interval.start > self.latest(expiry) or self.maybe():
+                leases = dict(self.recache_leases)
                 self.remove(key)
+                self.recache_leases = leases
                 return None
             expiry = expiry._replace(earliest=max(expiry.earliest, interval.start))
             entry = self.keys[key] = entry._replace(expiry=expiry)

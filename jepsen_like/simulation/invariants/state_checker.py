@@ -574,7 +574,11 @@ class _GroupChecker:
     def _result_mismatch(self, op: Any, result: Result) -> str:
         if type(op) is Get:
             entry = self._stored.get((result.version, op.key))
-            if entry is None or (entry.value, entry.flags) != (result.value, result.flags):
+            if entry is None or (entry.value, entry.flags, entry.token) != (
+                result.value,
+                result.flags,
+                result.token,
+            ):
                 return f"{op} returned {result}, but the model's entry for that version is {entry}"
             return ""
         if type(op) is Query:
