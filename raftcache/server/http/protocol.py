@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
@@ -96,7 +96,7 @@ def _routing_url(target: str) -> URL:
 
 def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
     """Return the protocol object that serves ``request``."""
-    return cast(SingleRequestHandler, request.protocol)
+    return request.protocol  # type: ignore[return-value]  # ``cast`` would add a call
 
 
 async def on_response_prepare(request: web.Request, response: web.StreamResponse) -> None:
