@@ -13,10 +13,11 @@ Modules, in the order of the request path:
   and auditing. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
-- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``backups``, and ``admin``
-  with ``dashboard``: the endpoints.
+- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``backups``,
+  ``discovery``, and ``admin`` with ``dashboard``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
+- ``validation``: error messages for invalid parameters and JSON bodies.
 - ``origins``: protection against cross-site requests and DNS rebinding.
 """
 

@@ -59,6 +59,7 @@ from raftcache.server.http.request import (
     user_of,
 )
 from raftcache.server.http.responses import json_response
+from raftcache.server.http.validation import describe_json_error
 from raftcache.server.resp.scripting import libraries
 
 PAGE_TYPE: Final = "application/vnd.msgpack"
@@ -526,6 +527,7 @@ async def restore_version(request: web.Request, query: VersionQuery) -> web.Resp
     problems=(
         *BODY_PROBLEMS,
         *OPERATION_PROBLEMS,
+        ProblemType.IDEMPOTENCY_MISMATCH,
         ProblemType.KEY_TOO_LARGE,
         ProblemType.VALUE_TOO_LARGE,
         ProblemType.BATCH_TOO_LARGE,
@@ -636,7 +638,8 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
     try:
         result = await service.users.change(merge, deadline_of(request, query))
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
-        raise bad_request(f"No users were restored: {error}.") from None
+        reason = describe_json_error(error, "user")
+        raise bad_request(f"No users were restored: {reason}.") from None
     if result.status is Status.TOO_LARGE:
         text = f"No users were restored: the user table would exceed {users.MAX_BYTES} bytes."
         raise ProblemError(ProblemType.BATCH_TOO_LARGE, text)

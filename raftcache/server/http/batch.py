@@ -135,7 +135,7 @@ After such a status, a client that sent an idempotency key is expected to resend
 
 
 class BatchQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``batch``."""
+    """Query parameters of ``batch``, and of other endpoints that return values as JSON."""
 
     encoding: Annotated[
         Literal["auto", "base64"],
@@ -156,12 +156,14 @@ class BatchQuery(TimeoutQuery, frozen=True):
         BatchRequest | list[Operation],
         f"At most {{max_batch_operations}} operations ({MAX_ATOMIC_OPERATIONS} with `atomic`) and"
         f" {{max_batch_bytes}} bytes.",
+        example=[{"op": "incr", "key": "visits"}, {"op": "get", "key": "greeting"}],
     ),
     responses={
         200: Content(BatchResponse, "The result of each operation of the batch, in request order")
     },
     problems=(
         *BODY_PROBLEMS,
+        ProblemType.IDEMPOTENCY_MISMATCH,
         ProblemType.KEY_TOO_LARGE,
         ProblemType.VALUE_TOO_LARGE,
         ProblemType.BATCH_TOO_LARGE,
@@ -286,22 +288,25 @@ def _render(
 
 
 def _fill_entry(output: BatchResult, result: Result, binary: bool) -> None:
-    """Copy the value, TTL and flags of ``result`` into ``output``.
+    """Copy the value, TTL and flags of ``result`` into ``output``."""
+    output.value, output.value_base64 = text_or_binary(result.value or b"", binary)
+    output.ttl_ms = result.ttl_ms
+    output.flags = flags_of(result)
+
+
+def text_or_binary(value: bytes, binary: bool) -> tuple[str, None] | tuple[None, bytes]:
+    """Return the ``value`` and ``value_base64`` fields for a stored value.
 
     The value is returned as base64 if ``binary`` is set, if the value is not valid UTF-8, or if it
     is long and has many control characters (6 bytes each in JSON). Otherwise it is returned as
     text.
     """
-    value = result.value or b""
     if len(value) > SMALL_TEXT_BYTES:
         printable = len(value.translate(None, _CONTROL_CHARACTERS))
         binary = binary or len(value) - printable > len(value) // 8
-    output.ttl_ms = result.ttl_ms
-    output.flags = flags_of(result)
     if not binary:
         try:
-            output.value = value.decode()
-            return
+            return value.decode(), None
         except UnicodeDecodeError:
             pass
-    output.value_base64 = value
+    return None, value

@@ -35,6 +35,7 @@ from raftcache.server.http.request import (
     session_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.validation import describe_json_error
 from raftcache.server.resp.internal_client import InternalClient, is_supported
 from raftcache.server.resp.internal_client import encode_request as as_resp
 
@@ -102,6 +103,7 @@ _encode: Final = msgspec.json.Encoder().encode
         Body,
         'A single command, such as `["HSET", "user:1", "name", "Ann"]`, or a list of at most'
         " {max_batch_operations} commands. At most {max_batch_bytes} bytes.",
+        example=["HSET", "user:1", "name", "Ann"],
     ),
     responses={
         200: Content(CommandsResponse, "The replies to the Redis commands, converted to JSON")
@@ -187,7 +189,8 @@ def _parse(body: bytes) -> CommandsRequest | list[Argument]:
     try:
         parsed: Any = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise bad_request(f"The commands are malformed and were not applied: {error}.") from None
+        reason = describe_json_error(error, "item")
+        raise bad_request(f"The commands are malformed and were not applied: {reason}.") from None
     kinds = {type(each) is list for each in parsed} if type(parsed) is list else set()
     if len(kinds) > 1:
         raise bad_request("The array mixes arguments and commands. Nothing was applied.")

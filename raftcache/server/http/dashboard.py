@@ -17,9 +17,9 @@ def _read_asset(name: str) -> str:
     return Path(__file__).with_name("ui").joinpath(name).read_text("utf-8")
 
 
-def _digest(text: str) -> str:
-    """Return the hash source that allows ``text`` in a content security policy."""
-    return f"'sha256-{b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
+def hash_source(content: bytes) -> str:
+    """Return the hash source that allows ``content`` in a content security policy."""
+    return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
 
 
 _STYLE: Final = _read_asset("style.css")
@@ -31,7 +31,8 @@ PAGE: Final = (
 """The complete page, with inline style and script."""
 
 POLICY: Final = (
-    f"default-src 'none'; connect-src 'self'; img-src data:; style-src {_digest(_STYLE)};"
-    f" script-src {_digest(_SCRIPT)}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    "default-src 'none'; connect-src 'self'; img-src data:;"
+    f" style-src {hash_source(_STYLE.encode())}; script-src {hash_source(_SCRIPT.encode())};"
+    " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 """The ``Content-Security-Policy`` of the page."""

@@ -45,6 +45,8 @@ class Content(NamedTuple):
     """Text for the OpenAPI document. For a response, it defaults to the endpoint's summary."""
     headers: Json = {}  # noqa: RUF012 (never modified)
     """Response headers, as OpenAPI header objects."""
+    example: Any = None
+    """A sample request body, with which ``/docs`` fills its form."""
 
 
 @dataclass(slots=True)

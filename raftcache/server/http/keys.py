@@ -326,6 +326,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         "application/octet-stream",
         "The value to store: binary data of at most {max_value_bytes} bytes. `Content-Encoding`"
         " is not supported.",
+        example="hello",
     ),
     responses={
         200: Content(None, "The value was replaced", _VERSION_HEADERS),

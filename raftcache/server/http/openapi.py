@@ -45,7 +45,7 @@ TAGS: Final = {
         "Back up and restore data. `raftcache backup` and `raftcache restore` use these endpoints."
     ),
     "cluster": "Inspect and administer members, groups and leaders.",
-    "monitoring": "Health checks, metrics, the dashboard and this document.",
+    "monitoring": "Health checks, metrics, the dashboard and the API documentation.",
 }
 _TAG_BY_PREFIX: Final = {
     "/v1/batch": "batch",
@@ -169,8 +169,15 @@ def _content(content: Content, schemas: Json, description: str) -> Json:
         return {"description": description}
     if isinstance(content.body_type, str):
         text = {"schema": {"type": "string"}} if content.body_type.startswith("text/") else {}
-        return {"description": description, "content": {content.body_type: text}}
+        media: Json = {content.body_type: text}
+        if content.example is not None:  # a form can only upload a file as a binary body
+            media = {
+                "text/plain": {"schema": {"type": "string"}, "example": content.example}
+            } | media
+        return {"description": description, "content": media}
     schema = {"schema": schemas[repr(content.body_type)]}
+    if content.example is not None:
+        schema["example"] = content.example
     return {"description": description, "content": {"application/json": schema}}
 
 

@@ -30,6 +30,7 @@ from raftcache.config.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http import query as q
 from raftcache.server.http.conditions import ABSENT, EXISTS, NEVER, Token
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
+from raftcache.server.http.validation import describe_json_error
 from raftcache.server.recaching import MAX_FLAGS
 
 Version = Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)]
@@ -257,7 +258,8 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
                 ProblemType.BATCH_TOO_LARGE,
                 f"The batch has more than {limit} operations. Nothing was applied.",
             ) from None
-        raise bad_request(f"The batch is malformed and was not applied: {error}.") from None
+        reason = describe_json_error(error, "operation")
+        raise bad_request(f"The batch is malformed and was not applied: {reason}.") from None
     if not request.atomic and CheckOperation in map(type, request.operations):
         raise bad_request(
             'A check operation requires "atomic": true. Otherwise, the other operations would be'

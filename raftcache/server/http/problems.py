@@ -106,7 +106,6 @@ BODY_PROBLEMS: Final = (
     ProblemType.REQUEST_TIMEOUT,
     ProblemType.UNSUPPORTED_MEDIA_TYPE,
     ProblemType.EXPECTATION_FAILED,
-    ProblemType.IDEMPOTENCY_MISMATCH,
 )
 OPERATION_PROBLEMS: Final = (
     ProblemType.UNAVAILABLE,
@@ -140,6 +139,13 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
             " key exists."
         ),
     ] = 0
+    deleted: Annotated[
+        int | None,
+        Meta(
+            description="Number of keys known to be deleted. Present only if a deletion by prefix"
+            " is incomplete."
+        ),
+    ] = None
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -153,6 +159,7 @@ class ProblemError(Exception):
         headers: Additional response headers.
         close: Whether to close the connection after the response.
         version: The key's current version, for a failed precondition; 0 to omit it.
+        deleted: The progress of an incomplete deletion by prefix.
     """
 
     def __init__(
@@ -163,6 +170,7 @@ class ProblemError(Exception):
         headers: Mapping[str, str] = {},
         close: bool = False,
         version: int = 0,
+        deleted: int | None = None,
     ) -> None:
         super().__init__(detail)
         self.kind = kind
@@ -171,11 +179,14 @@ class ProblemError(Exception):
         self._headers = headers
         self._close = close
         self._version = version
+        self._deleted = deleted
 
     def response(self) -> web.Response:
         """Build the ``application/problem+json`` response."""
         kind = self.kind
-        document = ProblemDocument(kind.type, kind.title, kind.status, self.detail, self._version)
+        document = ProblemDocument(
+            kind.type, kind.title, kind.status, self.detail, self._version, self._deleted
+        )
         headers = {"Content-Type": "application/problem+json", "Cache-Control": "no-store"}
         headers |= self._headers
         response = web.Response(status=kind.status, headers=headers, body=_encode(document))

@@ -18,6 +18,7 @@ from raftcache.cache.ops import MAX_TTL_MS
 from raftcache.config.limits import Limits
 from raftcache.config.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
+from raftcache.server.http.validation import describe_parameter_error
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
@@ -70,12 +71,26 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
     try:
         query = msgspec.convert(found, kind, strict=False, dec_hook=_convert)
     except (msgspec.ValidationError, UnicodeError) as error:
-        raise bad_request(f"The query is malformed: {error}.") from None
+        raise bad_request(_describe_invalid(found, kind, error)) from None
     for name in found:
         # msgspec converts the text ``null``, which would silently drop a condition or a TTL.
         if getattr(query, name) is None:
             raise bad_request(f"The query parameter {name!r} must not be null. Omit it instead.")
     return query
+
+
+def _describe_invalid(found: dict[str, str], kind: type[Query], error: Exception) -> str:
+    """Explain which of the parameters in ``found`` is missing or invalid."""
+    for field in msgspec.structs.fields(kind):
+        if (text := found.get(field.name)) is None:
+            if field.required:
+                return f"The query parameter {field.name!r} is required."
+            continue
+        try:
+            msgspec.convert(text, field.type, strict=False, dec_hook=_convert)
+        except (msgspec.ValidationError, UnicodeError) as field_error:
+            return describe_parameter_error(field.name, field.type, text, field_error)
+    return f"The query is malformed: {error}."
 
 
 def _convert(kind: type, text: Any) -> object:

@@ -121,6 +121,12 @@ def test_audit_records_flush_for_all_protocols(audited: AuditFixture) -> None:
     ]
 
 
+def test_audit_records_prefix_deletion(audited: AuditFixture) -> None:
+    http_request(audited.env, "DELETE /v1/keys?prefix=none:", AS_ADMIN)
+    changes = [(x["action"], x["request"]) for x in audited.lines() if x["event"] == "change"]
+    assert changes == [("del", "DELETE /v1/keys?prefix=none:")]
+
+
 def test_audit_records_certificate_login(audited: AuditFixture) -> None:
     audited.env.run_as_admin(["ACL", "SETUSER", "user", "cert=app"])
     client = WorldConnection(audited.env, "resp")

@@ -153,6 +153,7 @@ def test_metrics_user_can_only_scrape_metrics(env: World) -> None:
     ]
     assert succeeded == [
         "GET /metrics",
+        "GET /",
         "GET /healthz",
         "GET /readyz?replicated=false",
         "version",
@@ -287,3 +288,36 @@ def test_auth_failures_are_throttled_per_user_across_addresses(env: World) -> No
         WorldConnection(env, port, "n2", f"10.1.0.{number}").exchange(guesses[port])
         waited.append(env.stage.scheduler.now - started > 0.3)
     assert waited == [False] * FREE_ATTEMPTS + [True] * 2
+
+
+# -- key prefixes
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        (["%W~none:*"], 200),
+        (["~n*e:*"], 200),
+        (["(+del ~none*)"], 200),
+        (["%R~none:*"], 403),
+        (["~none:x*"], 403),
+        (["~none:"], 403),
+        (["~*:"], 403),
+        (["~none[:*"], 403),
+        (["~none:*", "-scan"], 403),
+        (["~none:*", "db=1"], 403),
+    ],
+)
+def test_prefix_deletion_requires_permission_on_whole_prefix(
+    env: World, rules: list[str], expected: int
+) -> None:
+    env.set_user("user", ["+@all", *rules])
+    assert status(http_request(env, "DELETE /v1/keys?prefix=none:", AS_USER)) == expected
+
+
+def test_listing_with_values_omits_keys_that_get_denies(env: World) -> None:
+    env.set_user("user", ["+@all", "%R~a:s", "%W~a:n", "(+scan ~b:*)"])
+    page = body(http_request(env, "GET /v1/keys?values=true", AS_USER))
+    assert page["keys"] == [entry["key"] for entry in page["entries"]] == ["a:s"]
+    env.set_user("user", ["+@all", "-get", "~*"])
+    assert status(http_request(env, "GET /v1/keys?values=true", AS_USER)) == 403

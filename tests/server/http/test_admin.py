@@ -108,7 +108,16 @@ async def test_admin_endpoints_reject_other_methods(http: RunningServer, page: s
 
 
 @pytest.mark.parametrize(
-    "target", ["/", "/v1", "/v1/key", "/v2/keys/a", "/healthz/", "/v1/cluster/groups/x"]
+    "target",
+    [
+        "/docs/index.css",
+        "/docs/../__init__.py",
+        "/v1",
+        "/v1/key",
+        "/v2/keys/a",
+        "/healthz/",
+        "/v1/cluster/groups/x",
+    ],
 )
 async def test_unknown_path_is_404(http: RunningServer, target: str) -> None:
     assert (await http.send("GET", target)).problem == "not-found"

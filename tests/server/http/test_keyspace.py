@@ -1,4 +1,4 @@
-"""Tests for listing keys with ``/v1/keys`` and deleting them with ``/v1/flush``."""
+"""Tests for listing keys with ``/v1/keys`` and deleting them by prefix or with ``/v1/flush``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from urllib.parse import quote
 
 import pytest
 
-from raftcache.cache.ops import Clear, Result, Set, Status
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.ops import Clear, Delete, Get, Idempotent, Op, Result, Set, Status
+from raftcache.cluster import prefix_deletion
 from raftcache.server.http import keyspace
 from tests.support.http.fake_service import topology
-from tests.support.http.server import RunningServer
+from tests.support.http.server import SMALL, RunningServer
 
 
 async def list_pages(http: RunningServer, query: str = "") -> list[dict[str, Any]]:
@@ -72,15 +74,16 @@ async def test_list_omits_other_databases(http: RunningServer) -> None:
     assert [page["keys"] for page in pages] == [["own"]]
 
 
-async def test_list_with_rare_prefix_bounds_work_per_page(
+async def test_list_with_rare_prefix_searches_until_time_limit(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyspace, "STEP", 10)
-    monkeypatch.setattr(keyspace, "MAX_COMPARED", 30)
     fill(http, b"rare", *(b"%d" % number for number in range(100)))
+    assert [page["keys"] for page in await list_pages(http, "prefix=rare")] == [["rare"]]
+    monkeypatch.setattr(keyspace, "SEARCH_TIME_FRACTION", 0.0)
     pages = await list_pages(http, "prefix=rare")
     assert [key for page in pages for key in page["keys"]] == ["rare"]
-    assert len(pages) == 4
+    assert len(pages) == 11
 
 
 @pytest.mark.parametrize(
@@ -94,6 +97,102 @@ async def test_list_with_invalid_parameter_is_rejected(http: RunningServer, quer
 async def test_list_without_leader_is_unavailable(http: RunningServer) -> None:
     http.service.fail_with = Status.UNAVAILABLE
     assert (await http.send("GET", "/v1/keys")).problem == "unavailable"
+
+
+async def test_list_with_values_returns_versions_ttls_and_binary_data(http: RunningServer) -> None:
+    apply = http.service.apply
+    text = apply(Set(b"p:text", "é".encode(), ttl_ms=5000, flags=3)).version
+    binary, empty = apply(Set(b"p:\xff", b"\xfe")).version, apply(Set(b"p:empty", b"")).version
+    apply(operation_for(COMMANDS_BY_NAME["sadd"], [b"p:set", b"member"]))
+    fill(http, b"other")
+    (page,) = await list_pages(http, "prefix=p:&values=true")
+    for entry in page["entries"]:
+        assert "status" in entry or entry.pop("fencing_token") == entry["version"]
+    assert sorted(page["entries"], key=lambda entry: entry["version"]) == [
+        {"key": "p:text", "version": text, "value": "é", "ttl_ms": 5000, "flags": 3},
+        {"key_base64": "cDr/", "version": binary, "value_base64": "/g=="},
+        {"key": "p:empty", "version": empty, "value": ""},
+        {"key": "p:set", "version": empty + 1, "status": "wrong_type"},
+    ]
+
+
+async def test_list_with_values_bounds_bytes_per_page(http: RunningServer) -> None:
+    limit = SMALL.max_response_bytes
+    sizes = {f"k{number}": limit // 3 for number in range(7)} | {"large": limit + 1}
+    for key, size in sizes.items():
+        http.service.apply(Set(key.encode(), b"v" * size))
+    pages = [page["entries"] for page in await list_pages(http, "values=true")]
+    listed = [(entry["key"], len(entry["value"])) for page in pages for entry in page]
+    assert sorted(listed) == sorted(sizes.items())
+    assert all(len(page) == 1 or sum(len(x["value"]) for x in page) <= limit for page in pages)
+
+
+async def test_list_with_values_advances_past_keys_with_equal_hashes(
+    http: RunningServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keyspace, "scan_position", lambda key: 1)
+    for key in (b"a", b"b"):
+        http.service.apply(Set(key, b"v" * SMALL.max_response_bytes))
+    (page,) = await list_pages(http, "values=true")
+    assert [entry.get("status") for entry in page["entries"]] == [None, "response_too_large"]
+
+
+async def test_list_with_values_omits_key_deleted_after_scan(
+    http: RunningServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(http, b"kept", b"gone")
+    batch = http.service.batch
+
+    def delete_first(ops: Sequence[Get], deadline: float) -> object:
+        http.service.apply(Delete(b"gone"))
+        return batch(ops, deadline)
+
+    monkeypatch.setattr(http.service, "batch", delete_first)
+    (page,) = await list_pages(http, "values=true")
+    assert page["keys"] == [entry["key"] for entry in page["entries"]] == ["kept"]
+
+
+@pytest.mark.parametrize("prefix", [b"a*", b"a?[b]\\", b"\xff", b"\0"])
+async def test_prefix_deletion_treats_prefix_literally(http: RunningServer, prefix: bytes) -> None:
+    others = (b"axb", b"a", b"x" + prefix, b"\0db1:" + prefix)
+    fill(http, *others, prefix, prefix + b"\xfe")
+    for expected in (2, 0):
+        response = await http.send("DELETE", "/v1/keys?prefix=" + quote(prefix, safe=""))
+        assert (response.code, response.json()) == (200, {"deleted": expected})
+    assert all(http.service.stored(key) == b"" for key in others)
+
+
+@pytest.mark.parametrize(
+    ("query", "headers"),
+    [
+        *((x, {}) for x in ("", "prefix=", "prefix=%00db1:", "prefix=a&limit=1")),
+        ("prefix=" + 256 * "a", {}),
+        *(("prefix=a", {x: "*"}) for x in ("If_Match", "If_None_Match", "Idempotency_Key")),
+    ],
+)
+async def test_prefix_deletion_rejects_unsupported_request(
+    http: RunningServer, query: str, headers: dict[str, str]
+) -> None:
+    response = await http.send("DELETE", f"/v1/keys?{query}", None, **headers)
+    assert (response.problem, http.service.writes) == ("bad-request", [])
+
+
+async def test_prefix_deletion_reports_partial_progress(
+    http: RunningServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 2)
+    fill(http, b"a1", b"a2", b"a3")
+    apply = http.service.apply
+
+    def fail_after_first_chunk(op: Op) -> Result:
+        if isinstance(op, Idempotent):
+            http.service.fail_with = Status.UNAVAILABLE
+        return apply(op)
+
+    monkeypatch.setattr(http.service, "apply", fail_after_first_chunk)
+    response = await http.send("DELETE", "/v1/keys?prefix=a")
+    assert (response.problem, response.json()["deleted"]) == ("outcome-unknown", 2)
+    assert (await http.send("DELETE", "/v1/keys?prefix=a")).problem == "unavailable"
 
 
 async def test_flush_deletes_all_keys(http: RunningServer) -> None:

@@ -1,0 +1,92 @@
+"""Error messages for invalid query parameters and JSON bodies.
+
+msgspec reports Python type names and JSON paths. The messages built here name the parameter or
+field and its expected form instead.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect as types
+
+_JSON_TYPES: Final = {
+    "str": "a string",
+    "bytes": "a base64 string",
+    "int": "an integer",
+    "float": "a floating-point number",
+    "bool": "a boolean",
+    "array": "an array",
+    "object": "an object",
+    "null": "null",
+}
+_TYPE_NAMES: Final = re.compile(r"\b([Ee]xpected|got) `([a-z| ]+)`")
+_LOCATION: Final = re.compile(r"(.*) - at `(?:key` in `)?\$([^`]*)`", re.DOTALL)
+_ITEM_PATH: Final = re.compile(r"(?:\.\w+)?\[(\d+)\](.*)")
+_MAX_QUOTED: Final = 40
+"""Number of characters of an invalid value that a message repeats."""
+
+
+def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) -> str:
+    """Explain why ``text`` is not a valid value of the query parameter ``name``.
+
+    Args:
+        kind: The parameter's type annotation.
+        error: The exception from converting ``text`` to ``kind``.
+    """
+    form = _expected_form(types.type_info(kind))
+    if form is None:
+        return f"The query parameter {name!r} is invalid: {error}."
+    return f"The query parameter {name!r} must be {form}, not {text[:_MAX_QUOTED]!r}."
+
+
+def _expected_form(kind: types.Type) -> str | None:
+    """Describe the valid values of a type, or return None if the type has its own messages."""
+    match kind:
+        case types.Metadata(type=inner) | types.UnionType(types=(inner, types.NoneType())):
+            return _expected_form(inner)
+        case types.BoolType():
+            return "true or false"
+        case types.LiteralType(values=values):
+            return "one of " + ", ".join(map(str, values))
+        case types.EnumType(cls=members):
+            return "one of " + ", ".join(str(member.value) for member in members)
+        case types.IntType(ge=None, le=None):
+            return "an integer"
+        case types.IntType(ge=low, le=None):
+            return f"an integer of at least {low}"
+        case types.IntType(ge=None, le=high):
+            return f"an integer of at most {high}"
+        case types.IntType(ge=low, le=high):
+            return f"an integer from {low} to {high}"
+        case types.StrType(pattern=str(pattern)):
+            return f"text that matches {pattern}"
+    return None
+
+
+def describe_json_error(error: Exception, item: str) -> str:
+    """Explain an error from decoding a JSON body, as a clause without a final period.
+
+    Args:
+        item: The noun for an element of the body's list, such as ``operation``.
+    """
+    if not isinstance(error, msgspec.ValidationError):
+        return str(error)
+    located = _LOCATION.fullmatch(str(error))
+    reason, path = located.groups() if located else (str(error), "")
+    places = []
+    if in_item := _ITEM_PATH.fullmatch(path):
+        places, path = [f"{item} {in_item[1]}"], in_item[2]
+    if path.startswith("["):
+        places.append(f"element {path[1:].partition(']')[0]}")
+    elif path:
+        places.append(f"field {path[1:]!r}")
+    reason = _TYPE_NAMES.sub(_name_types, reason[:1].lower() + reason[1:])
+    return f"{', '.join(places)}: {reason}" if places else reason
+
+
+def _name_types(match: re.Match[str]) -> str:
+    names = (_JSON_TYPES.get(name, name) for name in match[2].split(" | "))
+    return f"{match[1]} {' or '.join(names)}"

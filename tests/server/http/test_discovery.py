@@ -1,0 +1,54 @@
+"""Tests of ``/``, ``/docs`` and the messages that describe invalid parameters."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+
+import pytest
+
+from tests.support.http.server import RunningServer
+
+
+async def test_index_redirects_only_browsers(http: RunningServer) -> None:
+    response = await http.send("GET", "/", Accept="text/html,application/xhtml+xml,*/*;q=0.8")
+    assert (response.code, response.headers["location"]) == (302, "/ui")
+    links = (await http.send("GET", "/", Accept="*/*")).json()["links"]
+    assert links["docs"] == "/docs"
+    for path in links.values():
+        assert (await http.send("GET", path)).code == 200, path
+
+
+async def test_docs_page_uses_only_local_files_that_its_policy_allows(http: RunningServer) -> None:
+    response = await http.send("GET", "/docs")
+    page, policy = response.body.decode(), response.headers["content-security-policy"]
+    assert "://" not in page and "unsafe" not in policy
+    (style,) = re.findall(r'"stylesheet" href="(.*?)"', page)
+    assert (await http.send("GET", style)).headers["content-type"].startswith("text/css")
+    (source,), (inline,) = (
+        re.findall(r' src="(.*?)"', page),
+        re.findall("(?s)<script>(.*)</script>", page),
+    )
+    for script in ((await http.send("GET", source)).body, inline.encode()):
+        assert b"SwaggerUIBundle" in script
+        assert f"'sha256-{base64.b64encode(hashlib.sha256(script).digest()).decode()}'" in policy
+
+
+@pytest.mark.parametrize(
+    ("request_line", "message"),
+    [
+        ("PUT /v1/keys/k?ttl=soon", "'ttl' is invalid: 'soon' is not a duration: expected"),
+        ("GET /v1/keys?limit=0", "'limit' must be an integer from 1 to 1000, not '0'."),
+        ("GET /v1/keys?values=%FF", "'values' must be true or false"),
+        ("GET /v1/keys?encoding=hex", "'encoding' must be one of auto, base64, not 'hex'."),
+        ("GET /v1/keys/k?consistency=x", "'consistency' must be one of lease, linearizable,"),
+        ("DELETE /v1/keys", "'prefix' is required."),
+    ],
+)
+async def test_invalid_parameter_is_named_with_its_expected_form(
+    http: RunningServer, request_line: str, message: str
+) -> None:
+    method, target = request_line.split()
+    detail = (await http.send(method, target)).json()["detail"]
+    assert detail.startswith(f"The query parameter {message}") and "$" not in detail
