@@ -20,6 +20,8 @@ from jepsen_like.simulation.commands.keyspace_state import (
 from jepsen_like.simulation.commands.redis_model import INT64, parse_int
 
 EXCLUDED: Final = {
+    "/docs/swagger-ui-bundle.js": "a static file whose transfer would dominate the run time",
+    "/docs/swagger-ui.css": "a static file whose transfer would dominate the run time",
     "/v1/commands": "forwards commands to the Redis front end, which has its own test clients",
     "/v1/flush": "deletes the keys of all other clients",
     "/v1/backups": "covered by the backup workload",
@@ -39,11 +41,12 @@ LIST_PATH: Final = "/v1/keys"
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest:
-    """A single-key request, a batch or a key listing.
+    """A single-key request, a batch or a request on a key prefix.
 
     ``method`` is an HTTP method or one of these pseudo-methods: ``INCR`` and ``EXPIRE`` for a
-    ``POST`` with that action, ``BATCH`` for a batch, ``CHECK`` for that operation of a batch, and
-    ``LIST`` for listing all keys with the prefix ``key``.
+    ``POST`` with that action, ``BATCH`` for a batch, and ``CHECK`` for that operation of a batch.
+    ``LIST``, ``LIST_VALUES`` and ``DELETE_PREFIX`` list, read and delete all keys with the prefix
+    ``key``.
     """
 
     method: str
@@ -77,6 +80,10 @@ def check_response(state: KeyspaceState, request: ModelRequest, actual: Response
         candidates = [key for key in state.keys if key.startswith(request.key.encode())]
         live_keys = {key.decode() for key in candidates if state.lookup(key) is not None}
         return actual.status == 200 and set(json.loads(actual.body)["keys"]) == live_keys
+    if request.method == "LIST_VALUES":
+        return actual.status == 200 and _check_entries(state, request, json.loads(actual.body))
+    if request.method == "DELETE_PREFIX":
+        return actual.status == 200 and _check_deletion(state, request, json.loads(actual.body))
     entry = state.lookup(request.key.encode())
     status = _expected_status(request, entry)
     if request.recache_token is not None and not _holds_lease(state, request):
@@ -113,6 +120,39 @@ def _holds_lease(state: KeyspaceState, request: ModelRequest) -> bool:
     if key not in state.recache_leases or state.recache_tokens.get(key) != request.recache_token:
         return False
     return state.interval.end < state.recache_leases[key] or state.maybe()
+
+
+def _check_entries(state: KeyspaceState, request: ModelRequest, listing: dict[str, Any]) -> bool:
+    """Return whether each key with the prefix is listed once, as a ``GET`` would return it."""
+    entries = {entry["key"].encode(): entry for entry in listing["entries"]}
+    if len(entries) != len(listing["entries"]):
+        return False
+    for key, entry in entries.items():
+        read = ModelRequest("GET", key.decode())
+        if not check_response(state, read, _to_response(read, entry | {"code": 200})):
+            return False
+    state.advance_time()  # an omitted key may have expired after the others were read
+    omitted = [key for key in _keys_with_prefix(state, request) if key not in entries]
+    unknown = [key for key in entries if not key.startswith(request.key.encode())]
+    return not unknown and all(state.lookup(key) is None for key in omitted)
+
+
+def _check_deletion(state: KeyspaceState, request: ModelRequest, body: dict[str, Any]) -> bool:
+    """Delete the keys and refresh leases with the prefix, and return whether the count is valid.
+
+    A key with a TTL may expire during the deletion, and is then not counted.
+    """
+    keys = _keys_with_prefix(state, request)
+    persistent = sum(state.keys[key].expiry is None for key in keys)
+    for key in keys:
+        state.remove(key)
+    for leased in [x for x in state.recache_leases if x[1].startswith(request.key.encode())]:
+        del state.recache_leases[leased]
+    return bool(persistent <= body["deleted"] <= len(keys))
+
+
+def _keys_with_prefix(state: KeyspaceState, request: ModelRequest) -> list[bytes]:
+    return [key for key in state.keys if key.startswith(request.key.encode())]
 
 
 def _expected_status(request: ModelRequest, entry: ModelEntry | None) -> int:

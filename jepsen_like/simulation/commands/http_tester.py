@@ -14,7 +14,12 @@ from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, Cluster
-from jepsen_like.simulation.commands.http_model import LIST_PATH, ModelRequest, check_response
+from jepsen_like.simulation.commands.http_model import (
+    EXCLUDED,
+    LIST_PATH,
+    ModelRequest,
+    check_response,
+)
 from jepsen_like.simulation.commands.keyspace_state import KeyspaceState, UndecidedError
 from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.workloads.target import SimTarget
@@ -89,6 +94,8 @@ class HttpTester(Tester):
             await self._check_endpoint()
         elif self._rng.random() < 0.05:
             await self._check_listing()
+        elif self._rng.random() < 0.03:
+            await self._exercise_prefix_deletion()
         elif self._rng.random() < 0.05:
             await self._exercise_recache()
         elif self._rng.random() < 0.05:
@@ -196,7 +203,7 @@ class HttpTester(Tester):
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
         paths = [each.path for each in ENDPOINTS if each.method == "GET" and not each.accesses_data]
-        path = self._rng.choice(sorted(paths))
+        path = self._rng.choice(sorted({*paths} - {*EXCLUDED}))
         response = await self._send("GET", path, b"", [])
         if response.status != 200 and not (path == "/readyz" and response.status == 503):
             self._report("unexpected reply", f"{path} returned status {response.status}")
@@ -204,16 +211,32 @@ class HttpTester(Tester):
     async def _check_listing(self) -> None:
         """List keys by prefix, fetching each page from a random node, and check the result."""
         prefix = self._rng.choice((self._keys[0], self._keys[0][:-1]))
-        found: list[str] = []
+        values = self._rng.random() < 0.5
+        found: dict[str, list[Any]] = {"keys": [], "entries": []}
         cursor: str | None = ""
         while cursor is not None:
             limit = self._rng.choice((1, 2, 100))
             target = f"{LIST_PATH}?prefix={quote(prefix)}&cursor={cursor}&limit={limit}"
-            actual = await self._send("GET", target, b"", [])
-            page = json.loads(actual.body) if actual.status == 200 else {"keys": [], "cursor": None}
-            found, cursor = found + page["keys"], page["cursor"]
-        combined = actual._replace(body=json.dumps({"keys": found}).encode())
-        self._compare(ModelRequest("LIST", prefix), combined, f"list keys with prefix {prefix!r}")
+            actual = await self._send("GET", target + "&values=true" * values, b"", [])
+            page = json.loads(actual.body) if actual.status == 200 else {"cursor": None}
+            found = {name: items + page.get(name, []) for name, items in found.items()}
+            cursor = page["cursor"]
+        combined = actual._replace(body=json.dumps(found).encode())
+        request = ModelRequest("LIST_VALUES" if values else "LIST", prefix)
+        self._compare(request, combined, f"{request.method} {prefix!r}")
+
+    async def _exercise_prefix_deletion(self) -> None:
+        """Delete keys by prefix, and check that those keys and their refresh leases are gone."""
+        prefix = self._rng.choice((self._keys[0], self._keys[0][:-1], self._keys[0][:-1]))
+        read = ModelRequest("GET", self._keys[0], recache_ms=99_000)
+        await self._send_and_check(read)
+        self._sent_at = self._scheduler.now
+        # Without a timeout, a deletion that makes progress may outlast the client's own timeout.
+        target = f"{LIST_PATH}?prefix={quote(prefix)}&timeout={REQUEST_TIMEOUT_S:g}s"
+        actual = await self._send("DELETE", target, b"", [])
+        self._compare(ModelRequest("DELETE_PREFIX", prefix), actual, f"DELETE {target}")
+        for request in (read, ModelRequest("GET", self._rng.choice(self._keys[1:]))):
+            await self._send_and_check(request)
 
     async def _send_and_check(self, request: ModelRequest) -> None:
         """Send a request and check the response against the model."""
