@@ -290,6 +290,7 @@ def _print_banner(console: Console, cluster: LocalCluster, seconds: float, *, br
     join_command = shlex.join([*_program(), *cluster.join_arguments()])
     console.print(f"  {join_command}", markup=False, emoji=False, soft_wrap=True)
     console.print(f"\n[bold]Dashboard:[/] {cluster.urls[0]}/ui", soft_wrap=True)
+    console.print(f"[bold]API reference:[/] {cluster.urls[0]}/docs", soft_wrap=True)
     if cluster.certs is not None:
         console.print(f"To avoid a browser warning, trust {cluster.certs.ca}", soft_wrap=True)
     console.print("Press Ctrl-C to stop the cluster.")

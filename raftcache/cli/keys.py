@@ -21,6 +21,8 @@ from raftcache.tools import http_client
 _PANEL = "Keys"
 NEVER = "never"
 """The TTL displayed and accepted for a key that does not expire."""
+_MAX_DELETION_WAIT = "1h"
+"""Time for which ``del --prefix`` waits for the response if no timeout is given."""
 
 TimeoutOption = Annotated[
     str,
@@ -136,16 +138,42 @@ def set_(
 
 def delete(
     key: KeyArgument,
+    prefix: Annotated[
+        bool,
+        typer.Option("--prefix", help="Delete all keys that start with KEY and print the count."),
+    ] = False,
     if_version: IfVersionOption = None,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="Request timeout. Defaults to 5s. With --prefix, the default is to wait as long"
+            " as the deletion makes progress.",
+        ),
+    ] = None,
 ) -> None:
-    """Delete KEY."""
+    """Delete KEY, or all keys with the prefix KEY."""
+    if prefix:
+        if if_version is not None:
+            raise typer.BadParameter("--prefix and --if-version are mutually exclusive")
+        _delete_prefix(os.fsencode(key), url, timeout)
+        return
+    timeout = timeout or "5s"
     path = http_client.key_path(key)
     response = _request(url, "DELETE", path, {}, timeout, headers=_precondition_headers(if_version))
     if response.status == 404:
         raise typer.Exit(http_client.EXIT_FAILURE)
     _check_response(response)
+
+
+def _delete_prefix(prefix: bytes, urls: list[str] | None, timeout: str | None) -> None:
+    if timeout is None:
+        target = f"/v1/keys?prefix={quote(prefix, safe='')}"
+        response = _request(urls, "DELETE", target, None, _MAX_DELETION_WAIT)
+    else:
+        response = _request(urls, "DELETE", "/v1/keys", {"prefix": prefix}, timeout)
+    typer.echo(_check_response(response).json["deleted"])
 
 
 def incr(
@@ -214,15 +242,23 @@ def keys(
         bool,
         typer.Option("--null", "-0", help="Terminate each key with a null byte, for xargs -0."),
     ] = False,
+    values: Annotated[
+        bool,
+        typer.Option("--values", help="Print each key with its value, version and TTL as JSON."),
+    ] = False,
     url: UrlsOption = None,
     timeout: TimeoutOption = "5s",
 ) -> None:
     """List keys, one per line, in no particular order."""
     query = {"prefix": os.fsencode(prefix), "limit": b"1000"}
+    if values:
+        query["values"] = b"true"
     found = False
     while True:
         page = _check_response(_request(url, "GET", "/v1/keys", query, timeout)).json
         names = [*map(str.encode, page["keys"]), *map(base64.b64decode, page["keys_base64"])]
+        if values:
+            names = [json.dumps(entry, ensure_ascii=False).encode() for entry in page["entries"]]
         sys.stdout.buffer.writelines(name + (b"\0" if null else b"\n") for name in names)
         found = found or bool(names)
         if page["cursor"] is None:

@@ -239,3 +239,9 @@ def test_usage_error_exits_2_without_traceback(arguments: tuple[str, ...]) -> No
     assert result.returncode == 2
     assert result.stderr
     assert b"Traceback" not in result.stderr
+
+
+def test_del_with_prefix_prints_count(stub: StubFactory) -> None:
+    node = stub(200, b'{"deleted":7}')
+    assert raftcache("del", "--prefix", "a b", "--url", node.url).stdout == b"7\n"
+    assert [(x.method, x.target) for x in node.requests] == [("DELETE", "/v1/keys?prefix=a%20b")]
