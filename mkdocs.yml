@@ -53,6 +53,7 @@ nav:
       - Compare-and-set and locks: develop/compare-and-set.md
       - Idempotent retries: develop/idempotent-retries.md
       - Batches and transactions: develop/transactions.md
+      - Key prefixes: develop/prefixes.md
       - Cache stampedes: develop/cache-stampedes.md
       - Rate limits: develop/rate-limits.md
       - Sessions: develop/sessions.md

@@ -38,6 +38,7 @@ GUIDES = (
     "docs/develop/compare-and-set.md",
     "docs/develop/idempotent-retries.md",
     "docs/develop/transactions.md",
+    "docs/develop/prefixes.md",
     "docs/develop/cache-stampedes.md",
     RATE_LIMITS_PAGE,
     "docs/develop/sessions.md",

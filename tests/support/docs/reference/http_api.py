@@ -22,7 +22,8 @@ _INTRODUCTION: Final = """
 # HTTP API
 
 This page describes every endpoint of the HTTP API, with the default limits. Each node also serves
-an OpenAPI 3.1 document with its own limits at `/openapi.json`. For an introduction, see
+an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interactive reference at
+`/docs`. For an introduction, see
 [Read and write keys](../develop/http.md).
 
 ## Conventions
@@ -78,6 +79,10 @@ $ curl 'http://127.0.0.1:8001/v1/keys?prefix=greet'
     "deleteKey": """
 $ curl -i -X DELETE http://127.0.0.1:8001/v1/keys/greeting
 HTTP/1.1 204 No Content
+""",
+    "deleteKeys": """
+$ curl -X DELETE 'http://127.0.0.1:8001/v1/keys?prefix=greet'
+{"deleted":0}
 """,
     "incrementKey": """
 $ curl -X POST 'http://127.0.0.1:8001/v1/keys/visits/incr?by=5'
@@ -144,6 +149,8 @@ def _operation(route: str, acl: str | None, path_parameters: list[Json], operati
         for x in (*path_parameters, *operation["parameters"])
     )
     rule = {None: "No ACL rule is required.", "": "Each operation needs its own ACL rule."}
+    if route == "GET /":
+        rule[""] = rule[None]
     body, responses = operation.get("requestBody"), operation["responses"]
     headers = {
         name: (f"`{name}`", _describe(header, header["schema"]))
@@ -187,7 +194,7 @@ def _problems(types: list[str]) -> str:
 
 
 def _content(body: Json) -> str:
-    ((media_type, content),) = body["content"].items()
+    *_, (media_type, content) = body["content"].items()  # others exist only for /docs
     if media_type != "application/json":
         return f"`{media_type}`"
     return f"JSON, {_type(content['schema'])}"

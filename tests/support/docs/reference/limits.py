@@ -70,7 +70,7 @@ _CONSTANTS: Final = {
         "server.http.framing:MAX_FIELDS_BYTES": "Total size of the request headers",
         "server.http.conditions:MAX_TAGS": "ETags in `If-Match` or `If-None-Match`",
         "server.http.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
-        "server.http.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `GET /v1/keys`",
+        "server.http.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
         "server.http.commands:MAX_COMMAS": "Commas in the body of `POST /v1/commands`",
     },
     "Redis protocol": {
