@@ -50,6 +50,8 @@ from raftcache.cluster.messages import (
     FeedRequest,
     Forward,
     ForwardReply,
+    HistoryPage,
+    HistoryRequest,
     LastPublished,
     ListConfirmed,
     LoadReport,
@@ -75,6 +77,7 @@ from raftcache.cluster.messages import (
     UsersRequest,
     WaitUpdate,
     Wakeup,
+    WatchedGroups,
     decode_payload,
     payload,
 )
@@ -97,6 +100,7 @@ from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
 from raftcache.cluster.txn.local_keys import LocalKeys
+from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.native import ENABLED
 from raftcache.raft.configuration import Configuration
@@ -224,10 +228,12 @@ class Node:
         self.names = ServiceNames(peers)
         self.channels = Channels(runtime, peers, topology)
         self.feeds = ChangeFeeds(self, self.reports, self.channels.subscriptions, settings)
+        self.watches = Watches(self, settings)
         self.reply_builder = ReplyBuilder(runtime.tick, settings.max_memory_clients // 4)
         self.client_memory.sources.append(self._shared_client_bytes)
         self._status = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
+        self.metrics.watch = self.watches.counters
         if settings.peer_cert_file is not None:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
         self.overviews = OverviewCollector(
@@ -274,6 +280,7 @@ class Node:
             + self.reply_builder.held_bytes
             + self.channels.subscriptions.queued_bytes
             + self.waits.remote_bytes
+            + self.watches.queued_bytes
         )
 
     # -- components
@@ -483,6 +490,7 @@ class Node:
         self.channels.on_timer()
         self.feeds.on_timer()
         self._status.on_timer()
+        self.watches.on_timer()
         self.overviews.on_timer()
         self.balancer.on_timer(
             self.router.total_operations,
@@ -560,6 +568,12 @@ class Node:
                 self.feeds.on_feed_request(node, body)
             case Changes() as body:
                 self.feeds.on_remote_changes(node, body)
+            case WatchedGroups() as body:
+                self.watches.recorder.on_watched_groups(node, body)
+            case HistoryRequest() as body:
+                self.watches.recorder.on_request(node, body)
+            case HistoryPage() as body:
+                self.watches.recorder.on_page(node, body)
             case TimeRequest() as body:
                 self.clock.on_request(node, body)
             case TimeReply() as body:
@@ -639,6 +653,7 @@ class Node:
         self.graceful_stop.on_up(node)
         self.clock.on_up(node)
         self.channels.on_up(node)
+        self.watches.recorder.on_up(node)
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_up(node)
             replica.on_peer_connected()
@@ -658,6 +673,7 @@ class Node:
         self.overviews.on_down(node)
         self.channels.on_down(node)
         self.feeds.on_down(node)
+        self.watches.recorder.on_down(node)
 
     def on_congested(self, node: str, congested: bool) -> None:
         """Notify all components of whether the connection to ``node`` is congested (its send buffer
@@ -668,6 +684,7 @@ class Node:
         self.router.forwarder.on_congested(node, congested)
         self.channels.on_congested(node, congested)
         self.feeds.on_congested(node, congested)
+        self.watches.recorder.on_congested(node, congested)
 
     def on_incarnation_acked(self) -> None:
         """Allow the replicas to vote and to acknowledge log entries.

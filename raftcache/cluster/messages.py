@@ -1,5 +1,5 @@
-"""Peer messages other than Raft's: forwarding, load reports, rebalancing, Pub/Sub, ACLs and
-backups.
+"""Peer messages other than Raft's: forwarding, load reports, rebalancing, Pub/Sub, watches,
+ACLs and backups.
 
 ``raft.transport.peers`` carries each message as the bytes of a ``Payload``.
 """
@@ -503,6 +503,67 @@ class Changes(msgspec.Struct, array_like=True, gc=False, tag=25):
     """
 
 
+class LogPosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The index and term of a committed log entry (see ``watch.history``)."""
+
+    index: int
+    term: int
+
+
+class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The key changes of the log entry with this ``index`` and ``term``.
+
+    Attributes:
+        versions: The encoded ``watch.history.Versions``, or empty if no key changed.
+        cleared: Whether the entry removed all other keys.
+    """
+
+    index: int
+    term: int
+    versions: bytes = b""
+    cleared: bool = False
+
+
+class WatchedGroups(msgspec.Struct, array_like=True, gc=False, tag=26):
+    """Periodic notice that clients of the sender watch keys of ``groups``.
+
+    The receiver records the changes of its replicas of these groups (see ``watch.recorder``).
+    """
+
+    groups: list[int]
+
+
+class HistoryRequest(msgspec.Struct, array_like=True, gc=False, tag=27):
+    """Request for the next page of a group's change history. It replaces any earlier request.
+
+    Attributes:
+        after: The end of the sender's copy of the history, or None if it has no copy.
+        sent: Time on the sender's monotonic clock. For each new value, the receiver confirms that
+            its replica is up to date.
+    """
+
+    group: int
+    after: LogPosition | None
+    sent: float
+
+
+class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
+    """The reply to the ``HistoryRequest`` with the same ``after``.
+
+    Attributes:
+        start: The position that ``records`` follow. It differs from ``after`` if that position is
+            not in the sender's history.
+        fresh_at: A ``HistoryRequest.sent`` such that the page reaches every entry that was
+            committed before that time, or negative infinity.
+    """
+
+    group: int
+    after: LogPosition | None
+    start: LogPosition
+    records: list[ChangeRecord]
+    fresh_at: float
+
+
 class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A client that is blocked in a command such as ``BLPOP`` until any condition in ``awaited``
     holds.
@@ -746,6 +807,9 @@ Message = (
     | LastPublished
     | FeedRequest
     | Changes
+    | WatchedGroups
+    | HistoryRequest
+    | HistoryPage
     | BackupRequest
     | BackupReply
 )

@@ -33,6 +33,7 @@ from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.local_keys import LocalKeys
+from raftcache.cluster.watch.watchers import Watches
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
 
@@ -414,6 +415,11 @@ class Service(Protocol):
         """The streams of key changes of all groups, for client-side caching and keyspace
         notifications.
         """
+        ...
+
+    @property
+    def watches(self) -> Watches:
+        """The resumable streams of key changes, and the reads that wait for a key to change."""
         ...
 
     @property

@@ -134,6 +134,42 @@ class Limits(BaseModel):
         default=128 * 1024**2,
         ge=1024**2,
     )
+    max_watchers: Integer = setting(
+        "Limits",
+        "Maximum number of watch streams and blocking HTTP reads on one node. Further ones are"
+        " rejected with status 503. Each also occupies one of the `max_clients` connections.",
+        default=5_000,
+        ge=0,
+    )
+    max_wait: Duration = setting(
+        "Limits",
+        "Maximum time for which a blocking HTTP read may wait for its key to change.",
+        default=600.0,
+        gt=0,
+        le=86_400,
+    )
+    max_watch_buffer: Size = setting(
+        "Limits",
+        "Maximum memory for the unsent events of one watch stream. A client that falls further"
+        " behind receives a `resync` event instead of them.",
+        default=1024**2,
+        ge=1024,
+    )
+    max_watch_history: Size = setting(
+        "Limits",
+        "Maximum memory per node for the history of key changes from which watch streams resume,"
+        " in addition to `max_memory`. It is divided equally among the watched groups, and is"
+        " used only while the cluster has watchers.",
+        default=32 * 1024**2,
+        ge=0,
+    )
+    watch_retention: Duration = setting(
+        "Limits",
+        "Time for which the nodes keep recording the key changes of a group after its last watcher"
+        " has disconnected. A client that reconnects later receives a `resync` event.",
+        default=60.0,
+        ge=0,
+    )
     max_user_pattern_bytes: Size = setting(
         "Limits",
         "Maximum total length of one user's distinct PSUBSCRIBE patterns on one node. Each"

@@ -151,6 +151,29 @@ class FrontEndCounters:
             self.seconds.setdefault(operation, Histogram(SECONDS)).observe(seconds, count)
 
 
+class WatchCounters:
+    """One node's counters for watch streams and blocking reads."""
+
+    def __init__(self, history_bytes: Callable[[], int] = lambda: 0) -> None:
+        self.history_bytes = history_bytes
+        """Function that returns the memory used by the node's change histories."""
+        self.watchers = {"stream": 0, "read": 0}
+        """Number of open streams and of blocking reads in progress."""
+        self.events = {"resync": 0, "change": 0, "progress": 0}
+        self.resyncs: dict[str, int] = {}
+        """Number of ``resync`` events, by reason."""
+        self.resumptions = 0
+        """Number of streams whose cursor was accepted."""
+        self.rejections = 0
+        """Number of requests rejected because of ``max_watchers``."""
+
+    def count(self, kind: str, reason: str | None) -> None:
+        """Record an event that is sent to one stream. ``reason`` is set for a ``resync``."""
+        self.events[kind] += 1
+        if reason is not None:
+            self.resyncs[reason] = self.resyncs.get(reason, 0) + 1
+
+
 class ByteCounts(Protocol):
     """Bytes received from and sent to clients."""
 

@@ -27,12 +27,14 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from raftcache.cluster.service import ClusterStatus, GroupStatus
+from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
     SECONDS,
     FrontEndCounters,
     GroupMetrics,
     Histogram,
     RespCounters,
+    WatchCounters,
 )
 
 ADMIN_OPERATIONS: Final = (
@@ -261,6 +263,7 @@ class Metrics(Collector):
         self._groups = groups
         self.front_ends: list[FrontEndCounters] = []
         self.resp = RespCounters()
+        self.watch = WatchCounters()
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         """Failed authentication attempts by protocol."""
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
@@ -321,6 +324,7 @@ class Metrics(Collector):
         yield from _group_counter_metrics(self._groups)
         yield from _request_metrics(self.front_ends)
         yield from _resp_metrics(self.resp)
+        yield from _watch_metrics(self.watch)
         failures = _Counter(
             "raftcache_auth_failures",
             "Total number of failed authentication attempts.",
@@ -462,6 +466,47 @@ def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]
             seconds.add_metric([front_end.name, operation], values.buckets(), values.total)
     yield requests
     yield seconds
+
+
+def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:
+    watchers = _Gauge(
+        "raftcache_watchers",
+        "Number of open watch streams (kind stream) and of blocking reads in progress (kind read).",
+        labels=["kind"],
+    )
+    for kind, count in watch.watchers.items():
+        watchers.add_metric([kind], count)
+    events = _Counter(
+        "raftcache_watch_events",
+        "Total number of events sent to watch streams, by type: resync, change or progress.",
+        labels=["type"],
+    )
+    for kind, count in watch.events.items():
+        events.add_metric([kind], count)
+    resyncs = _Counter(
+        "raftcache_watch_resyncs",
+        f"Total number of resync events, by reason: {', '.join(ResyncReason)}.",
+        labels=["reason"],
+    )
+    for reason in ResyncReason:
+        resyncs.add_metric([reason.value], watch.resyncs.get(reason, 0))
+    yield from (watchers, events, resyncs)
+    yield _Counter(
+        "raftcache_watch_resumptions",
+        "Total number of watch streams that resumed from a cursor without a resync.",
+        value=watch.resumptions,
+    )
+    yield _Counter(
+        "raftcache_watch_rejections",
+        "Total number of watch streams and blocking reads rejected because max_watchers was"
+        " reached.",
+        value=watch.rejections,
+    )
+    yield _Gauge(
+        "raftcache_watch_history_bytes",
+        "Memory used by the history of key changes from which watch streams resume.",
+        value=watch.history_bytes(),
+    )
 
 
 def _resp_metrics(resp: RespCounters) -> Iterable[Metric]:

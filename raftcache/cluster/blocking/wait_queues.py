@@ -154,7 +154,7 @@ class WaitQueues:
 
     # -- key changes
 
-    def on_changes(self, replica: Replica, keys: list[bytes], cleared: bool) -> None:
+    def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
         """Schedule a check for clients to wake on the changed ``keys``, or on all keys if
         ``cleared``.
         """

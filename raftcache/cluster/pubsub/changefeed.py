@@ -326,7 +326,7 @@ class ChangeFeeds:
             replica.unlisten(self)
             del self._followers[replica]
 
-    def on_changes(self, replica: Replica, keys: list[bytes], cleared: bool) -> None:
+    def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
         """Deliver the key changes of a log entry to local clients and to subscribed remote
         nodes.
         """

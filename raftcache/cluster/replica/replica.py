@@ -201,8 +201,8 @@ class ReplicaHost(Protocol):
 class ChangeListener(Protocol):
     """Observer of a replica's key changes, notified before any client sees the new state."""
 
-    def on_changes(self, replica: Replica, keys: list[bytes], cleared: bool) -> None:
-        """Handle the changes of a log entry.
+    def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
+        """Handle the changes of the log entry at ``index``.
 
         Args:
             keys: The keys written or removed. May be empty or contain duplicates.
@@ -300,7 +300,7 @@ class Replica:
         results = machine.apply_payload(data, decoded), deferred.take() if deferred.elements else ()
         self.clock.advance_to(machine.time_ms)
         if self._listeners:
-            self._notify_listeners(cleared=machine.cache.table is not table)
+            self._notify_listeners(index, cleared=machine.cache.table is not table)
         if self.locks.waiting:
             self._isolated(self.locks.release)
         return results
@@ -317,13 +317,13 @@ class Replica:
         if not self._listeners:
             self.machine.cache.table.changed = None
 
-    def _notify_listeners(self, cleared: bool) -> None:
+    def _notify_listeners(self, index: int, cleared: bool) -> None:
         table = self.machine.cache.table
         keys, table.changed = table.changed, []
         for listener in [*self._listeners]:
             if keys is not None:
                 try:
-                    listener.on_changes(self, keys, cleared)
+                    listener.on_changes(self, index, keys, cleared)
                     continue
                 except Exception as error:  # the replicated state is intact
                     self._runtime.call_soon(reraise, error)

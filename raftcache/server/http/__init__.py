@@ -13,7 +13,7 @@ Modules, in the order of the request path:
   and auditing. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
-- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``backups``,
+- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``watch``, ``backups``,
   ``discovery``, and ``admin`` with ``dashboard``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.

@@ -23,7 +23,7 @@ Handler = Callable[..., Awaitable[web.StreamResponse]]
 """An endpoint handler, called with the ``web.Request`` and its parsed query."""
 
 _DATA_PATHS: Final = tuple(
-    f"/v1/{name}" for name in ("keys", "batch", "commands", "flush", "backups", "restore")
+    f"/v1/{name}" for name in ("keys", "watch", "batch", "commands", "flush", "backups", "restore")
 )
 CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""
@@ -82,6 +82,11 @@ class Endpoint:
     This is set for endpoints that access the whole keyspace, such as backups, and is None
     otherwise.
     """
+    any_database: bool = False
+    """Whether the request selects a database, on which the handler checks the permission.
+
+    Other endpoints without a ``{key}`` require permission on database 0.
+    """
     audited: bool = False
     """Whether requests are written to the audit log. This is set for endpoints that change the
     cluster, delete or restore all keys, or start a backup.
@@ -118,9 +123,8 @@ class Endpoint:
             return RequiredPermissions(
                 self.acl_command, databases=ALL_DATABASES, all_keys=self.all_keys
             )
-        return RequiredPermissions(
-            self.acl_command, databases=(0,) if self.accesses_data and self.acl_command else ()
-        )
+        uses_first = self.accesses_data and self.acl_command and not self.any_database
+        return RequiredPermissions(self.acl_command, databases=(0,) if uses_first else ())
 
     @property
     def name(self) -> str:

@@ -54,6 +54,7 @@ from raftcache.server.http.request import (
     session_of,
 )
 from raftcache.server.http.responses import SHARED_BODY, json_response
+from raftcache.server.http.watch import read_blocking
 from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 
 _VALUE_HEADERS: Final = {
@@ -179,6 +180,16 @@ class ReadQuery(TimeoutQuery, frozen=True):
             " within this duration, `Raftcache-Recache` designates one client to recompute it."
         ),
     ] = None
+    wait: Annotated[
+        Duration | None,
+        Meta(
+            description="Delay the response for up to this long while the key matches"
+            " `If-None-Match` or, without that header, while the key is missing. The limit is the"
+            " node's `max_wait` setting. `timeout` applies in addition. Cannot be combined with"
+            " `recache` or a weaker `consistency`.",
+            examples=["30s"],
+        ),
+    ] = None
 
 
 class WriteQuery(TimeoutQuery, frozen=True):
@@ -271,12 +282,14 @@ class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
         ProblemType.WRONG_TYPE,
         ProblemType.PRECONDITION_FAILED,
         ProblemType.KEY_TOO_LARGE,
+        ProblemType.TOO_MANY_WATCHERS,
     ),
 )
 async def get(request: web.Request, query: ReadQuery) -> web.Response:
     """Get a key.
 
-    Returns the value as stored, with its version in `ETag`. Reads are linearizable by default.
+    Returns the value as stored, with its version in `ETag`. Reads are linearizable by default. With
+    `wait`, the request blocks until the key is created, changed or removed.
     """
     service, key, deadline = (
         server_of(request).service,
@@ -284,6 +297,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         deadline_of(request, query),
     )
     early_ms, headers = 0, {}
+    if query.wait and (query.recache is not None or query.consistency != "linearizable"):
+        raise bad_request("wait requires a linearizable read without recache.")
     if query.recache is not None:
         early_ms = check_ttl(query.recache, zero_hint="omit recache to disable stampede protection")
         # otherwise a read-only user could take the refresh lease
@@ -295,6 +310,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         raise bad_request("max_staleness requires consistency=stale.")
     elif query.consistency == "lease":
         result = await service.read(key, deadline, Consistency.LEASE)
+    elif query.wait:
+        result = await read_blocking(request, query, key, query.wait)
     else:
         result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):

@@ -39,7 +39,7 @@ Eviction and expiration are part of the replicated state. Any node can serve any
 **Query parameters** that are unknown or repeated are rejected with 400.
 """
 TAGS: Final = {
-    "keys": "Read, write, list and delete keys.",
+    "keys": "Read, write, list, watch and delete keys.",
     "batch": "Execute multiple operations or Redis commands in one request.",
     "backup": (
         "Back up and restore data. `raftcache backup` and `raftcache restore` use these endpoints."

@@ -68,6 +68,7 @@ class ProblemType(enum.Enum):
     UNKNOWN_METHOD = ("unknown-method", 501, "Unsupported request method")
     UNKNOWN_CODING = ("unknown-transfer-coding", 501, "Unsupported transfer coding")
     TOO_MANY_CLIENTS = ("too-many-clients", 503, "Too many clients")
+    TOO_MANY_WATCHERS = ("too-many-watchers", 503, "Too many watchers")
     CLIENT_MEMORY_EXCEEDED = (
         "client-memory-exceeded",
         503,

@@ -25,14 +25,15 @@ from tests.support.http.fake_service import FakeService
 from tests.support.http.openapi import fuzz
 from tests.support.http.server import RecordedMetrics, http_server, listening
 
-REAL_NODE_PATHS = "^/v1/(commands|backups|restore)"
+REAL_NODE_PATHS = "^/v1/(commands|backups|restore|watch)"
 
 
 @pytest.mark.integration
 async def test_server_conforms_to_openapi_document(
     tmp_path: Path, observed: RecordedMetrics
 ) -> None:
-    async with listening(http_server(FakeService(), Limits(), observed)) as port:
+    limits = Limits(max_wait=0.0001)  # rejects every wait, which the fake node does not support
+    async with listening(http_server(FakeService(), limits, observed)) as port:
         status, output = await fuzz(port, tmp_path, "--exclude-path-regex", REAL_NODE_PATHS)
     assert status == 0, output[-20_000:]
     assert "Tested: 21" in output

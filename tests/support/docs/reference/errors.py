@@ -103,6 +103,8 @@ _PROBLEMS: Final = {
     "unknown-transfer-coding": "`Transfer-Encoding` is not `chunked`. Use it or `Content-Length`.",
     "too-many-clients": "The node has reached `max_clients`, or too many authentication attempts"
     " are pending. Retry on another node.",
+    "too-many-watchers": "The node has reached `max_watchers` watch streams and blocking reads."
+    " Retry on another node, or raise the limit.",
     "client-memory-exceeded": "Client buffers exceed `max_memory_clients`, and this connection used"
     " the most. Send less at a time or raise the limit.",
     "unavailable": "The group has no reachable leader, or the node is overloaded. Retry after"

@@ -1,0 +1,82 @@
+"""Watch cursors: tokens that identify a position in the log of every watched group.
+
+A cursor is the unpadded base64url encoding of three parts:
+
+1. A checksum of the other parts and of the cursor's *context*: the cluster ID and what is watched.
+2. A digest of the Raft terms of the positions. A term takes 8 bytes, so listing the terms of 1,024
+   groups would exceed the size limit of an HTTP header. A node looks them up in its histories.
+3. The log indexes of the positions, as a MessagePack array.
+
+The checksum detects accidents, not attacks. A client gains nothing from forging a cursor, because
+its permissions apply to all events.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftcache.cluster.messages import LogPosition
+
+_DIGEST_BYTES: Final = 8
+_SYNTAX: Final = re.compile(r"[\w-]{24,}", re.ASCII)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class MalformedCursorError(ValueError):
+    """A text does not have the syntax of a cursor."""
+
+
+class Cursor(NamedTuple):
+    """A decoded cursor."""
+
+    terms_digest: bytes
+    indexes: list[int]
+
+    def has_terms(self, terms: Sequence[int]) -> bool:
+        """Return whether the entries at ``indexes`` had ``terms`` when the cursor was issued."""
+        return _digest(_encode(terms)) == self.terms_digest
+
+
+def _digest(data: bytes) -> bytes:
+    return blake2b(data, digest_size=_DIGEST_BYTES).digest()
+
+
+def context_of(cluster_id: str, *scope: object) -> bytes:
+    """Return a digest of the values that a cursor is bound to."""
+    return _digest(_encode((cluster_id, *scope)))
+
+
+def encode_cursor(context: bytes, positions: Sequence[LogPosition]) -> str:
+    """Return the cursor for ``positions``, one for each watched group."""
+    terms, indexes = [each.term for each in positions], [each.index for each in positions]
+    body = _digest(_encode(terms)) + _encode(indexes)
+    return urlsafe_b64encode(_digest(context + body) + body).rstrip(b"=").decode()
+
+
+def parse_cursor(text: str) -> bytes:
+    """Return the bytes of a cursor, for ``decode_cursor``.
+
+    Raises:
+        MalformedCursorError: ``text`` cannot be a cursor of any stream.
+    """
+    if not _SYNTAX.fullmatch(text) or len(text) % 4 == 1:
+        raise MalformedCursorError
+    return urlsafe_b64decode(text + "==")
+
+
+def decode_cursor(context: bytes, data: bytes, groups: int) -> Cursor | None:
+    """Decode a cursor, or return None unless it was issued for ``context`` and this many groups."""
+    checksum, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
+    if checksum != _digest(context + body):
+        return None
+    try:
+        indexes = msgspec.msgpack.decode(body[_DIGEST_BYTES:], type=list[int])
+    except msgspec.MsgspecError:
+        return None
+    return Cursor(body[:_DIGEST_BYTES], indexes) if len(indexes) == groups else None

@@ -1,0 +1,463 @@
+"""Recording of the change histories that a node's watchers need.
+
+While any node has watchers of a group, and for ``watch_retention`` afterward, every replica of the
+group records a history as it applies the log. A watcher whose node fails can therefore resume on
+another node. At other times nothing is collected or sent.
+
+A node that has watchers but no replica copies the history of another node, one page per request.
+It does the same to bridge entries that its own replica has not applied one by one, for example
+because the replica is new or has installed a snapshot. Each request names the position at which
+the copy ends, so any replica can serve the next one. If no replica has the changes that follow that
+position, the history is *restarted*, and its watchers must resynchronize.
+
+The feeds in ``pubsub.changefeed`` differ in that they keep no history and always cover all groups.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from raftcache.cluster.messages import (
+    ChangeRecord,
+    HistoryPage,
+    HistoryRequest,
+    LogPosition,
+    WatchedGroups,
+    broadcast,
+    payload,
+)
+from raftcache.cluster.replica.manager import ReplicaOwner
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.watch.history import (
+    ChangeHistory,
+    Versions,
+    decode_versions,
+    encode_versions,
+)
+from raftcache.config import Settings
+from raftcache.raft.log_entries import CONFIGURATION, NO_OP
+from raftcache.runtime.buggify import mark
+from raftcache.runtime.tick import DISPATCH
+
+CONFIRM_INTERVAL_S: Final = 0.25
+"""Interval at which a node with watchers confirms that its histories are up to date."""
+ANNOUNCE_INTERVAL_S: Final = 1.0
+"""Interval at which a node reports the groups that its clients watch to all other nodes."""
+PEER_TIMEOUT_S: Final = 2.0
+"""Time for which another node's report of watched groups, or its request for a page, is valid."""
+SOURCE_TIMEOUT_S: Final = 1.0
+"""Time after which a node gives up on a source that does not bring its history up to date."""
+PAGE_BYTES: Final = 64 * 1024
+"""Approximate size of one page of a history. A page has at least one record, however large."""
+
+
+class HistoryListener(Protocol):
+    """Observer of the histories that a ``Recorder`` maintains."""
+
+    def on_record(self, group: int, versions: Versions, cleared: bool) -> None:
+        """Handle the changes of the log entry at the new end of a group's history."""
+        ...
+
+    def on_restart(self, group: int) -> None:
+        """Handle the replacement of a group's history with one that does not continue it."""
+        ...
+
+    def on_fresh(self, group: int) -> None:
+        """Handle an update of ``Recorder.fresh_at``."""
+        ...
+
+
+@dataclass(slots=True)
+class _Reader:
+    """Another node that copies a history from this node."""
+
+    request: HistoryRequest
+    requested_at: float
+    answered: bool = False
+    fresh_at: float = -math.inf
+    """The latest ``HistoryRequest.sent`` for which the local replica was confirmed to be fresh."""
+
+
+@dataclass(slots=True, eq=False)
+class _Recording:
+    """The history of one group, with its source and its consumers."""
+
+    group: int
+    history: ChangeHistory | None = None
+    fresh_at: float = -math.inf
+    watchers: int = 0
+    """Number of watchers on this node."""
+    local_until: float = -math.inf
+    """Time until which the history is kept for former watchers on this node."""
+    remote_until: float = -math.inf
+    """Time until which a local replica records the history for other nodes."""
+    replica: Replica | None = None
+    """The local replica that extends the history, or None while pages from ``source`` do."""
+    source: str = ""
+    source_deadline: float = math.inf
+    attempts: int = 0
+    """Number of sources that have timed out, which selects the next source."""
+    behind_since: float = math.inf
+    """Time since which the local replica has been too far ahead to continue the history."""
+    confirmed_at: float = -math.inf
+    """Time of the last request to confirm that the history is up to date."""
+    watching_nodes: dict[str, float] = field(default_factory=dict)
+    """The other nodes that have watchers, each with the time of its last report."""
+    readers: dict[str, _Reader] = field(default_factory=dict)
+
+
+class Recorder:
+    """The change histories of one node. All times are on the monotonic clock, in seconds."""
+
+    def __init__(self, host: ReplicaOwner, settings: Settings, listener: HistoryListener) -> None:
+        self._now, self._tick = host.runtime.now, host.runtime.tick
+        self._peers, self._topology, self._replicas = host.peers, host.topology, host.replicas
+        self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
+        self._listener = listener
+        self._recordings: dict[int, _Recording] = {}
+        self._congested: dict[str, None] = {}
+        self._announced_at = -math.inf
+
+    # -- local watchers
+
+    def acquire(self, groups: Iterable[int]) -> None:
+        """Keep the histories of ``groups`` up to date for one more watcher, and confirm soon that
+        they are.
+        """
+        for group in groups:
+            recording = self._recording(group)
+            if not recording.watchers:
+                self._announced_at = -math.inf
+            recording.watchers += 1
+            recording.confirmed_at = -math.inf
+        self._tick.schedule(DISPATCH, self.on_timer)
+
+    def release(self, groups: Iterable[int]) -> None:
+        """Undo one ``acquire``."""
+        until = self._now() + self._retention_s
+        for group in groups:
+            self._recordings[group].watchers -= 1
+            self._recordings[group].local_until = until
+
+    def fresh_at(self, group: int) -> float:
+        """Return a time such that the history of an acquired group has reached every log entry that
+        was committed before it.
+        """
+        return self._recordings[group].fresh_at
+
+    def history(self, group: int) -> ChangeHistory:
+        """Return the history of an acquired group whose ``fresh_at`` is finite."""
+        history = self._recordings[group].history
+        assert history is not None
+        return history
+
+    def used_bytes(self) -> int:
+        """Return the memory that all histories use."""
+        return sum(each.history.bytes for each in self._recordings.values() if each.history)
+
+    def _recording(self, group: int) -> _Recording:
+        if group not in self._recordings:
+            self._recordings[group] = _Recording(group)
+        return self._recordings[group]
+
+    def on_timer(self) -> None:
+        """Start, confirm and stop recordings as needed, and report the watched groups."""
+        if not self._recordings:
+            return
+        now = self._now()
+        # The report goes first, so that other replicas record from the first cursor onward.
+        if now - self._announced_at >= ANNOUNCE_INTERVAL_S and (groups := self._watched_groups()):
+            self._announced_at = now
+            broadcast(self._peers, WatchedGroups(groups))
+        for recording in [*self._recordings.values()]:
+            remote = now < recording.remote_until and recording.group in self._replicas
+            if recording.watchers or remote or now < recording.local_until:
+                self._maintain(recording, now)
+            else:
+                self._detach(recording)
+                del self._recordings[recording.group]
+
+    def _watched_groups(self) -> list[int]:
+        return [group for group, recording in self._recordings.items() if recording.watchers]
+
+    def _maintain(self, recording: _Recording, now: float) -> None:
+        self._choose_source(recording)
+        self._trim(recording)
+        for node, reported_at in [*recording.watching_nodes.items()]:
+            if now - reported_at > PEER_TIMEOUT_S:
+                del recording.watching_nodes[node]
+        for node, reader in [*recording.readers.items()]:
+            if now - reader.requested_at > PEER_TIMEOUT_S:
+                del recording.readers[node]
+        if now - recording.confirmed_at < CONFIRM_INTERVAL_S:
+            return
+        recording.confirmed_at = now
+        if (replica := recording.replica) is None:
+            self._select_peer(recording)
+            self._request_page(recording)
+        elif recording.watchers:
+            replica.raft.confirm_local_read(partial(self._on_confirmed, recording, replica, now))
+
+    def _append(
+        self, recording: _Recording, record: ChangeRecord, versions: Versions | None = None
+    ) -> None:
+        """Extend a history with ``record``, whose decoded ``versions`` the caller may supply."""
+        assert recording.history is not None
+        recording.history.append(record)
+        if recording.watchers and (record.versions or record.cleared):
+            versions = versions or (decode_versions(record.versions) if record.versions else {})
+            self._listener.on_record(recording.group, versions, record.cleared)
+
+    def _trim(self, recording: _Recording) -> None:
+        if recording.history is not None:
+            recording.history.trim(self._max_bytes // len(self._recordings))
+
+    def _restart(self, recording: _Recording, start: LogPosition) -> None:
+        """Replace a history with an empty one."""
+        before, recording.history = recording.history, ChangeHistory(start)
+        if before is not None:
+            mark("change history restarted")
+            self._listener.on_restart(recording.group)
+
+    def _set_fresh(self, recording: _Recording, fresh_at: float) -> None:
+        if fresh_at >= recording.fresh_at:
+            recording.fresh_at = fresh_at
+            self._listener.on_fresh(recording.group)
+
+    # -- recording from a local replica (``replica.ChangeListener``)
+
+    def _choose_source(self, recording: _Recording) -> None:
+        """Record from the local replica if there is one and it can continue the history."""
+        replica, now = self._replicas.get(recording.group), self._now()
+        if replica is None or replica.raft.fail_stop.stop is not None:
+            self._detach(recording)
+            recording.behind_since = math.inf
+            return
+        if recording.replica is not replica:
+            self._detach(recording)
+        applied = replica.raft.applied_index
+        if not self._advance(recording, replica, applied):
+            self._detach(recording)
+            recording.behind_since = min(recording.behind_since, now)
+            may_bridge = recording.history is not None and self._connected_replicas(recording.group)
+            if may_bridge and now - recording.behind_since < SOURCE_TIMEOUT_S:
+                return
+            self._restart(recording, _position(replica, applied))
+        if recording.replica is None:
+            recording.replica, recording.source, recording.behind_since = replica, "", math.inf
+            replica.listen(self)
+
+    def _detach(self, recording: _Recording) -> None:
+        if recording.replica is not None:
+            recording.replica.unlisten(self)
+            recording.replica, recording.confirmed_at = None, -math.inf
+            recording.readers.clear()
+
+    def _advance(self, recording: _Recording, replica: Replica, index: int) -> bool:
+        """Extend a history over the applied entries up to ``index`` that cannot change keys.
+
+        Returns:
+            False if the history cannot reach ``index`` in this way, or belongs to a different log.
+        """
+        history, log = recording.history, replica.raft.log
+        if history is None:
+            return False
+        if index < history.end.index:
+            return True  # the history was copied from a replica that is further ahead
+        if log.term_at(history.end.index) != history.end.term:
+            return False
+        while history.end.index < index:
+            entry = log.entry_at(history.end.index + 1)
+            if entry is None or entry[0][:1] not in (NO_OP, CONFIGURATION):
+                return False
+            history.append(ChangeRecord(entry[1], entry[2]))
+        return True
+
+    def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
+        """Record the changes of a log entry, and pass them on to watchers and other nodes."""
+        recording = self._recordings[replica.id]
+        if not self._advance(recording, replica, index - 1):
+            self._detach(recording)
+            return
+        if index <= self.history(replica.id).end.index:
+            return
+        find = replica.machine.cache.table.find
+        versions = {key: 0 if (entry := find(key)) is None else entry.version for key in keys}
+        encoded = encode_versions(versions) if versions else b""
+        record = ChangeRecord(index, _position(replica, index).term, encoded, cleared)
+        self._append(recording, record, versions)
+        if versions or cleared:
+            for node in recording.readers:
+                self._send_page(recording, node)
+            if replica.raft.is_leader:
+                # Otherwise a follower would apply the entry only after the next heartbeat.
+                for node in recording.watching_nodes:
+                    replica.raft.replication.send_commit(node)
+        self._trim(recording)
+
+    def on_gap(self, replica: Replica) -> None:
+        """Stop recording from ``replica`` until the missing entries have been copied."""
+        self._detach(self._recordings[replica.id])
+
+    def _synchronize(self, recording: _Recording, replica: Replica, fresh: bool) -> bool:
+        """Return whether a ReadIndex check of ``replica`` proves that the history is up to date."""
+        if not fresh or recording.replica is not replica:
+            return False
+        self._choose_source(recording)
+        if recording.replica is not replica:
+            return False
+        if (applied := replica.raft.applied_index) < self.history(replica.id).end.index:
+            # The replica has applied every committed entry, so the group has lost the others.
+            self._restart(recording, _position(replica, applied))
+        return True
+
+    def _on_confirmed(
+        self, recording: _Recording, replica: Replica, requested_at: float, fresh: bool
+    ) -> None:
+        if self._synchronize(recording, replica, fresh):
+            self._set_fresh(recording, requested_at)
+
+    # -- copying from another node
+
+    def _connected_replicas(self, group: int) -> list[str]:
+        """Return the connected nodes with a replica of ``group``, starting with its leader."""
+        nodes = (self._topology.leaders[group] or "", *self._topology.placement[group])
+        return [*filter(self._peers.connected, dict.fromkeys(nodes))]
+
+    def _select_peer(self, recording: _Recording) -> None:
+        """Choose the node to copy from: the leader, unless it has failed to respond."""
+        nodes, now = self._connected_replicas(recording.group), self._now()
+        if recording.source in nodes and now > recording.source_deadline:
+            recording.attempts += 1
+        source = nodes[recording.attempts % len(nodes)] if nodes else ""
+        if source != recording.source or now > recording.source_deadline:
+            recording.source, recording.source_deadline = source, now + SOURCE_TIMEOUT_S
+
+    def _request_page(self, recording: _Recording) -> None:
+        after = None if recording.history is None else recording.history.end
+        request = HistoryRequest(recording.group, after, recording.confirmed_at)
+        if recording.source and math.isfinite(request.sent):
+            self._peers.send(recording.source, payload(request))
+
+    def on_page(self, node: str, page: HistoryPage) -> None:
+        """Extend a history with a page from ``node``, and request the next page."""
+        recording = self._recordings.get(page.group)
+        if recording is None or recording.source != node:
+            return
+        if page.after != (None if recording.history is None else recording.history.end):
+            return  # a second reply to a repeated request
+        if page.start != page.after:
+            self._restart(recording, page.start)
+        for record in page.records:
+            self._append(recording, record)
+        self._trim(recording)
+        if page.records or page.fresh_at > recording.fresh_at:
+            recording.source_deadline = self._now() + SOURCE_TIMEOUT_S
+        self._set_fresh(recording, page.fresh_at)
+        self._choose_source(recording)
+        self._request_page(recording)
+
+    # -- serving other nodes
+
+    def on_watched_groups(self, node: str, report: WatchedGroups) -> None:
+        """Record the histories of the local replicas whose groups are watched on ``node``."""
+        now = self._now()
+        for group in filter(self._replicas.__contains__, report.groups):
+            recording = self._record_for_peer(group, self._retention_s + PEER_TIMEOUT_S)
+            recording.watching_nodes[node] = now
+
+    def _record_for_peer(self, group: int, duration_s: float) -> _Recording:
+        recording = self._recording(group)
+        recording.remote_until = max(recording.remote_until, self._now() + duration_s)
+        if recording.history is None:
+            self._choose_source(recording)
+        return recording
+
+    def on_request(self, node: str, request: HistoryRequest) -> None:
+        """Send ``node`` the next page of a history as soon as there is anything to report."""
+        if request.group not in self._replicas:
+            return
+        recording = self._record_for_peer(request.group, PEER_TIMEOUT_S)
+        if (replica := recording.replica) is None:
+            return
+        before = recording.readers.get(node)
+        is_renewal = before is None or before.request.sent != request.sent
+        reader = recording.readers[node] = before or _Reader(request, 0.0)
+        reader.request, reader.requested_at, reader.answered = request, self._now(), False
+        self._send_page(recording, node)
+        if is_renewal:
+            confirmed = partial(self._on_reader_confirmed, recording, node, reader, request)
+            replica.raft.confirm_local_read(confirmed)
+
+    def _on_reader_confirmed(
+        self,
+        recording: _Recording,
+        node: str,
+        reader: _Reader,
+        request: HistoryRequest,
+        fresh: bool,
+    ) -> None:
+        replica = recording.replica
+        if replica is None or recording.readers.get(node) is not reader:
+            return
+        if self._synchronize(recording, replica, fresh):
+            reader.fresh_at = max(reader.fresh_at, request.sent)
+            self._send_page(recording, node, confirmed=request)
+
+    def _send_page(
+        self, recording: _Recording, node: str, confirmed: HistoryRequest | None = None
+    ) -> None:
+        """Reply to the pending request of ``node`` if there are records or a new confirmation.
+
+        Args:
+            confirmed: The request for which the replica has just been confirmed to be up to date.
+                Only then is it certain that a position outside the history will never be in it.
+        """
+        reader, history = recording.readers[node], self.history(recording.group)
+        after = start = reader.request.after
+        if reader.answered or node in self._congested:
+            return
+        if start is None or start not in history:
+            if confirmed is None or confirmed.after != after:
+                return
+            start = history.start
+        records = history.page(start.index, PAGE_BYTES)
+        if records or confirmed is not None:
+            complete = not records or records[-1].index == history.end.index
+            fresh_at = reader.fresh_at if complete else -math.inf
+            reader.answered = True
+            page = HistoryPage(recording.group, after, start, records, fresh_at)
+            self._peers.send(node, payload(page))
+
+    # -- connections
+
+    def on_up(self, node: str) -> None:
+        """Report the watched groups to a newly connected node."""
+        if groups := self._watched_groups():
+            self._peers.send(node, payload(WatchedGroups(groups)))
+
+    def on_down(self, node: str) -> None:
+        """Drop the requests of a disconnected node, and replace it as a source."""
+        self._congested.pop(node, None)
+        for recording in self._recordings.values():
+            recording.readers.pop(node, None)
+            if recording.source == node:
+                recording.source, recording.confirmed_at = "", -math.inf
+
+    def on_congested(self, node: str, congested: bool) -> None:
+        """Record whether the send buffer of the connection to ``node`` is full."""
+        if congested:
+            self._congested[node] = None
+        else:
+            self._congested.pop(node, None)
+
+
+def _position(replica: Replica, index: int) -> LogPosition:
+    """Return the position of the last applied entry, ``index``, which the log always contains."""
+    term = replica.raft.log.term_at(index)
+    assert term is not None
+    return LogPosition(index, term)

@@ -1,0 +1,564 @@
+"""The clients on this node that watch a key or a key prefix.
+
+A watcher receives a stream of events, each with a cursor. After a ``resync`` event, or after
+resuming from a cursor, it receives every committed change once and in the log order of its group,
+until the next ``resync``.
+
+Watchers of the same keys share a *topic*, which queues each event once. A changed key is looked up
+in an index of the topics, so its cost does not depend on the number of watchers. A watcher that
+resumes first replays the histories up to the point at which it joined its topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+from raftcache.cache.databases import database_of
+from raftcache.cache.ops import Result
+from raftcache.cluster.messages import LogPosition
+from raftcache.cluster.pubsub.prefixes import PrefixIndex
+from raftcache.cluster.replica.manager import ReplicaOwner
+from raftcache.cluster.watch.cursors import context_of, decode_cursor, encode_cursor, parse_cursor
+from raftcache.cluster.watch.history import Versions, decode_versions
+from raftcache.cluster.watch.recorder import Recorder
+from raftcache.config import Settings
+from raftcache.runtime.buggify import mark
+from raftcache.runtime.callbacks import set_result_if_pending
+from raftcache.runtime.counters import WatchCounters
+
+PROGRESS_INTERVAL_S: Final = 1.0
+"""Interval between ``progress`` events, and the maximum staleness at which one is sent."""
+MIN_STALE_S: Final = 2.0
+STALE_ELECTION_TIMEOUTS: Final = 6
+"""A stream ends once one of its groups has not been confirmed to be up to date for this many
+election timeouts, or for ``MIN_STALE_S`` if that is longer. A normal failover takes less.
+"""
+TAKE_BYTES: Final = 64 * 1024
+"""Approximate size of the events that one ``Watcher.take`` returns, or of the records it scans."""
+EVENT_BYTES: Final = 200
+CHANGE_BYTES: Final = 120
+"""Memory overhead of a queued event and of each of its changes, excluding the cursor and keys."""
+WAKEUPS_PER_TICK: Final = 64
+WAKEUP_BUDGET_S: Final = 0.002
+"""Limits on the watchers that run in one event-loop iteration: their number and their total time.
+
+Without the limits, a change to a key with thousands of watchers would delay Raft's heartbeats.
+"""
+
+
+class ResyncReason(enum.StrEnum):
+    """The reason why a watcher must read its keys again."""
+
+    START = "start"
+    """The watcher has no cursor."""
+    INVALID_CURSOR = "invalid-cursor"
+    """The cursor is damaged, belongs to a different stream, or refers to lost log entries."""
+    TOO_OLD = "too-old"
+    """The node does not have all changes that follow the watcher's last cursor."""
+    FLUSH = "flush"
+    """All keys of a group were deleted."""
+    SLOW = "slow"
+    """The watcher's unsent events exceeded ``max_watch_buffer``."""
+
+
+class WatchEvent(NamedTuple):
+    """An event of a stream, with the cursor from which the stream continues after it."""
+
+    kind: Literal["resync", "change", "progress"]
+    cursor: str
+    changes: Sequence[tuple[bytes, int]] = ()
+    """The watched keys that one log entry changed, each with its new version, or 0 if removed."""
+    reason: ResyncReason | None = None
+
+
+class Scope(NamedTuple):
+    """The keys that a watcher watches."""
+
+    name: bytes
+    """A key or a key prefix, in stored form. A prefix matches only keys of its own database."""
+    is_prefix: bool = False
+    permissions: bytes = b""
+    """A fingerprint of the permissions that filter the keys, or empty if all keys are included.
+
+    A cursor is valid only with the same fingerprint, because a client that has gained a permission
+    has missed the earlier changes to those keys.
+    """
+
+
+class TooManyWatchersError(Exception):
+    """The node has reached ``max_watchers``."""
+
+
+@dataclass(slots=True)
+class _Queued:
+    event: WatchEvent
+    size: int
+    readers: int
+    """Number of watchers that have yet to take the event."""
+
+
+@dataclass(slots=True, eq=False)
+class _Topic:
+    """The started watchers of one scope, and the events that some of them have yet to take."""
+
+    scope: Scope
+    groups: range
+    context: bytes
+    may_read: Callable[[bytes], bool] | None
+    watchers: int = 0
+    idle: dict[Watcher, None] = field(default_factory=dict)
+    """The watchers that are waiting for the next event."""
+    queue: list[_Queued] = field(default_factory=list)
+    first: int = 0
+    """Sequence number of the first event in ``queue``."""
+    queued_bytes: int = 0
+
+    @property
+    def end(self) -> int:
+        """Sequence number of the next event to be queued."""
+        return self.first + len(self.queue)
+
+
+def _includes(topic: _Topic, key: bytes) -> bool:
+    name, is_prefix, _ = topic.scope
+    if not is_prefix:
+        return key == name
+    if not key.startswith(name) or database_of(key) != database_of(name):
+        return False
+    return topic.may_read is None or topic.may_read(key)
+
+
+class Watcher:
+    """One client's stream of events. Call ``wait`` and ``take`` in turn, and finally ``close``."""
+
+    def __init__(
+        self,
+        owner: Watches,
+        scope: Scope,
+        may_read: Callable[[bytes], bool] | None,
+        cursor: bytes | None,
+        *,
+        is_stream: bool,
+    ) -> None:
+        self._owner = owner
+        self.scope, self.may_read, self.is_stream = scope, may_read, is_stream
+        self.groups = owner.groups_of(scope)
+        self.opened_at = owner.now()
+        self.ended = False
+        """Whether the stream is over, because the node is cut off from a watched group."""
+        self._cursor = cursor
+        self._topic: _Topic | None = None
+        self._next = 0
+        """Sequence number of the next event to take from the topic."""
+        self._resync: ResyncReason | None = None
+        self._positions: list[LogPosition] = []
+        """The position that the replay has reached in each group."""
+        self._replay: list[tuple[int, LogPosition]] = []
+        """The groups that remain to be replayed, each with the position at which to stop."""
+        self._progress_due = self._interrupted = False
+        self._checked_at = self.opened_at
+        self._wakeup: asyncio.Future[None] | None = None
+
+    @property
+    def started(self) -> bool:
+        """Whether all watched groups have been confirmed to be up to date since ``opened_at``."""
+        return self._topic is not None
+
+    def start(self, topic: _Topic) -> None:
+        """Join ``topic``, and prepare the replay from the cursor or the first ``resync``."""
+        self._topic, self._next = topic, topic.end
+        topic.watchers += 1
+        cursor, self._cursor = self._cursor, None
+        self._resync = ResyncReason.START if cursor is None else self._resume(topic, cursor)
+
+    def _resume(self, topic: _Topic, data: bytes) -> ResyncReason | None:
+        """Prepare the replay from a cursor, or return why that is impossible."""
+        cursor = decode_cursor(topic.context, data, len(self.groups))
+        if cursor is None:
+            return ResyncReason.INVALID_CURSOR
+        positions, replay = [], []
+        for group, index in zip(self.groups, cursor.indexes, strict=True):
+            history = self._owner.recorder.history(group)
+            if index > history.end.index:  # the history has every committed entry
+                return ResyncReason.INVALID_CURSOR
+            if (term := history.term_at(index)) is None:
+                return ResyncReason.TOO_OLD
+            positions.append(LogPosition(index, term))
+            if index < history.end.index:
+                replay.append((group, history.end))
+        if not cursor.has_terms([position.term for position in positions]):
+            return ResyncReason.INVALID_CURSOR
+        self._positions, self._replay, self._progress_due = positions, replay, True
+        self._owner.counters.resumptions += 1
+        return None
+
+    def close(self) -> None:
+        """Release the watcher. Call this exactly once."""
+        self.ended = True
+        if self._topic is not None:
+            self._skip_queue(self._topic)
+        self._owner.remove(self, self._topic)
+
+    # -- waiting
+
+    @property
+    def _has_work(self) -> bool:
+        queued = self._topic is not None and self._next < self._topic.end
+        pending = self._resync or self._replay or self._progress_due
+        return bool(queued or pending or self.ended or self._interrupted)
+
+    async def wait(self) -> None:
+        """Wait until there may be events, the stream has ended, or ``interrupt`` is called."""
+        owner = self._owner
+        self._wakeup = owner.runtime.future()
+        if self._has_work:
+            owner.schedule(self)
+        elif self._topic is not None:
+            self._topic.idle[self] = None
+        try:
+            await self._wakeup
+            while owner.budget_exhausted():
+                self._wakeup = owner.runtime.future()
+                owner.schedule(self, first=True)
+                await self._wakeup
+        finally:
+            self._wakeup, self._interrupted = None, False
+            if self._topic is not None:
+                self._topic.idle.pop(self, None)
+
+    def interrupt(self) -> None:
+        """Make the current or next ``wait`` return."""
+        self._interrupted = True
+        self._owner.schedule(self)
+
+    def poll(self) -> None:
+        """Check the freshness of the watched groups if due, and end ``wait`` if there is work."""
+        owner = self._owner
+        if self._checked_at < owner.checked_at and not self.ended:
+            self._checked_at = owner.checked_at
+            fresh_at = min(map(owner.recorder.fresh_at, self.groups))
+            stale_s = owner.now() - max(fresh_at, self.opened_at)
+            self._progress_due = self.is_stream and self.started and stale_s <= PROGRESS_INTERVAL_S
+            if stale_s > owner.max_stale_s:
+                mark("stale watch stream ended")
+                self.ended = True
+        if self._wakeup is None:
+            return
+        if self._has_work:
+            set_result_if_pending(self._wakeup, None)
+        elif self._topic is not None:
+            self._topic.idle[self] = None
+
+    # -- taking events
+
+    def take(self) -> list[WatchEvent]:
+        """Return the next events, if any. The work per call is bounded by ``TAKE_BYTES``."""
+        topic = self._topic
+        if topic is None or self.ended:
+            return []
+        events: list[WatchEvent] = []
+        if self._resync is None:
+            events = self._take_replayed(topic) if self._replay else self._take_queued(topic)
+        if self._resync is not None:
+            self._skip_queue(topic)
+            events.append(WatchEvent("resync", self._owner.cursor_of(topic), reason=self._resync))
+            self._resync, self._replay = None, []
+        elif self._progress_due and not self._replay and self._next == topic.end:
+            self._progress_due = False
+            events.append(WatchEvent("progress", self._owner.cursor_of(topic)))
+        for event in events if self.is_stream else ():
+            self._owner.counters.count(event.kind, event.reason)
+        return events
+
+    def _take_replayed(self, topic: _Topic) -> list[WatchEvent]:
+        group, last = self._replay[-1]
+        positions, offset = self._positions, group - self.groups.start
+        history, events = self._owner.recorder.history(group), list[WatchEvent]()
+        if positions[offset] not in history or last not in history:
+            self._resync = ResyncReason.TOO_OLD
+            return events
+        for record in history.page(positions[offset].index, TAKE_BYTES):
+            if record.index > last.index:
+                positions[offset] = last
+                break
+            if record.cleared:
+                self._resync = ResyncReason.FLUSH
+                break
+            positions[offset] = LogPosition(record.index, record.term)
+            # Most records do not contain the name at all, and need not be decoded.
+            if record.versions and self.scope.name in record.versions:
+                versions = decode_versions(record.versions).items()
+                if changes := [each for each in versions if _includes(topic, each[0])]:
+                    mark("watcher replayed a change")
+                    cursor = encode_cursor(topic.context, positions)
+                    events.append(WatchEvent("change", cursor, changes))
+        if positions[offset] == last:
+            self._replay.pop()
+        return events
+
+    def _take_queued(self, topic: _Topic) -> list[WatchEvent]:
+        events, size = list[WatchEvent](), 0
+        if self._next < topic.first:
+            mark("slow watcher lost events")
+            self._resync = ResyncReason.SLOW
+            return events
+        while self._next < topic.end and size < TAKE_BYTES:
+            queued = topic.queue[self._next - topic.first]
+            queued.readers -= 1
+            events.append(queued.event)
+            self._next, size = self._next + 1, size + queued.size
+        self._owner.trim(topic)
+        return events
+
+    def _skip_queue(self, topic: _Topic) -> None:
+        for queued in topic.queue[max(0, self._next - topic.first) :]:
+            queued.readers -= 1
+        self._next = topic.end
+        self._owner.trim(topic)
+
+
+class Watches:
+    """The watchers of one node. Implements ``recorder.HistoryListener``."""
+
+    def __init__(self, host: ReplicaOwner, settings: Settings) -> None:
+        self.runtime, self.now = host.runtime, host.runtime.now
+        self._topology, self._peers, self._settings = host.topology, host.peers, settings
+        self.recorder = Recorder(host, settings, self)
+        self.counters = WatchCounters(self.recorder.used_bytes)
+        self.max_stale_s = max(MIN_STALE_S, STALE_ELECTION_TIMEOUTS * settings.election_timeout)
+        self.checked_at = -math.inf
+        """Monotonic time at which all watchers were last scheduled to check their freshness."""
+        self.queued_bytes = 0
+        """Memory used by the queued events of all topics."""
+        self._watchers: dict[Watcher, None] = {}
+        self._starting: dict[int, dict[Watcher, None]] = {}
+        """The watchers that have not started, by the first group that they are waiting for."""
+        self._topics: dict[tuple[bytes, bool, bytes], _Topic] = {}
+        self._prefixes: PrefixIndex[_Topic] = PrefixIndex()
+        self._scheduled: OrderedDict[Watcher, None] = OrderedDict()
+        self._polling = False
+        self._budget_ends: float | None = None
+
+    # -- clients
+
+    def open(
+        self,
+        scope: Scope,
+        cursor: str | None = None,
+        may_read: Callable[[bytes], bool] | None = None,
+    ) -> Watcher:
+        """Open a stream of the changes to the keys in ``scope``.
+
+        Args:
+            cursor: The cursor of the last event that the client received, from any node.
+            may_read: Selects the keys of a prefix to include. All streams with the same
+                ``scope.permissions`` must select the same keys.
+
+        Raises:
+            MalformedCursorError: ``cursor`` does not have the syntax of a cursor.
+            TooManyWatchersError: The node has reached ``max_watchers``.
+        """
+        parsed = None if cursor is None else parse_cursor(cursor)
+        return self._add(Watcher(self, scope, may_read, parsed, is_stream=True))
+
+    async def read_when_changed(
+        self,
+        key: bytes,
+        read: Callable[[], Awaitable[Result]],
+        is_unchanged: Callable[[Result], bool],
+    ) -> Result:
+        """Read ``key`` whenever it may have changed, and return the first result that differs.
+
+        A watcher only triggers the reads, so a gap in its events costs one extra read. Its first
+        event is a ``resync``, whose read covers the time before the watcher started.
+
+        Args:
+            read: Performs a linearizable read of ``key``.
+            is_unchanged: Returns whether to keep waiting after a read with this result.
+
+        Raises:
+            TooManyWatchersError: The node has reached ``max_watchers``.
+        """
+        while True:
+            watcher = self._add(Watcher(self, Scope(key), None, None, is_stream=False))
+            with closing(watcher):
+                while not watcher.ended:
+                    await watcher.wait()
+                    watcher.take()
+                    if not is_unchanged(result := await read()):
+                        return result
+
+    def interrupt_all(self) -> None:
+        """Wake all watchers, so that their front ends can check their permissions again."""
+        for watcher in self._watchers:
+            watcher.interrupt()
+
+    def groups_of(self, scope: Scope) -> range:
+        """Return the groups that can store keys of ``scope``."""
+        if scope.is_prefix:
+            return range(self._topology.groups)
+        group = self._topology.slots.group_of(scope.name)
+        return range(group, group + 1)
+
+    def _add(self, watcher: Watcher) -> Watcher:
+        if len(self._watchers) >= self._settings.max_watchers:
+            self.counters.rejections += 1
+            raise TooManyWatchersError
+        self._watchers[watcher] = None
+        self.counters.watchers["stream" if watcher.is_stream else "read"] += 1
+        self.recorder.acquire(watcher.groups)
+        self._starting.setdefault(watcher.groups.start, {})[watcher] = None
+        return watcher
+
+    def remove(self, watcher: Watcher, topic: _Topic | None) -> None:
+        """Unregister a closed watcher, which has joined ``topic`` if it has started."""
+        del self._watchers[watcher]
+        self._scheduled.pop(watcher, None)
+        self.counters.watchers["stream" if watcher.is_stream else "read"] -= 1
+        self.recorder.release(watcher.groups)
+        if topic is None:
+            for group, starting in [*self._starting.items()]:
+                starting.pop(watcher, None)
+                if not starting:
+                    del self._starting[group]
+            return
+        topic.watchers -= 1
+        if not topic.watchers:
+            del self._topics[topic.scope]
+            if topic.scope.is_prefix:
+                self._prefixes.remove(topic.scope.name, topic)
+
+    # -- histories
+
+    def on_fresh(self, group: int) -> None:
+        """Start the watchers whose groups are now all confirmed to be up to date."""
+        for watcher in self._starting.pop(group, ()):
+            for each in range(group, watcher.groups.stop):
+                if self.recorder.fresh_at(each) < watcher.opened_at:
+                    self._starting.setdefault(each, {})[watcher] = None
+                    break
+            else:
+                watcher.start(self._topic_of(watcher))
+                self.schedule(watcher)
+
+    def _topic_of(self, watcher: Watcher) -> _Topic:
+        scope = watcher.scope
+        if scope not in self._topics:
+            context = context_of(self._peers.membership.cluster_id, *scope)
+            self._topics[scope] = _Topic(scope, watcher.groups, context, watcher.may_read)
+            if scope.is_prefix:
+                self._prefixes.add(scope.name, self._topics[scope])
+        return self._topics[scope]
+
+    def on_record(self, group: int, versions: Versions, cleared: bool) -> None:
+        """Queue one event for each topic that a log entry affects."""
+        if cleared:
+            self._resync_all(group, ResyncReason.FLUSH)
+            return
+        topics, prefixes = self._topics, self._prefixes
+        has_prefixes = len(prefixes) > 0
+        matched: dict[_Topic, list[tuple[bytes, int]]] = {}
+        for key, version in versions.items():
+            # A plain tuple equals the ``Scope`` of the key, and is much faster to create.
+            if (topic := topics.get((key, False, b""))) is not None:
+                matched[topic] = [(key, version)]
+            for prefix in prefixes.prefixes_of(key) if has_prefixes else ():
+                for topic in prefixes[prefix]:
+                    if _includes(topic, key):
+                        matched.setdefault(topic, []).append((key, version))
+        for topic, changes in matched.items():
+            self._queue(topic, WatchEvent("change", self.cursor_of(topic), changes))
+
+    def on_restart(self, group: int) -> None:
+        """Make the watchers of ``group`` resynchronize."""
+        self._resync_all(group, ResyncReason.TOO_OLD)
+
+    def _resync_all(self, group: int, reason: ResyncReason) -> None:
+        for topic in self._topics.values():
+            if group in topic.groups:
+                self._queue(topic, WatchEvent("resync", self.cursor_of(topic), reason=reason))
+
+    def cursor_of(self, topic: _Topic) -> str:
+        """Return the cursor that follows all events that have been queued for ``topic``."""
+        history = self.recorder.history
+        return encode_cursor(topic.context, [history(group).end for group in topic.groups])
+
+    # -- queues
+
+    def _queue(self, topic: _Topic, event: WatchEvent) -> None:
+        size = EVENT_BYTES + len(event.cursor)
+        size += sum(CHANGE_BYTES + len(key) for key, _ in event.changes)
+        topic.queue.append(_Queued(event, size, topic.watchers))
+        topic.queued_bytes += size
+        self.queued_bytes += size
+        self.trim(topic)
+        if topic.idle:
+            self._scheduled.update(topic.idle)
+            topic.idle.clear()
+            self._poll_soon()
+
+    def trim(self, topic: _Topic) -> None:
+        """Discard the events that all watchers of ``topic`` have taken, and the oldest events
+        beyond its limit.
+
+        The limit is ``max_watch_buffer``. While all topics together use more than 12.5% of
+        ``max_memory_clients``, it is at most an equal share of that amount.
+        """
+        limit, total = self._settings.max_watch_buffer, self._settings.max_memory_clients // 8
+        if self.queued_bytes > total:
+            limit = min(limit, total // len(self._topics))
+        count = 0
+        for queued in topic.queue:
+            if queued.readers and topic.queued_bytes <= limit:
+                break
+            topic.queued_bytes -= queued.size
+            self.queued_bytes -= queued.size
+            count += 1
+        del topic.queue[:count]
+        topic.first += count
+
+    # -- scheduling
+
+    def on_timer(self) -> None:
+        """Maintain the histories, and periodically make all watchers check their freshness."""
+        self.recorder.on_timer()
+        if self._watchers and self.now() - self.checked_at >= PROGRESS_INTERVAL_S:
+            self.checked_at = self.now()
+            self._scheduled.update(self._watchers)
+            self._poll_soon()
+
+    def schedule(self, watcher: Watcher, *, first: bool = False) -> None:
+        """Poll ``watcher`` in a later event-loop iteration, before all others if ``first``."""
+        self._scheduled[watcher] = None
+        if first:
+            self._scheduled.move_to_end(watcher, last=False)
+        self._poll_soon()
+
+    def _poll_soon(self) -> None:
+        if not self._polling:
+            self._polling = True
+            self.runtime.call_soon(self._poll)
+
+    def _poll(self) -> None:
+        self._polling, self._budget_ends = False, None
+        for _ in range(min(WAKEUPS_PER_TICK, len(self._scheduled))):
+            self._scheduled.popitem(last=False)[0].poll()
+        if self._scheduled:
+            self._poll_soon()
+
+    def budget_exhausted(self) -> bool:
+        """Return whether the watchers woken in this event-loop iteration have used up their time.
+
+        The first watcher always runs.
+        """
+        if self._budget_ends is None:
+            self._budget_ends = self.now() + WAKEUP_BUDGET_S
+            return False
+        return self.now() > self._budget_ends

@@ -1,0 +1,232 @@
+"""``/v1/watch``: key changes as server-sent events, and the ``wait`` parameter of a read.
+
+``cluster.watch`` produces the events and decides when to read. This module checks permissions and
+encodes the events (HTML Standard, section 9.2).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.ops import Get, Result, Status
+from raftcache.cluster.watch.cursors import MalformedCursorError
+from raftcache.cluster.watch.watchers import Scope, TooManyWatchersError, Watcher, WatchEvent
+from raftcache.server.acl import READ, RequiredPermissions, User
+from raftcache.server.http.conditions import read_status
+from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
+from raftcache.server.http.login import authenticate
+from raftcache.server.http.problems import (
+    RETRY_AFTER_S,
+    ProblemError,
+    ProblemType,
+    bad_request,
+    problem_for_result,
+)
+from raftcache.server.http.query import TimeoutQuery, check_key
+from raftcache.server.http.request import (
+    authorize,
+    connection_of,
+    deadline_of,
+    execute,
+    long_lived,
+    require,
+    require_on_keys,
+    server_of,
+    timeout_of,
+    user_of,
+)
+
+_STREAM_HEADERS: Final = {
+    "Content-Type": "text/event-stream",
+    "Cache-Control": "no-store, no-transform",  # a proxy that compresses would buffer the events
+    "X-Accel-Buffering": "no",
+}
+_LAST_EVENT_ID: Final[Json] = {
+    "name": "Last-Event-ID",
+    "in": "header",
+    "description": "The `id` of the last event received, as `EventSource` sends it when it"
+    " reconnects. It takes precedence over `cursor`.",
+    "schema": {"type": "string"},
+}
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class WatchQuery(TimeoutQuery, frozen=True):
+    """Query parameters of ``watch``."""
+
+    key: Annotated[
+        str | None,
+        Meta(description="The key to watch. Exactly one of `key` and `prefix` is required."),
+    ] = None
+    prefix: Annotated[
+        str | None,
+        Meta(description="Watch all keys with this prefix, which may be empty."),
+    ] = None
+    cursor: Annotated[
+        str,
+        Meta(
+            description="The `id` of the last event received from any node. The stream resumes"
+            " after that event."
+        ),
+    ] = ""
+
+
+@endpoint(
+    "watch",
+    "GET /v1/watch",
+    acl_command="get",
+    any_database=True,
+    request_headers=(_LAST_EVENT_ID,),
+    responses={200: Content("text/event-stream", "A stream of server-sent events", CACHE_CONTROL)},
+    problems=(ProblemType.UNAVAILABLE, ProblemType.TOO_MANY_WATCHERS, ProblemType.KEY_TOO_LARGE),
+)
+async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
+    """Watch a key or a prefix.
+
+    Streams server-sent events, each with a cursor as its `id`. After a `resync` event, read the
+    keys again: every later change follows, once and in order within its group, until the next
+    `resync`. A `change` event lists keys with their new versions, where 0 means removed. A
+    `progress` event is sent every second while the node is up to date. Keys that the user may not
+    read are omitted. The stream ends if the node stops or is cut off, or if the user is modified.
+    `timeout` applies only to the start of the stream.
+    """
+    connection, user = connection_of(request), user_of(request)
+    timeout_s = deadline_of(request, query) - connection.now()
+    with contextlib.closing(_open(request, query)) as watcher:
+        async with long_lived(request, timeout_s):
+            while not (watcher.started or watcher.ended):
+                await watcher.wait()
+        if not watcher.started:
+            raise problem_for_result(Result(Status.UNAVAILABLE))
+        response = web.StreamResponse(headers=_STREAM_HEADERS)
+        await response.prepare(request)
+        async with long_lived(request):
+            while not watcher.ended:
+                await watcher.wait()
+                connection.access.check_lease()
+                if not connection.access.current or connection.user != user:
+                    break
+                if events := watcher.take():
+                    await response.write(b"".join(map(encode_event, events)))
+    if not connection.keeps_up:
+        connection.abort()  # the client would delay a shutdown by not reading the end
+    return response
+
+
+def _open(request: web.Request, query: WatchQuery) -> Watcher:
+    """Validate and authorize a request for a stream, and return its watcher."""
+    server, user, may_read = server_of(request), user_of(request), None
+    if (query.key is None) == (query.prefix is None):
+        raise bad_request("Specify either key or prefix. Use prefix= to watch all keys.")
+    name = (query.key or query.prefix or "").encode("utf-8", "surrogateescape")
+    if name or query.key is not None:
+        check_key(name, server.limits)
+    if query.key is not None:
+        require_on_keys(request, "get", (name,))
+        scope = Scope(name)
+    elif user.unrestricted:
+        scope = Scope(name, is_prefix=True)
+    else:
+        require(request, RequiredPermissions("get", databases=(database_of(name),)))
+        scope, may_read = Scope(name, True, _fingerprint(user)), _read_filter(user)
+    cursor = request.headers.get("Last-Event-ID") or query.cursor or None
+    try:
+        return server.service.watches.open(scope, cursor, may_read)
+    except MalformedCursorError:
+        raise bad_request(
+            "The cursor is malformed. Send the id of an event unchanged, or omit it to start a new"
+            " stream."
+        ) from None
+    except TooManyWatchersError:
+        raise _too_many_watchers() from None
+
+
+def _fingerprint(user: User) -> bytes:
+    """Return a value that is equal only for users who may read the same keys."""
+    rules = [
+        (each.allows("get"), each.keys, each.databases and sorted(each.databases))
+        for each in user.selectors
+    ]
+    return repr(rules).encode()
+
+
+def _read_filter(user: User) -> Callable[[bytes], bool]:
+    """Return a function that tests whether ``user`` may read a key, given in stored form."""
+
+    def may_read(key: bytes) -> bool:
+        required = RequiredPermissions("get", ((READ, (name_of(key),)),), (database_of(key),))
+        return user.denial(required) is None
+
+    return may_read
+
+
+def _too_many_watchers() -> ProblemError:
+    return ProblemError(
+        ProblemType.TOO_MANY_WATCHERS,
+        "This node has reached max_watchers. Retry on another node, or raise the limit.",
+        headers={"Retry-After": str(RETRY_AFTER_S)},
+    )
+
+
+def encode_event(event: WatchEvent) -> bytes:
+    """Encode a server-sent event. JSON escapes line breaks, so its data is always one line."""
+    data: Json = {}
+    if event.kind == "change":
+        data["changes"] = [_change(key, version) for key, version in event.changes]
+    elif event.reason is not None:
+        data["reason"] = event.reason
+    return f"event: {event.kind}\nid: {event.cursor}\n".encode() + b"data: %b\n\n" % _encode(data)
+
+
+def _change(key: bytes, version: int) -> Json:
+    try:
+        return {"key": key.decode(), "version": version}
+    except UnicodeDecodeError:
+        return {"key_base64": key, "version": version}
+
+
+async def read_blocking(
+    request: web.Request, query: TimeoutQuery, key: bytes, wait_ms: int
+) -> Result:
+    """Return a linearizable read of ``key`` once it has changed, or after ``wait_ms``.
+
+    The key counts as unchanged while the response would be 304 or, if the request has no
+    ``If-None-Match`` header, 404. The wait also ends when the node begins to shut down.
+
+    Raises:
+        ProblemError: The wait is too long, the node has too many watchers, or the user has lost its
+            permission in the meantime.
+    """
+    server = server_of(request)
+    if wait_ms > server.limits.max_wait * 1000:
+        raise bad_request(f"The wait must be at most {server.limits.max_wait:g} seconds.")
+    read_status(request.headers, 0)  # rejects malformed tags before the wait instead of after it
+
+    def is_unchanged(result: Result) -> bool:
+        if result.status is Status.OK:
+            return read_status(request.headers, result.version) == 304
+        return result.status is Status.NOT_FOUND and "If-None-Match" not in request.headers
+
+    async def read() -> Result:
+        result = await execute(request, Get(key), server.service.now() + timeout_of(request, query))
+        server.context.access.check_lease()
+        await authenticate(request)
+        authorize(request)
+        return result
+
+    result = await execute(request, Get(key), deadline_of(request, query))
+    if not is_unchanged(result):
+        return result
+    try:
+        async with long_lived(request, wait_ms / 1000):
+            return await server.service.watches.read_when_changed(key, read, is_unchanged)
+    except TooManyWatchersError:
+        raise _too_many_watchers() from None
+    return await read()
