@@ -11,6 +11,7 @@ The clients run on any event loop and use a clock supplied by the caller, so rea
 ``measurements``        per-second throughput, latency and failure statistics
 ``request_connection``  connection with one request in flight at a time
 ``http_connection``     HTTP/1.1 over a request connection
+``event_stream``        parser for the server-sent events of a watch stream
 ``http_client``         client for the raftcache HTTP API
 ``resp_client``         RESP client
 ``memcached_protocol``  encoding of memcached requests and parsing of replies

@@ -1,0 +1,193 @@
+"""Watch streams across failures, replica moves and limits, in a simulated cluster."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache.cache.ops import Clear, Set
+from raftcache.cluster.messages import LogPosition, RemoveRequest
+from raftcache.cluster.watch.cursors import context_of, encode_cursor
+from tests.support.cluster.stage import Stage
+from tests.support.http.simulated_client import PendingRequest, close_requests, resume, watch  # noqa: F401
+from tests.support.resp.simulated_client import Client
+
+pytestmark = pytest.mark.usefixtures("close_requests")
+ALL = "prefix="
+
+
+def change(stage: Stage, key: bytes, via: str = "n1") -> dict[bytes, int]:
+    """Write ``key``, and return the changes that its event must have."""
+    result = stage.set(key, b"v", via)
+    assert result.version, result
+    return {key: result.version}
+
+
+def without_replica(stage: Stage) -> list[str]:
+    return [name for name in stage.cluster.names if not stage.node(name).replicas]
+
+
+def test_stream_reports_every_kind_of_change_on_every_node() -> None:
+    stage = Stage(durable=False, size=4, replication=2)
+    streams = [watch(stage, name, ALL) for name in stage.cluster.names]
+    first, second = stage.key_of(0), stage.key_of(1)
+    results = stage.batch([Set(first, b"v"), Set(second, b"v", 500)], atomic=True)
+    Client(stage, "n1").pipeline(("SELECT", "1"), ("SET", "other database", "v"))
+    stage.wait(1.0)
+    for stream in streams:
+        *written, expired = stream.summary(0.0)
+        assert sorted(written, key=lambda x: second in x) == [
+            {first: results[0].version},
+            {second: results[1].version},
+        ]
+        assert expired == {second: 0}
+    Client(stage, "n1").pipeline(("HSET", "hash", "a", "1"))
+    Client(stage, "n1").pipeline(("HSET", "hash", "b", "1"))
+    assert [[*each] for each in streams[0].summary()] == [[b"hash"], [b"hash"]]
+
+
+def test_stream_reports_eviction() -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+    writer = Client(stage, "n1")
+    writer.pipeline(("CONFIG", "SET", "maxmemory", "1mb"), ("SET", "first", bytes(100_000)))
+    stream = watch(stage, "n1", "key=first")
+    writer.pipeline(*(("SET", f"k{number}", bytes(100_000)) for number in range(12)))
+    assert stream.summary() == [{b"first": 0}]
+
+
+def test_stream_resumes_on_any_node_after_its_node_is_killed() -> None:
+    stage = Stage(durable=False, size=5, groups=1, replication=3)
+    leader = stage.leader(0)
+    stream, others = watch(stage, leader, ALL), stage.followers(0)
+    stage.cluster.crash(leader, power=False)
+    stage.wait(1.0)
+    expected = [change(stage, key, others[0]) for key in (b"a", b"b", b"a")]
+    for name in others:
+        assert resume(stage, name, ALL, stream.cursor).summary() == expected
+
+
+def test_stream_continues_through_failover_without_resync() -> None:
+    stage = Stage(durable=False, size=4, groups=1, replication=3)
+    others = stage.followers(0)
+    streams = [watch(stage, name, "key=a") for name in others]
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.wait(1.0)
+    expected = [change(stage, b"a", others[0])]
+    stage.wait(3.0)
+    assert [(each.summary(), each.ended) for each in streams] == [(expected, False)] * 3
+
+
+def test_stream_continues_through_replica_move_without_resync() -> None:
+    stage = Stage(durable=False, size=4, groups=1, replication=3)
+    (spare,), node = without_replica(stage), stage.node(stage.leader(0))
+    leaving = next(name for name in stage.followers(0) if name != spare)
+    stream, expected = watch(stage, spare, ALL), list[dict[bytes, int]]()
+    node.remove_nodes(RemoveRequest((leaving,)), node.now() + 5)
+    while not stage.node(spare).replicas or len(expected) < 20:
+        expected.append(change(stage, b"a", spare))
+        stage.wait(0.02)
+    expected.append(change(stage, b"b", spare))
+    assert stream.summary(1.5) == expected
+
+
+def test_stream_bridges_snapshot_with_history_of_leader() -> None:
+    stage = Stage(durable=False, groups=1, log_retention="1mb")
+    leader, follower = stage.leader(0), stage.followers(0)[0]
+    stream = watch(stage, follower, ALL)
+    stage.isolate(follower)
+    expected = [{b"a": stage.set(b"a", bytes(60_000), leader).version} for _ in range(40)]
+    stage.wait(0.1)
+    stage.cluster.network.reset(leader, follower)
+    stage.cluster.network.heal()
+    stage.until(lambda: stage.node(follower).replicas[0].raft.snapshots.received > 0)
+    assert stream.summary(1.0) == expected
+
+
+def test_stream_ends_on_cut_off_node() -> None:
+    stage = Stage(durable=False, groups=1)
+    leader = stage.leader(0)
+    stream = watch(stage, leader, ALL)
+    assert {each.kind for each in stream.events(2.0)} == {"progress"}
+    stage.isolate(leader)
+    stream.events(1.0)
+    assert (stream.events(2.5), stream.ended) == ([], True)
+    assert PendingRequest(stage, leader, "/v1/watch?key=a").status() == 503
+
+
+def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+    cursor, node = watch(stage, "n1", "key=a").cursor, stage.node()
+    context = context_of(node.peers.membership.cluster_id, b"a", False, b"")
+    end = node.watches.recorder.history(0).end
+    assert resume(stage, "n1", "key=a", encode_cursor(context, [end])).summary() == []
+    future = encode_cursor(context, [LogPosition(end.index + 10**6, end.term)])
+    other_term = encode_cursor(context, [LogPosition(end.index, end.term + 1)])
+    for query, text in (
+        ("key=b", cursor),
+        ("prefix=a", cursor),
+        ("key=a", future),
+        ("key=a", other_term),
+    ):
+        assert resume(stage, "n1", query, text).summary() == ["invalid-cursor"]
+
+
+def test_forced_recovery_invalidates_cursor_of_lost_entry() -> None:
+    stage = Stage(durable=False, groups=1)
+    leader, (survivor, other) = stage.leader(0), stage.followers(0)
+    stream = watch(stage, leader, ALL)
+    before = stream.cursor
+    stage.isolate(survivor)
+    lost = change(stage, b"lost", leader)
+    assert stream.summary(0.1) == [lost]
+    for name in (leader, other):
+        stage.cluster.lose_permanently(name, power=True)
+    stage.wait(2.5)
+    assert stage.node(survivor).force_recovery([leader, other]) == [0]
+    stage.wait(1.0)
+    expected = [change(stage, b"new", survivor) for _ in range(10)]
+    assert resume(stage, survivor, ALL, stream.cursor).summary() == ["invalid-cursor"]
+    assert resume(stage, survivor, ALL, before).summary() == expected
+
+
+def test_flush_causes_resync_live_and_on_replay() -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+    stream = watch(stage, "n1", "key=a")
+    before = stream.cursor
+    stage.submit(Clear(), 0)
+    after = change(stage, b"a")
+    assert stream.summary() == ["flush", after]
+    assert resume(stage, "n1", "key=a", before).summary() == ["flush"]
+
+
+def test_history_is_bounded_and_old_cursor_causes_resync() -> None:
+    stage = Stage(durable=False, size=1, groups=1, max_watch_history=1000)
+    stream = watch(stage, "n1", ALL)
+    before, expected = stream.cursor, [change(stage, b"a") for _ in range(10)]
+    assert stream.summary() == expected
+    assert 0 < stage.node().watches.counters.history_bytes() <= 1000
+    assert resume(stage, "n1", ALL, before).summary() == ["too-old"]
+
+
+def test_unread_stream_is_bounded_and_does_not_affect_others() -> None:
+    stage = Stage(durable=False, size=1, groups=1, max_watch_buffer="100kb")
+    stalled, reading = watch(stage, "n1", ALL), watch(stage, "n1", ALL)
+    stalled.set_reading(False)
+    for _ in range(30):
+        stage.batch([Set(b"%01000d" % number, b"v") for number in range(10)])
+    assert len(reading.summary()) == 30
+    assert 0 < stage.node().watches.queued_bytes <= 100 * 1024
+    stalled.set_reading(True)
+    *received, last = stalled.summary()
+    assert (len(received) < 10, last, stage.node().watches.queued_bytes) == (True, "slow", 0)
+
+
+def test_recording_stops_after_retention() -> None:
+    stage = Stage(durable=False, size=4, groups=1, replication=3, watch_retention=1)
+    tables = [replica.machine.cache.table for _, replica in stage.cluster.replicas(0)]
+    assert all(table.changed is None for table in tables)
+    stream = watch(stage, without_replica(stage)[0], "key=a")
+    assert all(table.changed == [] for table in tables)
+    stream.close()
+    stage.wait(4.0)
+    assert all(table.changed is None for table in tables)
+    change(stage, b"a")
+    assert resume(stage, "n1", "key=a", stream.cursor).summary() == ["too-old"]
