@@ -66,6 +66,8 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_TOUCHES_PER_ENTRY": 2,
         "MAX_GENERATION": 2,
     },
+    "cluster.watch.recorder": {"PAGE_BYTES": 1},
+    "cluster.watch.watchers": {"TAKE_BYTES": 1, "WAKEUPS_PER_TICK": 1, "WAKEUP_BUDGET_S": -1.0},
     "raft.batching": {"LARGE_OPERATIONS": 2},
     "raft.group": {"MAX_APPLY_BYTES": 1, "MAX_READ_LAG": 1, "MAX_COPY_BYTES": 10},
     "raft.transport.peers": {"LARGE_FRAME_BYTES": 50},
@@ -98,6 +100,8 @@ RARELY_REACHED_MODULES: Final = (
     "cluster.metadata.script_cache",
     "cluster.prefix_deletion",
     "cluster.pubsub.channels",
+    "cluster.watch.recorder",
+    "cluster.watch.watchers",
     "server.http.batch",
     "storage.member_file",
 )

@@ -44,6 +44,7 @@ TESTERS: Final = {
     "tracking": 0.15,
     "backups": 0.15,
     "users": 0.15,
+    "watch": 0.3,
 }
 """Kinds of test clients, each with the probability that a run includes it.
 

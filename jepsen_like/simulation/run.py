@@ -51,6 +51,7 @@ from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
+from jepsen_like.simulation.workloads import watch
 from jepsen_like.simulation.workloads.backups import BACKUP_TIMEOUT_S, BackupWorkload
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
@@ -212,6 +213,9 @@ class SimRun:
             settings += (("backup_timeout", BACKUP_TIMEOUT_S),)
         if "users" in options.testers:
             settings += (("acl_lease", LEASE_S),)
+        if "watch" in options.testers:
+            choice = scheduler.make_rng("watch settings").choice
+            settings += tuple((name, choice(values)) for name, values in watch.SETTINGS.items())
         self.cluster = Cluster(
             scheduler,
             options.nodes,
@@ -270,6 +274,9 @@ class SimRun:
                 self.participants.append(
                     AclWorkload(self.cluster, self.target, restrict_default=False)
                 )
+            elif kind == "watch":
+                checker = self.invariants.state_checker
+                self.participants.append(watch.WatchWorkload(self.cluster, self.target, checker))
             elif kind == "ttl":
                 self.participants.append(TtlClient(self.cluster, self.target))
             else:

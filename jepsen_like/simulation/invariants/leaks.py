@@ -44,6 +44,7 @@ from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.metadata import script_cache, sentinel_names
 from raftcache.cluster.replica import scans
 from raftcache.cluster.routing import exactly_once
+from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.native import core
 from raftcache.raft import batching, log_trimming
 from raftcache.raft.transport import identity
@@ -213,6 +214,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "OverviewCollector._reported_counts|NodeStatistics.latencies": lambda *_: (
         len(counters.SECONDS) + 1
     ),
+    "WatchCounters.resyncs": lambda *_: len(ResyncReason),
     "SlowLog.entries": lambda *_: slowlog.MAX_ENTRIES,
     "SlowLogEntry.arguments": lambda *_: slowlog.MAX_ARGUMENTS,
     "ConnectionLimiter._reported": lambda *_: len(PARTIAL_REQUESTS),  # one per port

@@ -138,6 +138,8 @@ class StateChecker:
         self._cluster = cluster
         self._at_most_once = AtMostOnceChecker(cluster.scheduler)
         self.commits = CommitTracker(cluster.scheduler)
+        self.entry_listeners: list[Callable[[int, int, ReferenceModel], None]] = []
+        """Callbacks that receive the group, the log index and the model after each new entry."""
         self.groups = [
             _GroupChecker(cluster, self._at_most_once, self.commits, budgets, group)
             for group in range(cluster.groups)
@@ -147,7 +149,11 @@ class StateChecker:
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
     ) -> None:
         """Check the effects of the entry that a replica applied at ``index``."""
-        self.groups[group].on_applied(node, index, data, results)
+        checker = self.groups[group]
+        before = checker.index
+        checker.on_applied(node, index, data, results)
+        for listener in self.entry_listeners if checker.index > before else ():
+            listener(group, index, checker.model)
 
     def check(self) -> None:
         """Compare the full state of every up-to-date replica with the model."""
@@ -297,6 +303,11 @@ class _GroupChecker:
         """Whether a mismatch has been reported. Checking then stops, because later mismatches would
         only be consequences of the first.
         """
+
+    @property
+    def model(self) -> ReferenceModel:
+        """The reference model, which has applied the log up to ``index``."""
+        return self._model
 
     def _report(self, node: SimNode, details: str) -> None:
         self._reported = True

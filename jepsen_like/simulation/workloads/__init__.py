@@ -4,6 +4,7 @@
 - ``clients``, ``load``: the general workload clients of ``jepsen_like.clients``, their request rate
   and their history.
 - ``pubsub``: Pub/Sub subscribers and client-side caching.
+- ``watch``: watch streams and blocking reads.
 - ``self_checking``: clients that verify ``SCAN`` and TTLs on their own keys.
 - ``backups``: verifies that a backup taken under load is a point-in-time snapshot.
 - ``queues``: lists used as queues, with blocking consumers.
