@@ -51,6 +51,7 @@ nav:
   - Develop:
       - Read and write keys: develop/http.md
       - Compare-and-set and locks: develop/compare-and-set.md
+      - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md
       - Batches and transactions: develop/transactions.md
       - Key prefixes: develop/prefixes.md

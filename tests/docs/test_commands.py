@@ -36,6 +36,7 @@ DEDICATED_TESTS = {
     "docs/develop/rate-limits.md": "tests/docs/test_recipes.py",
     "docs/develop/sessions.md": "tests/docs/test_recipes.py",
     "docs/develop/transactions.md": "tests/docs/test_recipes.py",
+    "docs/develop/watch.md": "tests/docs/test_recipes.py",
     "docs/develop/testing.md": "tests/testing/test_plugin.py",
     "docs/operate/backup-restore.md": "tests/docs/test_operations.py",
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",

@@ -43,6 +43,7 @@ GUIDES = (
     RATE_LIMITS_PAGE,
     "docs/develop/sessions.md",
     "docs/develop/queues.md",
+    "docs/develop/watch.md",
     FRAMEWORKS_PAGE,
     FAILOVER_PAGE,
 )
