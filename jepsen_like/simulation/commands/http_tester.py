@@ -218,7 +218,7 @@ class HttpTester(Tester):
             limit = self._rng.choice((1, 2, 100))
             target = f"{LIST_PATH}?prefix={quote(prefix)}&cursor={cursor}&limit={limit}"
             actual = await self._send("GET", target + "&values=true" * values, b"", [])
-            page = json.loads(actual.body) if actual.status == 200 else {"cursor": None}
+            page: Any = json.loads(actual.body) if actual.status == 200 else {"cursor": None}
             found = {name: items + page.get(name, []) for name, items in found.items()}
             cursor = page["cursor"]
         combined = actual._replace(body=json.dumps(found).encode())

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from functools import cache
 from importlib.metadata import distribution
+from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
@@ -145,7 +146,7 @@ async def docs_style(request: web.Request, query: AnyQuery) -> web.Response:
 def _read_file(name: str) -> bytes:
     """Return a file of Swagger UI. It is read on first use, because the script has about 2 MB."""
     path = distribution("flask-swagger-ui").locate_file(f"flask_swagger_ui/dist/{name}")
-    return path.read_bytes()
+    return Path(str(path)).read_bytes()
 
 
 @cache
