@@ -19,6 +19,7 @@ dependencies when they run, so ``raftcache get`` does not load the server.
 
 from __future__ import annotations
 
+import gc
 import sys
 from typing import TYPE_CHECKING
 
@@ -113,5 +114,8 @@ def main() -> None:
         from raftcache.cli import ready
 
         ready.check(alive="--alive" in sys.argv)
+    gc.set_threshold(100_000)  # imports create many objects but little garbage
     args = (arg for arg in sys.argv[1:] if not arg.startswith("-"))
-    build(next(args, None))(prog_name="raftcache")
+    app = build(next(args, None))
+    gc.freeze()  # shortens the final collection at exit
+    app(prog_name="raftcache")

@@ -15,9 +15,10 @@ from urllib.parse import quote, urlencode
 import typer
 
 from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.config.units import parse_duration_ms
 from raftcache.tools import http_client
 
+DEFAULT_TIMEOUT_S = 5
+DEFAULT_TIMEOUT = f"{DEFAULT_TIMEOUT_S}s"
 _PANEL = "Keys"
 NEVER = "never"
 """The TTL displayed and accepted for a key that does not expire."""
@@ -67,7 +68,7 @@ def get(
         typer.Option(metavar="linearizable|lease|stale", help="Read consistency level."),
     ] = "linearizable",
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Print the value of KEY. Strings are printed verbatim, other types as JSON."""
     query = {} if consistency == "linearizable" else {"consistency": consistency}
@@ -123,7 +124,7 @@ def set_(
     ] = False,
     if_version: IfVersionOption = None,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Set KEY to VALUE and print the new version."""
     if if_absent and if_version is not None:
@@ -159,7 +160,7 @@ def delete(
             raise typer.BadParameter("--prefix and --if-version are mutually exclusive")
         _delete_prefix(os.fsencode(key), url, timeout)
         return
-    timeout = timeout or "5s"
+    timeout = timeout or DEFAULT_TIMEOUT
     path = http_client.key_path(key)
     response = _request(url, "DELETE", path, {}, timeout, headers=_precondition_headers(if_version))
     if response.status == 404:
@@ -180,14 +181,14 @@ def incr(
     key: KeyArgument,
     by: Annotated[int, typer.Option("--by", metavar="N", help="Increment; may be negative.")] = 1,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Increment the integer at KEY and print the new value. A missing key counts as 0."""
     response = _request(url, "POST", http_client.key_path(key, "/incr"), {"by": str(by)}, timeout)
     typer.echo(_check_response(response).json["value"])
 
 
-def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = "5s") -> None:
+def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAULT_TIMEOUT) -> None:
     """Print the remaining TTL of KEY, or "never" if it does not expire."""
     response = _request(url, "HEAD", http_client.key_path(key), {}, timeout)
     if response.status == 404:
@@ -213,9 +214,11 @@ def expire(
     ],
     if_version: IfVersionOption = None,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Set the TTL of KEY and print the new version."""
+    from raftcache.config.units import parse_duration_ms
+
     with suppress(ValueError):  # the node reports invalid durations
         if parse_duration_ms(after) == 0:
             raise typer.BadParameter(
@@ -247,7 +250,7 @@ def keys(
         typer.Option("--values", help="Print each key with its value, version and TTL as JSON."),
     ] = False,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """List keys, one per line, in no particular order."""
     query = {"prefix": os.fsencode(prefix), "limit": b"1000"}
@@ -276,7 +279,7 @@ def flush(
         bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")
     ] = False,
     url: UrlsOption = None,
-    timeout: TimeoutOption = "5s",
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Delete all keys in the cluster. Prompts for confirmation on a terminal."""
     if not yes and sys.stdin.isatty():
@@ -302,6 +305,18 @@ def _precondition_headers(version: int | None) -> dict[str, str]:
     return {} if version is None else {"If-Match": f'"{version}"'}
 
 
+def _parse_timeout(timeout: str) -> float:
+    """Return the value of ``--timeout`` in seconds."""
+    if timeout == DEFAULT_TIMEOUT:
+        return DEFAULT_TIMEOUT_S  # importing ``raftcache.config`` would delay every command
+    from raftcache.config.units import parse_duration
+
+    try:
+        return parse_duration(timeout)
+    except ValueError as error:
+        raise typer.BadParameter(f"--timeout: {error}") from None
+
+
 def _request(
     urls: list[str] | None,
     method: str,
@@ -311,12 +326,7 @@ def _request(
     body: bytes | None = None,
     headers: dict[str, str] | None = None,
 ) -> http_client.HttpResponse:
-    from raftcache.config.units import parse_duration
-
-    try:
-        timeout_s = parse_duration(timeout)
-    except ValueError as error:
-        raise typer.BadParameter(f"--timeout: {error}") from None
+    timeout_s = _parse_timeout(timeout)
     target = path
     if query is not None:
         # Use ``quote`` because this API does not decode a plus sign in a query as a space.

@@ -15,9 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.raft.log_entries import CorruptDataError
-from raftcache.runtime.cluster_version import ReleaseError
-
 if TYPE_CHECKING:
     from raftcache.config import Settings
     from raftcache.config.reference import SettingDoc
@@ -137,7 +134,9 @@ def _serve(
     import uvloop
 
     from raftcache.cli.process import run
+    from raftcache.raft.log_entries import CorruptDataError
     from raftcache.runtime import logs as log
+    from raftcache.runtime.cluster_version import ReleaseError
     from raftcache.storage.data_directory import StorageError
 
     log.configure(settings.node, settings.log_level, settings.log_format, settings.log_rate_limit)

@@ -245,3 +245,10 @@ def test_del_with_prefix_prints_count(stub: StubFactory) -> None:
     node = stub(200, b'{"deleted":7}')
     assert raftcache("del", "--prefix", "a b", "--url", node.url).stdout == b"7\n"
     assert [(x.method, x.target) for x in node.requests] == [("DELETE", "/v1/keys?prefix=a%20b")]
+
+
+def test_key_command_does_not_import_the_server(stub: StubFactory) -> None:
+    result = raftcache("get", "k", "--url", stub(200).url, PYTHONPROFILEIMPORTTIME="1")
+    imported = {line.rpartition(b"|")[2].strip() for line in result.stderr.splitlines()}
+    assert b"typer" in imported
+    assert imported.isdisjoint({b"aiohttp", b"raftcache.config", b"raftcache.raft"})
