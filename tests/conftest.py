@@ -17,6 +17,7 @@ from xdist.scheduler import LoadScopeScheduling
 pytest.register_assert_rewrite("tests.support")
 
 from tests.support import programs  # noqa: E402
+from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
 SHARED_FIXTURE_DIRS: Final = (
@@ -26,9 +27,12 @@ SHARED_FIXTURE_DIRS: Final = (
     "tests/tools/migrate/",
 )
 """Directories whose tests share an expensive fixture, and therefore run on one worker."""
+LONG_FILES: Final = ("tests/native/test_sanitizers.py", "tests/simulation/test_seeds.py")
+"""Files with a few long tests. pytest-xdist would start them last, leaving other workers idle."""
 
 settings.register_profile(
     "raftcache",
+    max_examples=EXAMPLES,
     # Timing on a loaded machine must not fail a test.
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
@@ -46,6 +50,12 @@ class SharedFixtureScheduling(LoadScopeScheduling):
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
         return next((each for each in SHARED_FIXTURE_DIRS if path.startswith(each)), path)
+
+    def _assign_work_unit(self, node: Any) -> None:
+        for path in LONG_FILES:
+            if path in self.workqueue:
+                self.workqueue.move_to_end(path, last=False)
+        super()._assign_work_unit(node)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> SharedFixtureScheduling:
@@ -70,6 +80,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the collected modules from garbage collection, which many tests trigger."""
+    """Exclude the collected modules from garbage collection, and collect less often."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)

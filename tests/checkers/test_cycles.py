@@ -18,6 +18,7 @@ from jepsen_like.checkers.history import Operation, load, parse
 from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.checkers.transactions import run
 from tests.support.paths import ROOT
+from tests.support.repetitions import EXAMPLES
 
 HISTORIES = ROOT / "tests/checkers/histories"
 MicroOps = list[tuple[Any, ...]]
@@ -188,7 +189,7 @@ class Execution:
         self.record([("get", one), ("get", other)], seen)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=2 * EXAMPLES, deadline=None)
 @given(st.integers(0, 2**32), st.integers(0, 80))
 def test_serial_execution_has_no_anomaly(seed: int, count: int) -> None:
     execution = Execution(seed, deletes=True)
@@ -206,7 +207,7 @@ def test_serial_execution_has_no_anomaly(seed: int, count: int) -> None:
         (Execution.read_skew, AnomalyType.READ_SKEW),
     ],
 )
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=EXAMPLES, deadline=None)
 @given(
     seed=st.integers(0, 2**32),
     before=st.integers(0, 30),
@@ -228,7 +229,7 @@ def test_injected_anomaly_is_always_detected(
     assert anomaly in anomalies(execution.history)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=3 * EXAMPLES, deadline=None)
 @given(st.integers(0, 2**32), st.integers(2, 6))
 def test_history_with_anomaly_is_not_linearizable(seed: int, count: int) -> None:
     """Updates are dropped at random. The linearizability checker serves as the oracle."""

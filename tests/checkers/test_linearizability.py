@@ -16,6 +16,7 @@ from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.linearizability import Verdict, check
 from jepsen_like.checkers.models import CacheModel, State, Tolerance
 from tests.support.jepsen.brute_force import brute_force
+from tests.support.repetitions import EXAMPLES
 
 
 def op(
@@ -65,7 +66,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
-@settings(max_examples=600, deadline=None)
+@settings(max_examples=6 * EXAMPLES, deadline=None)
 @given(histories())
 def test_linearizability_verdict_matches_brute_force(history: list[Operation]) -> None:
     expected = Verdict.VALID if brute_force(history) else Verdict.INVALID
@@ -102,7 +103,7 @@ def serial_histories(draw: st.DrawFn) -> list[Operation]:
     return history
 
 
-@settings(max_examples=600, deadline=None)
+@settings(max_examples=6 * EXAMPLES, deadline=None)
 @given(serial_histories())
 def test_linearizability_verdict_matches_brute_force_with_unique_values(
     history: list[Operation],
@@ -158,7 +159,7 @@ def test_pruning_keeps_value_until_its_readers_are_linearized() -> None:
     assert check(invalid, configurations=5_000).verdict is Verdict.INVALID
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=3 * EXAMPLES, deadline=None)
 @given(histories())
 def test_culprit_is_first_non_linearizable_result(
     history: list[Operation],

@@ -13,6 +13,7 @@ from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.checkers.linearizability import check as linearizable
 from jepsen_like.checkers.models import Tolerance
 from jepsen_like.checkers.staleness import check
+from tests.support.repetitions import EXAMPLES
 
 MS = 1_000_000
 
@@ -105,7 +106,7 @@ def test_stale_read_round_trips_through_json() -> None:
     assert parse(text, 0).args == (None,)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=3 * EXAMPLES, deadline=None)
 @given(st.integers(0, 2**32), st.integers(2, 30), st.booleans())
 def test_staleness_check_has_no_false_positives(seed: int, count: int, few_values: bool) -> None:
     """Simulate a register with a known timeline, and read any state within each window."""

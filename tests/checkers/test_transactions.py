@@ -15,6 +15,7 @@ from jepsen_like.checkers.history import HistoryError, Operation, load, parse
 from jepsen_like.checkers.linearizability import Verdict, check
 from jepsen_like.checkers.transactions import run
 from tests.support.jepsen.brute_force import brute_force
+from tests.support.repetitions import EXAMPLES
 
 
 def txn(start: int, end: int | None, args: list[list[Any]], result: list[Any] | None) -> Operation:
@@ -151,7 +152,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
     return [replace(operation, index=index) for index, operation in enumerate(history)]
 
 
-@settings(max_examples=600, deadline=None)
+@settings(max_examples=6 * EXAMPLES, deadline=None)
 @given(histories())
 def test_transaction_verdict_matches_brute_force(history: list[Operation]) -> None:
     expected = Verdict.VALID if brute_force(history) else Verdict.INVALID

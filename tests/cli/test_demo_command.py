@@ -163,7 +163,9 @@ def test_demo_reports_port_in_use() -> None:
 def test_demo_nodes_exit_when_demo_is_killed(
     demo: Callable[..., subprocess.Popen[bytes]],
 ) -> None:
-    process = demo("--memory", "--run", "echo $RAFTCACHE_PIDS; sleep 3600 & echo $!; wait")
+    process = demo(
+        "--memory", "--nodes", "2", "--run", "echo $RAFTCACHE_PIDS; sleep 3600 & echo $!; wait"
+    )
     assert process.stdout is not None
     *pids, command = map(
         int, (process.stdout.readline() + b"," + process.stdout.readline()).split(b",")
@@ -188,7 +190,7 @@ time.sleep(3600)
 def test_demo_signal_stops_command_and_nodes(
     demo: Callable[..., subprocess.Popen[bytes]], number: signal.Signals
 ) -> None:
-    process = demo("--memory", "--run", shlex.join(["exec", PYTHON, "-c", SLEEPER]))
+    process = demo("--memory", "--nodes", "2", "--run", shlex.join(["exec", PYTHON, "-c", SLEEPER]))
     assert process.stdout is not None
     pids = list(map(int, process.stdout.readline().split(b",")))
     process.send_signal(number)

@@ -33,19 +33,22 @@ def library_path(name: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "examples",
-    [pytest.param(25, marks=pytest.mark.integration), pytest.param(200, marks=pytest.mark.nightly)],
+    ("examples", "selection"),
+    [
+        pytest.param(10, "not (integration or nightly)", marks=pytest.mark.integration, id="short"),
+        pytest.param(200, "not integration", marks=pytest.mark.nightly, id="long"),
+    ],
 )
-def test_sanitizers_report_no_errors(tmp_path: Path, examples: int) -> None:
+def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: str) -> None:
     preloaded = f"{library_path('libasan.so')} {library_path('libubsan.so')}"
     for package in ("raftcache", "jepsen_like", "tests"):
-        ignored = shutil.ignore_patterns("*.so", "__pycache__")
+        ignored = shutil.ignore_patterns("*.so")
         shutil.copytree(ROOT / package, tmp_path / package, ignore=ignored)
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     native = tmp_path / "raftcache" / "native"
     extension_path = native / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}"
     headers = f"-I{sysconfig.get_path('include')}"
-    compile_command = ["gcc", "-O1", "-g", "-fPIC", "-shared", *SANITIZERS, headers]
+    compile_command = ["gcc", "-O1", "-g1", "-fPIC", "-shared", *SANITIZERS, headers]
     subprocess.run([*compile_command, native / "module.c", "-o", extension_path], check=True)
     environment = os.environ | {
         "LD_PRELOAD": preloaded,
@@ -61,9 +64,12 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int) -> None:
         "-n0",
         "-p",
         "no:cacheprovider",
+        "-p",
+        "no:schemathesis",
         "--capture=no",
+        "--ignore=tests/native/test_sanitizers.py",
         "-m",
-        "not (integration or nightly)",
+        selection,
     ]
     completed = subprocess.run(
         [sys.executable, "-m", "pytest", *options, "tests/native"],

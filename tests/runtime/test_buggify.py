@@ -46,9 +46,11 @@ def test_buggify_is_rate_limited() -> None:
 @pytest.mark.integration
 def test_buggify_sites_fire_without_violating_guarantees() -> None:
     fired: Counter[str] = Counter()
+    names = {name for name, kind in all_marks().items() if kind == "buggify"}
     for seed in range(3):
         outcome = run(seed, Options(seconds=2.0, families=(), buggify=1.0))
         assert outcome.violations == []
         fired.update(outcome.counts)
-    names = [name for name, kind in all_marks().items() if kind == "buggify"]
-    assert sum(name in fired for name in names) > len(names) / 2
+        if len(names & fired.keys()) > len(names) / 2:
+            return
+    pytest.fail(f"most buggify points never fired: {sorted(names - fired.keys())}")

@@ -23,10 +23,12 @@ from raftcache.cache.ops import Atomic, Idempotent, Read, Write
 from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
 from tests.support.jepsen.simulator import trace
+from tests.support.repetitions import nightly
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize(
+    "durable", [pytest.param(True, marks=pytest.mark.integration), nightly(False)]
+)
 def test_run_same_seed_gives_identical_trace(durable: bool) -> None:
     options = Options(seconds=2.0, durable=durable, clients=3)
     first = trace(3, options)
@@ -95,7 +97,7 @@ def test_checker_detects_missing_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(SimDisk, "sync", lambda self, file: None)
-    options = Options(seconds=8.0, families=expand(["crash"]), testers=())
+    options = Options(seconds=2.0, families=expand(["crash"]), testers=())
     assert find_violation("acknowledged entry not durable", range(1), options) is not None
 
 
@@ -125,7 +127,7 @@ def test_checker_detects_unconfirmed_follower_reads(
     monkeypatch.setattr(
         FollowerReads, "confirm_linearizable", lambda self, confirmed: confirmed(True)
     )
-    options = Options(seconds=8.0, families=expand(["partition", "pause"]))
+    options = Options(seconds=8.0, families=expand(["partition", "pause"]), testers=())
     assert find_violation("not linearizable", range(10), options) is not None
 
 

@@ -16,6 +16,7 @@ from jepsen_like.simulation.cluster import SECRET
 from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
+from tests.support.repetitions import seeds
 
 SEEDS = 6
 MIXED_SEEDS = 36
@@ -71,7 +72,7 @@ def test_seeds_exercise_every_fault_and_counter() -> None:
     assert scheduled["succeeded"] > 0.9 * scheduled["operations"]
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(2, SEEDS))
 def test_seed_has_no_violations(seed: int) -> None:
     _, failures = run_seed(seed)
     assert not failures, "\n".join(failures)

@@ -59,7 +59,7 @@ def test_shrink_returns_smaller_run_with_same_violation() -> None:
 
 @pytest.mark.integration
 def test_shrink_returns_none_for_passing_run() -> None:
-    assert shrink(1, Options(seconds=1.0, families=())) is None
+    assert shrink(1, Options(seconds=1.0, families=(), testers=())) is None
 
 
 @pytest.mark.integration
@@ -68,9 +68,11 @@ def test_shrink_prints_working_replay_command(
 ) -> None:
     out = tmp_path / "small.jsonl"
     flags = ["--memory", "--nodes", "3", "--faults", "crash", "--seconds", "6"]
-    flags += ["--without", "diskless-recovery", "--shrink-runs", "6"]
-    seed = str(first_failing_seed(CRASHES))
-    assert main(["sim", "--shrink", "--seed", seed, *flags, "--out", str(out)]) == 1
+    flags += ["--without", "diskless-recovery", "--testers", "none", "--clients", "3"]
+    seed = next(x for x in map(str, range(50)) if main(["sim", "--seed", x, *flags]) == 1)
+    capsys.readouterr()
+    flags += ["--shrink", "--shrink-runs", "6", "--out", str(out)]
+    assert main(["sim", "--seed", seed, *flags]) == 1
     lines = capsys.readouterr().out.splitlines()
     command, kind = lines[-1], lines[0].split("clients: ")[1].split(" at ")[0]
     assert command.startswith(f"python -m jepsen_like sim --seed {seed} ")

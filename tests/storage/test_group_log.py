@@ -35,6 +35,7 @@ from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity, S
 from raftcache.storage.format import decode_payload, encode_block, read_block
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
+from tests.support.repetitions import EXAMPLES
 from tests.support.storage import (
     DIRECTORY,
     LOG,
@@ -243,7 +244,7 @@ VOTE_AHEAD_OF_ENTRIES = [("add", 2500)] * 2 + [
 """Steps after which the new term fits on the disk, but the unwritten second entry does not."""
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=4 * EXAMPLES, deadline=None)
 @example(VOTE_AHEAD_OF_ENTRIES, 1)
 @given(st.lists(STEPS, max_size=25), st.integers(0, 1_000_000))
 def test_crash_at_any_point_preserves_durable_data(steps: list[tuple[Any, ...]], seed: int) -> None:

@@ -29,6 +29,7 @@ from raftcache.storage.segments import segment_path
 from raftcache.storage.state_file import LogState, write_state
 from raftcache.storage.wal import WriteAheadLog
 from tests.support.raft.harness import GROUP, RaftCluster
+from tests.support.repetitions import seeds
 from tests.support.storage import (
     LOG,
     VOTERS,
@@ -537,7 +538,7 @@ class GroupWorkload:
         assert log.voted_for == self.votes[log.term]
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(20, 60))
 def test_durable_data_survives_random_crashes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Cover kills, power failures, failed syncs, segment release and interrupted startups."""
     rng = random.Random(seed)

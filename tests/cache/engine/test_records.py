@@ -26,6 +26,7 @@ from raftcache.cache.engine.records import (
 from raftcache.cache.ops import Configure, Delete, Get, Restore, Status
 from tests.support.cache.commands import Server
 from tests.support.cache.records import contents, filled, pages_of
+from tests.support.repetitions import EXAMPLES
 
 ID = bytes(15) + b"\1"
 
@@ -133,7 +134,7 @@ def test_page_with_invalid_rows_changes_nothing(record: records.Record) -> None:
     assert not contents(server)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=EXAMPLES, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 999), st.integers(0, 255)), min_size=1, max_size=3))
 def test_corrupt_page_is_rejected_or_yields_readable_values(
     damage: list[tuple[int, int]],

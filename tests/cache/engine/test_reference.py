@@ -20,6 +20,7 @@ from tests.support.cache.strategies import (
     policies,
     wild_logs,
 )
+from tests.support.repetitions import EXAMPLES
 
 
 def visible(machine: Machine) -> dict[bytes, Result]:
@@ -36,7 +37,7 @@ def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogComma
     assert has_valid_deadline(machine, model.next_deadline_ms())
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=2 * EXAMPLES, deadline=None)
 @given(policies, st.sampled_from([0, 1200, 6000]), no_evict_prefixes, logs(operations))
 def test_machine_results_and_state_match_the_model(
     policy: str, budget: int, prefixes: tuple[bytes, ...], log: list[LogCommand]

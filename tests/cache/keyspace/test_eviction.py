@@ -18,6 +18,7 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
 from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
 from tests.support.cache.strategies import ALLKEYS, configured, contents, snapshot_of
+from tests.support.repetitions import EXAMPLES
 
 KEYS = [b"key:%012d" % n for n in range(40)]
 keys = st.sampled_from(KEYS)
@@ -88,7 +89,7 @@ class LruMachine(RuleBasedStateMachine):
 
 
 TestLruMatchesCachetools = LruMachine.TestCase
-TestLruMatchesCachetools.settings = settings(deadline=None, max_examples=60)
+TestLruMatchesCachetools.settings = settings(deadline=None, max_examples=EXAMPLES)
 
 
 class S3FifoModel:
@@ -193,7 +194,7 @@ accesses = st.lists(st.tuples(st.sampled_from("rrrwwwwdx"), st.integers(0, 39)),
 @pytest.mark.parametrize(
     ("policy", "model"), [("allkeys-lfu", LfuModel), ("allkeys-s3fifo", S3FifoModel)]
 )
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=EXAMPLES)
 @given(budget=st.integers(1500, 9000), log=accesses)
 def test_policy_matches_its_reference_model(
     policy: str, model: Callable[[int], Any], budget: int, log: list[tuple[str, int]]

@@ -39,6 +39,7 @@ from tests.support.cache.strategies import (
     snapshot_of,
     values,
 )
+from tests.support.repetitions import EXAMPLES
 
 each_policy = pytest.mark.parametrize("policy", ALLKEYS)
 
@@ -128,7 +129,7 @@ def test_key_just_written_is_never_evicted(
         assert machine.read(key).value == bytes(size)
 
 
-@settings(deadline=None, max_examples=120)
+@settings(deadline=None, max_examples=EXAMPLES)
 @given(
     policy=policies,
     budget=st.integers(500, 4000),

@@ -45,6 +45,7 @@ from tests.support.cache.strategies import (
     simple,
     snapshot_of,
 )
+from tests.support.repetitions import EXAMPLES
 
 NEW = Condition(Match.ABSENT)
 FULL = Status.OUT_OF_MEMORY
@@ -211,7 +212,7 @@ def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None
     assert restored.stats.entries == 0
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=EXAMPLES)
 @given(policies, no_evict_prefixes, logs(operations, max_batches=20))
 def test_scan_returns_pinned_and_evictable_keys(
     policy: str, prefixes: tuple[bytes, ...], log: list[LogCommand]
@@ -227,7 +228,7 @@ def test_scan_returns_pinned_and_evictable_keys(
         assert sorted(found) == sorted(contents(machine))
 
 
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=2 * EXAMPLES)
 @given(policies, no_evict_prefixes, st.integers(500, 4000), logs(simple, max_ops=1, max_batches=40))
 def test_pinned_entries_are_removed_only_by_deletion_or_expiry(
     policy: str, prefixes: tuple[bytes, ...], budget: int, log: list[LogCommand]
@@ -249,7 +250,7 @@ def test_pinned_entries_are_removed_only_by_deletion_or_expiry(
         assert cache.table.pinned_bytes == sum(costs[key] for key in pinned_keys(machine))
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=EXAMPLES)
 @given(st.sampled_from(ALLKEYS), policies, no_evict_prefixes, logs(simple, max_batches=20))
 def test_rule_change_keeps_every_entry_and_applies_immediately(
     before: str, after: str, prefixes: tuple[bytes, ...], log: list[LogCommand]

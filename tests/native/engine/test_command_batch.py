@@ -26,7 +26,7 @@ from raftcache.cache.ops import (
 from raftcache.native import core
 from tests.support.cache.strategies import keys, operations
 from tests.support.native.pure_python import load_pure_python
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 
 python_module = load_pure_python()
 unchanged = st.builds(

@@ -21,6 +21,7 @@ from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
 from raftcache.native import core
 from tests.support.native.memory import live_blocks
+from tests.support.repetitions import seeds
 
 EPOCH_MS = 1_800_000_000_000
 NATIVE_COMMANDS = {
@@ -150,7 +151,7 @@ def compare(seed: int, entries: int) -> None:
     assert len({b"".join(machine.snapshot()) for machine in machines}) == 1, seed
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(8, 16))
 def test_collection_results_and_snapshots_match_python(seed: int) -> None:
     compare(seed, 120)
 

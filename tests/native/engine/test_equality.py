@@ -30,7 +30,7 @@ from tests.support.cache.strategies import (
     values,
 )
 from tests.support.native.log_entries import assert_applied_identically
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES, seeds
 
 only_sets = logs(st.builds(Set, keys, values, ttls), max_ops=30)
 
@@ -149,7 +149,7 @@ def compare_overlapping_snapshots(
         assert b"".join(python) == b"".join(native)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(1, 4))
 def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
     """The queues span several chunks, and snapshots start and finish meanwhile."""
     rng = random.Random(seed)

@@ -12,7 +12,7 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set, SetRange
 from tests.support.cache.long_values import apply_ops, bit
 from tests.support.cache.strategies import snapshot_of
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 
 long_edits = st.one_of(
     st.builds(Set, st.just(b"a"), st.integers(4000, 4200).map(bytes), st.integers(0, 9)),

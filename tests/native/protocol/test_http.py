@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from raftcache.cache.ops import Set
 from raftcache.server.recaching import PLACEHOLDER, STALE
 from tests.support.native.http import responses, send_chunks, shared_server
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 from tests.support.server.transport import SlowReader, Transport
 
 targets = st.sampled_from(

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftcache.cache.ops import Set
 from raftcache.server.recaching import PLACEHOLDER, STALE
 from tests.support.native.memcached import CAS, Client, replies
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 
 UNUSUAL_KEYS = ["k" * 251, "\0db1:a", "", "HTTP/1.1"]
 """Keys that are invalid or ambiguous."""

@@ -23,7 +23,7 @@ from raftcache.server.resp.parser import Parser
 from raftcache.server.resp.table import TABLE
 from tests.support.cluster.stage import Stage
 from tests.support.native.resp import GROUPS, replies, shared_server
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 from tests.support.resp.simulated_client import front_end
 from tests.support.resp.wire import command
 from tests.support.server.transport import SlowReader, Transport

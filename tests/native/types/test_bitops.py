@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from raftcache.native import core
 from raftcache.server.resp.commands import bitop
 from raftcache.server.resp.rdb import payload
-from tests.support.native.settings import EXAMPLES
+from tests.support.repetitions import EXAMPLES
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

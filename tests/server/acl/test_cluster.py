@@ -13,6 +13,7 @@ from raftcache.cluster.metadata.users import MAX_BYTES
 from raftcache.server.resp.replies import UNAVAILABLE, error
 from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
 from tests.support.cluster.stage import Stage
+from tests.support.repetitions import nightly
 from tests.support.resp.wire import strings
 
 NODES = ("n1", "n2", "n3")
@@ -163,7 +164,7 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
 
 
 @pytest.mark.usefixtures("stale_reads")
-@pytest.mark.parametrize("seed", [1, 4])
+@pytest.mark.parametrize("seed", [1, nightly(4)])
 def test_revoked_permission_never_outlives_lease_under_faults(seed: int) -> None:
     """Each change revokes the permission on one key and grants it on the next."""
     stage, rng = Stage(size=5, replication=3, groups=3), random.Random(seed)

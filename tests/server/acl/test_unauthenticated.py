@@ -91,13 +91,16 @@ def test_unauthenticated_requests_are_all_rejected(port: int) -> None:
     server = node(False)
     assert server.ports.keys() == CALLS.keys(), "the test must cover all client ports"
     server.batches.clear()
-    for name, call in CALLS[port].items():
-        client = server.connect(port, call)
+    calls = [*CALLS[port].items()]
+    for start in range(0, len(calls), FREE_ATTEMPTS):  # several clients share each wait
+        chunk = calls[start : start + FREE_ATTEMPTS]
+        clients = {name: server.connect(port, call) for name, call in chunk}
         server.wait(MAX_DELAY_S)
-        assert VALUE not in client.data, name
-        if name not in NO_AUTH_REQUIRED:
-            assert any(error in client.data for error in AUTH_ERRORS[port]), (name, client.data)
-        client.disconnect()
+        for name, client in clients.items():
+            assert VALUE not in client.data, name
+            if name not in NO_AUTH_REQUIRED:
+                assert any(error in client.data for error in AUTH_ERRORS[port]), (name, client.data)
+            client.disconnect()
     assert server.batches == []
 
 

@@ -20,6 +20,7 @@ from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.resp import RespServer, plans
 from raftcache.server.resp.commands import lcs, transactions
 from raftcache.server.resp.table import TABLE
+from tests.support.repetitions import nightly
 from tests.support.resp.server import SMALL, Served, free_port
 from tests.support.resp.wire import Wire, command
 
@@ -142,13 +143,19 @@ def test_calls_cover_every_multi_key_command() -> None:
 
 
 @pytest.mark.parametrize(
-    "mode",
+    ("groups", "mode"),
     [
-        *MODES[:3],
-        *(pytest.param(x, marks=pytest.mark.integration) for x in (*MODES[3:], "http multi")),
+        (1, "alone"),
+        (1, "pcall"),
+        (2, "multi"),
+        *(
+            pytest.param(*case, marks=pytest.mark.integration)
+            for case in [(1, "multi"), (1, "script in multi"), (1, "http multi"), (2, "call")]
+        ),
+        nightly(1, "call"),
+        *(nightly(2, mode) for mode in ("alone", "pcall", "script in multi", "http multi")),
     ],
 )
-@pytest.mark.parametrize("groups", [1, 2])
 async def test_multi_key_command_succeeds_or_changes_nothing(
     served: Served, wire: Wire, groups: int, mode: str
 ) -> None:

@@ -10,13 +10,12 @@ import pytest
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.faults.config import FIXED, MUST_MATCH, VARIED
 from jepsen_like.simulation.knobs import NATIVE_KNOBS, randomized_knobs
-from jepsen_like.simulation.options import Options
+from jepsen_like.simulation.options import TESTERS, Options
 from jepsen_like.simulation.run import run
 from raftcache.cluster.txn import coordinator
 from raftcache.config import Settings
 from raftcache.native import ENABLED, core
-
-pytestmark = pytest.mark.integration
+from tests.support.repetitions import nightly
 
 DEFAULT_LIFETIME_MS = coordinator.LIFETIME_MS
 
@@ -27,6 +26,11 @@ def test_every_setting_is_classified() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    "testers",
+    [pytest.param(("users",), marks=pytest.mark.integration), nightly(tuple(TESTERS))],
+    ids=["one tester", "all testers"],
+)
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize(
     ("family", "counter"),
@@ -36,9 +40,11 @@ def test_every_setting_is_classified() -> None:
         ("force-recovery", "forced recoveries"),
     ],
 )
-def test_operator_actions_cause_no_violations(family: str, counter: str, durable: bool) -> None:
+def test_operator_actions_cause_no_violations(
+    family: str, counter: str, durable: bool, testers: tuple[str, ...]
+) -> None:
     faults = [Fault(1.0 + number, 1.0, family, number) for number in range(3)]
-    outcome = run(1, Options(seconds=4.0, durable=durable), faults=faults)
+    outcome = run(1, Options(seconds=4.0, durable=durable, testers=testers), faults=faults)
     assert outcome.violations == []
     assert outcome.counts[counter] > 0
 
@@ -49,15 +55,22 @@ def has_short_timeouts(seed: int) -> bool:
         return coordinator.LIFETIME_MS < DEFAULT_LIFETIME_MS
 
 
+@pytest.mark.integration
 def test_sessions_and_votes_expire_within_run() -> None:
     options = Options(seconds=3.0, groups=3, settings=(("idempotency_key_ttl", 1.0),))
     counts: Counter[str] = Counter()
+    expected = (
+        "idempotency sessions dropped",
+        "retries after session expiry",
+        "transaction votes expired",
+    )
     for seed in [*filter(has_short_timeouts, range(20))][:3]:
         outcome = run(seed, options, faults=[])
         assert outcome.violations == []
         counts += outcome.counts
-    assert counts["idempotency sessions dropped"] and counts["retries after session expiry"]
-    assert counts["transaction votes expired"]
+        if all(counts[name] for name in expected):
+            break
+    assert [name for name in expected if not counts[name]] == []
     assert coordinator.LIFETIME_MS == DEFAULT_LIFETIME_MS
 
 
