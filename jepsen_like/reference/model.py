@@ -670,6 +670,8 @@ class ReferenceModel:
         self.outcomes[op.txn] = op.until_ms, False
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.ABORTED, number=self.time_ms)
+        if op.session is not None and not 0 <= op.session[1] <= INT64_MAX:
+            return Result(Status.INVALID)
         if op.session is not None and (last := self._session(op.session[0])) is not None:
             if op.session[1] < last.seq:
                 return Result(Status.STALE_SEQUENCE)

@@ -9,7 +9,7 @@ evicted.
 from __future__ import annotations
 
 from raftcache.cache.engine import participant
-from raftcache.cache.engine.sessions import SessionRecord, record_cost
+from raftcache.cache.engine.sessions import record_cost
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Result
@@ -35,7 +35,7 @@ def session_bytes(name: bytes, result: Result) -> int:
 
     The size includes both ``result`` and ``name``, the ID under which the result is stored.
     """
-    return record_cost(name, SessionRecord(0, b"", result, 0))
+    return record_cost(name, result)
 
 
 def removal_cells() -> int:

@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     Delete,
     Expire,
     Get,
+    Idempotent,
     Incr,
     LogCommand,
     Op,
@@ -85,6 +86,14 @@ class PythonCommandBatch(list[Op]):
     def writes(self) -> int:
         """Number of operations other than ``Get``, ``ReadUnchanged`` and ``Query``."""
         return sum(type(op) not in (Get, ReadUnchanged, Query) for op in self)
+
+    @property
+    def idempotent(self) -> int:
+        """Number of ``Idempotent`` operations.
+
+        The C implementation counts only those that the fast path has added.
+        """
+        return sum(type(op) is Idempotent for op in self)
 
     def encode(self) -> bytes:
         """Encode the operations as MessagePack for ``decode_commands``.

@@ -75,7 +75,7 @@ class Status(enum.IntEnum):
     """The idempotency key was already used for a different operation; nothing changed."""
     STALE_SEQUENCE = 8
     """The write is outdated: its idempotency session has already used a higher sequence number.
-    Nothing changed.
+    This attempt changed nothing, but an earlier attempt may have been applied.
     """
     INVALID = 9
     """The operation is malformed, which indicates a bug in the caller; nothing changed."""

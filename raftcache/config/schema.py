@@ -308,7 +308,7 @@ class SettingsSchema(BaseSettings, Limits):
     )
     max_idempotency_keys: Integer = setting(
         "Cache",
-        "Maximum number of idempotency keys retained per group. Their memory, about 550 bytes"
+        "Maximum number of idempotency keys retained per group. Their memory, about 180 bytes"
         " each, is also limited to 12.5% of the group's memory budget. Beyond either limit, the"
         " least recently used are discarded, and a retry with such a key is applied again.",
         default=100_000,

@@ -19,7 +19,6 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, partial
-from itertools import starmap
 from typing import Any, Final
 
 import structlog
@@ -37,7 +36,6 @@ from jepsen_like.simulation.cluster import (
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.invariants.census import Holding, census
 from raftcache.cache.databases import DATABASES
-from raftcache.cache.engine.sessions import record_cost
 from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
@@ -154,7 +152,6 @@ ALLOWED: Final[dict[str, Bound]] = {
     "file *.tmp": lambda *_: 1,  # left by a killed process; the next write replaces it
     # State that outlives keys, each with its own limit.
     "Sessions.table": lambda _, sessions: sessions.max_idempotency_keys,
-    "Sessions.bytes": lambda _, sessions: sum(starmap(record_cost, sessions.table.items())),
     "ExactlyOnce._idle": lambda *_: exactly_once.MAX_IDLE_SESSIONS,
     "RefreshLeases.table": lambda *_: refresh_leases.MAX_LEASES,
     "Table.removals": lambda *_: table.REMOVAL_BUCKETS,
@@ -354,7 +351,13 @@ class LeakChecker:
 
     def _holdings(self, node: SimNode) -> Iterator[Holding]:
         bounded_keys = (*self._cluster.names, *range(self._cluster.groups))
-        yield from census({"": node, "front_ends": node.front_ends}, bounded_keys)
+        for holding in census({"": node, "front_ends": node.front_ends}, bounded_keys):
+            # The contents of a table of idempotency sessions outlive the keys.
+            if ".sessions.table." not in holding.path or "held_for_snapshots" in holding.path:
+                yield holding
+        for replica in node.hosted.values():
+            if count := len((sessions := replica.machine.sessions).table):
+                yield Holding("Sessions.table", "machine.sessions.table", count, sessions)
         for location, amount in Counter(self._os_resources(node)).items():
             yield Holding(location, location, amount, self._cluster.disks[node.name])
 

@@ -159,7 +159,7 @@ class Participant:
         session = None
         if op.session is not None:
             session = *op.session, fingerprint(op.part)
-            cached = sessions.check_retry(*session, now_ms)
+            cached = sessions.check_retry(cache, *session)
             if cached is not None:
                 succeeded = cached.status is Status.OK
                 return self._vote_no(
@@ -249,7 +249,7 @@ class Participant:
         cache.emit_events(("expired", key) for key, entry in changes if entry and expired(entry))
         cache.table.evict(len(changes))  # the budget may have shrunk since the vote
         if transaction.session is not None:
-            sessions.remember(*transaction.session, transaction.result, now_ms)
+            sessions.remember(cache, *transaction.session, transaction.result)
         self.prepared[txn] = replace(transaction, locked=(), changes=(), committed=True)
 
     def forget(self, op: Forget) -> Result:

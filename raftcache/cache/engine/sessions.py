@@ -8,42 +8,56 @@ Sessions are limited in number and in total size (1 KiB per allowed session, and
 budget), and they expire after a period without use. The least recently used session is dropped
 first. A retry after its session was dropped is applied again, so these limits determine how long a
 client can safely retry.
+
+The sessions are the entries of a separate LRU table. An entry's key is the session's name, its
+``version`` is the time of the last use, and its value is the *record*: the sequence number, the
+hash of the operation, and the encoded result. ``native/engine/sessions.h`` reads and writes the
+same records.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from typing import Final, NamedTuple
+import struct
+from typing import Any, Final
 
 import mmh3
 import msgspec
 
-from raftcache.cache.ops import Atomic, Configure, Result, Status
+from raftcache.cache.keyspace.eviction import Ghosts
+from raftcache.cache.keyspace.store import ENTRY_BYTES, Cache
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
+from raftcache.cache.ops import INT64_MAX, Atomic, Configure, Result, Status
 
 BYTES_PER_SESSION: Final = 1024
 BUDGET_DIVISOR: Final = 8
 """Idempotency sessions (stored results of retryable writes) may use at most ``1 / BUDGET_DIVISOR``
 of the group's memory budget, in addition to the cache entries.
 """
-_RECORD_COST: Final = 400
-"""Measured memory overhead of one ``SessionRecord`` and its dictionary slot, in bytes."""
-_RESULT_COST: Final = 112
+SMALL_RECORD_BYTES: Final = 256
+"""Size above which encoding or decoding a stored result counts toward the CPU budget of the log
+entry.
+"""
 _MAX_DROPS: Final = 1024
 """Maximum number of idempotency sessions that one call of ``remember`` or ``expire_some`` drops."""
 
-_encoder = msgspec.msgpack.Encoder()
+_RECORD_HEAD: Final = struct.Struct("<q16s")
+"""The sequence number and the operation's hash, which precede the result in a record."""
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_result: Final = msgspec.msgpack.Decoder(Result).decode
 
 
-class SessionRecord(NamedTuple):
-    """The latest operation of an idempotency session, and the result to return if it is retried."""
+def _significant_fields(value: msgspec.Struct, min_count: int = 0) -> tuple[Any, ...]:
+    """Return the fields of ``value`` without the trailing ones that have their default values.
 
-    seq: int
-    fingerprint: bytes
-    result: Result
-    used_ms: int
-    """Time of the idempotency session's last use, in state machine time (the timestamp of the last
-    applied log entry).
+    The C extension encodes operations and results in this form.
     """
+    fields, defaults = msgspec.structs.astuple(value), value.__struct_defaults__
+    count = len(fields)
+    for default in reversed(defaults):
+        if count <= min_count or fields[count - 1] != default:
+            break
+        count -= 1
+    return fields[:count]
 
 
 def fingerprint(op: msgspec.Struct) -> bytes:
@@ -54,21 +68,32 @@ def fingerprint(op: msgspec.Struct) -> bytes:
     """
     if type(op) is Atomic:
         op = msgspec.structs.replace(op, max_reply_bytes=0)
-    digest: bytes = mmh3.mmh3_x64_128_digest(_encoder.encode(op))
+    encoded = _encode((op.__struct_config__.tag, *_significant_fields(op)))
+    digest: bytes = mmh3.mmh3_x64_128_digest(encoded)
     return digest
+
+
+def _encode_record(seq: int, digest: bytes, result: Result) -> bytes:
+    return _RECORD_HEAD.pack(seq, digest) + _encode(_significant_fields(result, min_count=2))
+
+
+def record_cost(session: bytes, result: Result) -> int:
+    """Return the memory used by an idempotency session that stores ``result``, in bytes."""
+    return ENTRY_BYTES + len(session) + len(_encode_record(0, b"", result))
 
 
 class Sessions:
     """A group's idempotency sessions, which store write results so that a retry is not applied
     twice.
 
-    Sessions are kept in LRU order, which is also their expiration order.
+    Sessions are kept in LRU order, which is also their expiration order. All times are in state
+    machine time (the timestamp of the last applied log entry).
     """
 
-    def __init__(self, settings: Configure) -> None:
-        self.table: OrderedDict[bytes, SessionRecord] = OrderedDict()
-        self.bytes = 0
-        self.configure(settings)
+    def __init__(self, table_type: type[AnyTable]) -> None:
+        """Create an empty table of sessions. Call ``configure`` before using any other method."""
+        self.table = table_type("lru", Ghosts())
+        self.table.entry_bytes = ENTRY_BYTES
 
     def configure(self, settings: Configure) -> None:
         """Take the limits on the number, size and lifetime of idempotency sessions from
@@ -81,40 +106,39 @@ class Sessions:
         self.max_bytes = settings.max_idempotency_keys * BYTES_PER_SESSION
         if settings.budget_bytes:
             self.max_bytes = min(self.max_bytes, settings.budget_bytes // BUDGET_DIVISOR)
+        self.native = self.table, self.ttl_ms, self.max_idempotency_keys, self.max_bytes
+        """The table and its limits, in the form that ``Table.run`` takes."""
 
-    def find(self, session: bytes, now_ms: int) -> SessionRecord | None:
-        """Return the idempotency session's latest operation and result, or None if the session is
-        missing or expired.
-        """
-        record = self.table.get(session)
-        if record is None or record.used_ms + self.ttl_ms <= now_ms:
-            return None
-        return record
-
-    def check_retry(self, session: bytes, seq: int, digest: bytes, now_ms: int) -> Result | None:
+    def check_retry(self, cache: Cache, session: bytes, seq: int, digest: bytes) -> Result | None:
         """Check an operation against its idempotency session, and return None if the operation is
         new.
 
         Otherwise, the operation must not be applied. A retry gets the original result and extends
         the session's lifetime. An outdated sequence number, or the current one with a different
-        operation, gets an error result.
+        operation, gets an error result. So does a name or number that cannot be stored.
 
         Args:
             digest: The hash of the operation, from ``fingerprint``.
         """
-        record = self.find(session, now_ms)
-        if record is None or seq > record.seq:
+        if not 0 <= seq <= INT64_MAX or len(session) > MAX_KEY_BYTES:
+            return Result(Status.INVALID)
+        entry = self.table.find(session)
+        if entry is None or entry.version + self.ttl_ms <= cache.time_ms:
             return None
-        if seq < record.seq:
+        record = entry.value
+        last_seq, last_digest = _RECORD_HEAD.unpack_from(record)
+        if seq > last_seq:
+            return None
+        if seq < last_seq:
             return Result(Status.STALE_SEQUENCE)
-        if digest != record.fingerprint:
+        if digest != last_digest:
             return Result(Status.SESSION_MISMATCH)
-        self.table[session] = record._replace(used_ms=now_ms)
-        self.table.move_to_end(session)
-        return record.result
+        self._store(cache, session, record)
+        result: Result = _decode_result(memoryview(record)[_RECORD_HEAD.size :])
+        return result
 
     def remember(
-        self, session: bytes, seq: int, digest: bytes, result: Result, now_ms: int
+        self, cache: Cache, session: bytes, seq: int, digest: bytes, result: Result
     ) -> None:
         """Cache the result of an operation in its idempotency session, so that a retry gets the
         same result.
@@ -122,21 +146,20 @@ class Sessions:
         Args:
             digest: The hash of the operation, from ``fingerprint``.
         """
-        old = self.table.pop(session, None)
-        if old is not None:
-            self.bytes -= record_cost(session, old)
         if not self.ttl_ms:
+            self.table.remove(session)
             return
-        self.insert(session, SessionRecord(seq, digest, result, now_ms))
+        self._store(cache, session, _encode_record(seq, digest, result))
         for _ in range(_MAX_DROPS):
             if not self.is_over_limit():
                 break
             self._drop_oldest()
 
-    def insert(self, session: bytes, record: SessionRecord) -> None:
-        """Add a new idempotency session as the most recently used."""
-        self.table[session] = record
-        self.bytes += record_cost(session, record)
+    def _store(self, cache: Cache, session: bytes, record: bytes) -> None:
+        """Store ``record`` and mark its session as the most recently used."""
+        if len(record) > SMALL_RECORD_BYTES:
+            cache.add_work(len(record))
+        self.table.store(session, Entry(record, cache.time_ms), False, True)
 
     def expire_some(self, now_ms: int) -> None:
         """Drop a bounded number of idempotency sessions that have expired or exceed the limits."""
@@ -147,23 +170,9 @@ class Sessions:
             self._drop_oldest()
 
     def next_expiry_ms(self) -> int | None:
-        """Return when the next idempotency session expires, or None if there are no sessions.
-
-        The result is in state machine time (the timestamp of the last applied log entry).
-        """
-        if not self.table:
-            return None
-        return next(iter(self.table.values())).used_ms + self.ttl_ms
-
-    def drop(self, limit: int) -> bool:
-        """Free some idempotency sessions, and return whether any remain.
-
-        This frees a discarded session table incrementally. One call takes about as long as freeing
-        ``limit`` cache entries.
-        """
-        for _ in range(min(limit // 16 + 1, len(self.table))):
-            self._drop_oldest()
-        return len(self.table) > 0
+        """Return when the next idempotency session expires, or None if there are no sessions."""
+        oldest = self.table.oldest()
+        return None if oldest is None else oldest[1] + self.ttl_ms
 
     def is_over_limit(self) -> bool:
         """Return whether the idempotency sessions exceed the limit on their number or total size.
@@ -171,18 +180,8 @@ class Sessions:
         The size limit does not apply if there is only one session.
         """
         count = len(self.table)
-        return count > self.max_idempotency_keys or (count > 1 and self.bytes > self.max_bytes)
+        return count > self.max_idempotency_keys or (count > 1 and self.table.used > self.max_bytes)
 
     def _drop_oldest(self) -> None:
-        session, record = self.table.popitem(last=False)
-        self.bytes -= record_cost(session, record)
-
-
-def record_cost(session: bytes, record: SessionRecord) -> int:
-    """Return the memory used by an idempotency session, in bytes."""
-    return _RECORD_COST + len(session) + _result_cost(record.result)
-
-
-def _result_cost(result: Result) -> int:
-    base = _RESULT_COST + len(result.value or b"")
-    return base + sum(map(_result_cost, result.parts))
+        if oldest := self.table.oldest():
+            self.table.remove(oldest[0])

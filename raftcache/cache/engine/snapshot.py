@@ -35,7 +35,8 @@ Frame kinds and their payloads:
    were set as Unix times. Tokens are the fencing tokens that differ from the version. Flags, dates
    and tokens are sparse lists of (index, nonzero value) pairs.
 3. The ghost queue of S3-FIFO: key hashes, oldest first.
-4. Sessions, least recently used first: a list of [name, seq, fingerprint, result, used_ms].
+4. Idempotency sessions, least recently used first, as columns: [names, records, times of last use].
+   The ``sessions`` module describes the records.
 5. End, always last: [number of preceding frames, CRC-32 of their concatenated checksums].
 6. Non-evictable entries in insertion order, encoded like kind 2.
 7. Cross-group transactions: a list of [id, ``PreparedTransaction``], and a list of
@@ -64,12 +65,19 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from raftcache.cache.engine.participant import Participant, PreparedTransaction
-from raftcache.cache.engine.sessions import SessionRecord, Sessions
+from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.refresh_leases import RefreshLease
 from raftcache.cache.keyspace.store import Cache, EvictionRule
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, OLDER, UNCLASSIFIED, AnyTable, entries_in
-from raftcache.cache.ops import Configure, Result
+from raftcache.cache.keyspace.table import (
+    DEFAULT_TABLE,
+    OLDER,
+    UNCLASSIFIED,
+    AnyTable,
+    Entry,
+    entries_in,
+)
+from raftcache.cache.ops import Configure
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
 from raftcache.runtime.checksums import crc32
 
@@ -95,7 +103,7 @@ _FRAME_HEAD_BYTES: Final = _frame_head.size + _checksum.size
 _encoder = msgspec.msgpack.Encoder()
 
 Row = TypeVar("Row")
-_SessionRow = tuple[bytes, int, bytes, Result, int]
+_SessionColumns = tuple[list[bytes], list[bytes], list[int]]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
 _MissingKeyRows = tuple[int, list[tuple[int, int]], list[tuple[int, RefreshLease]]]
 
@@ -149,7 +157,7 @@ def write(state: MachineState) -> Iterator[bytes]:
     cache, table = state.cache, state.cache.table
     frozen = table.freeze()
     ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
-    sessions = DictCopy(state.sessions.table)
+    sessions = state.sessions.table.freeze()
     head = _Header(
         state.settings,
         cache.time_ms,
@@ -157,7 +165,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         frozen.entries,
         frozen.split,
         len(ghosts),
-        len(sessions.keys),
+        sessions.entries,
         cache.epoch_ms,
         frozen.pinned,
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
@@ -184,8 +192,8 @@ def write(state: MachineState) -> Iterator[bytes]:
             yield EXPIRING, expiring.keys(start, start + _FRAME_KEYS)
         for start in range(0, len(ghosts), FRAME_ENTRIES):
             yield GHOSTS, ghosts[start : start + FRAME_ENTRIES]
-        for rows in sessions.chunks(_FRAME_SESSIONS):
-            yield SESSIONS, [(name, *record) for name, record in rows]
+        while (columns := sessions.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
+            yield SESSIONS, columns[:3]
         for ((txn, transaction),) in prepared.chunks(1):
             values = yield from _elements(_values_of(transaction))
             yield TRANSACTIONS, ([(txn, _with_values(transaction, values))], [])
@@ -296,7 +304,7 @@ class SnapshotReader:
         the next frame of entries or transactions.
         """
         self._ghosts: list[int] = []
-        self._sessions: list[_SessionRow] = []
+        self._sessions = Sessions(table_type)
         self._participant = Participant()
 
     def add(self, data: bytes) -> None:
@@ -315,10 +323,7 @@ class SnapshotReader:
         if head is None or not self._ended:
             raise SnapshotError("snapshot is corrupt or truncated")
         with _as_snapshot_error():
-            sessions = Sessions(head.settings)
-            for session, seq, fingerprint, result, used_ms in self._sessions:
-                sessions.insert(session, SessionRecord(seq, fingerprint, result, used_ms))
-            table = self._cache.table
+            table, sessions = self._cache.table, self._sessions
             table.ghosts = Ghosts(self._ghosts)
             counts = (*self._added, len(self._ghosts), len(sessions.table))
             expected = (head.entries, head.pinned, head.ghosts, head.sessions)
@@ -413,7 +418,8 @@ class SnapshotReader:
         elif kind == GHOSTS:
             self._ghosts += _decode(payload, list[int])
         elif kind == SESSIONS:
-            self._sessions += _decode(payload, list[_SessionRow])
+            for name, record, used_ms in zip(*_decode(payload, _SessionColumns), strict=True):
+                self._sessions.table.add(name, Entry(record, used_ms), False, 0, 0)
         elif kind == TRANSACTIONS:
             prepared, outcomes = _decode(payload, _TransactionRows)
             for txn, transaction in prepared:

@@ -200,9 +200,10 @@ class Machine:
                 max_idempotency_keys=100_000,
             )
             state = snapshot.MachineState(
-                settings, Cache(table_type), Sessions(settings), Participant()
+                settings, Cache(table_type), Sessions(table_type), Participant()
             )
         self.settings, self.cache, self.sessions, self.participant = state
+        self.sessions.configure(self.settings)
         self.cache.changes_known_from = self.cache.table.version
         self.long_replies = LongReplies()
         """Large read replies that the last log entry or read batch left unencoded.
@@ -242,7 +243,7 @@ class Machine:
             len(table),
             table.used,
             len(sessions.table),
-            sessions.bytes,
+            sessions.table.used,
         )
 
     def replace(self, previous: Machine) -> None:
@@ -257,7 +258,15 @@ class Machine:
             setattr(self.cache.table, name, total)
         old.drop_index()
         old.table.changed = old.table.events = None
-        self.cache.discarded += *old.discarded, old.table, old.table.ghosts, previous.sessions
+        self.cache.discarded += *old.discarded, old.table, old.table.ghosts, previous.sessions.table
+
+    def reclaim(self, limit: int) -> None:
+        """Free the memory of about ``limit`` discarded entries, and as many idempotency sessions.
+
+        This does not affect replicated state, so replicas may call it at different times.
+        """
+        self.cache.reclaim(limit)
+        self.sessions.table.reclaim(limit)
 
     @property
     def native(self) -> bool:
@@ -332,7 +341,8 @@ class Machine:
                 return
             # The fast path does not emit keyspace notifications.
             if not (self.participant.locks or cache.changing_policy) and cache.table.events is None:
-                start, index = index, cache.run(commands, index, stop, results, MAX_APPLIED_WORK)
+                start, sessions = index, self.sessions.native
+                index = cache.run(commands, index, stop, results, MAX_APPLIED_WORK, sessions)
                 while self._edited and start < index:
                     self._charge_edit(commands[start])
                     start += 1
@@ -386,7 +396,7 @@ class Machine:
             self.postponed += 1
             return POSTPONED
         if self._edited or type(op) not in LIGHT:
-            self._charge_edit(op.op if type(op) is Idempotent else op)
+            self._charge_edit(op)
         cache.allow(cache.meter)
         return self._execute_and_evict(op, needed)
 
@@ -398,6 +408,8 @@ class Machine:
         it, which differs between replicas. To stay deterministic, assume a copy for a key's first
         overwrite in a log entry and for each overwrite that follows a read.
         """
+        if type(op) is Idempotent:
+            op = op.op
         if type(op) in LIGHT:
             self._edited.discard(op.key)
         elif not spec_of(op).edits:
@@ -567,17 +579,16 @@ class Machine:
 
     def _execute_idempotent(self, op: Idempotent) -> Result:
         allowed = type(op.op) is Atomic or (type(op.op) in OPERATIONS and not spec_of(op.op).reads)
-        if not 0 <= op.seq <= INT64_MAX or not allowed:
+        if not allowed:
             return Result(Status.INVALID)
-        sessions, now_ms = self.sessions, self.cache.time_ms
-        digest = fingerprint(op.op)
-        cached = sessions.check_retry(op.session, op.seq, digest, now_ms)
+        sessions, digest = self.sessions, fingerprint(op.op)
+        cached = sessions.check_retry(self.cache, op.session, op.seq, digest)
         if cached is not None:
             return cached
         result = self._atomic(op.op, None) if type(op.op) is Atomic else self._execute(op.op)
         # Do not cache an out-of-memory error, because a retry may succeed.
         if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
-            sessions.remember(op.session, op.seq, digest, result, now_ms)
+            sessions.remember(self.cache, op.session, op.seq, digest, result)
         return result
 
     def _configure(self, settings: Configure) -> Result:

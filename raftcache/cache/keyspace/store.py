@@ -337,7 +337,13 @@ class Cache:
             self.store(key, new, space_reserved=True)
 
     def run(
-        self, commands: CommandBatch, start: int, stop: int, results: Results | None, max_work: int
+        self,
+        commands: CommandBatch,
+        start: int,
+        stop: int,
+        results: Results | None,
+        max_work: int,
+        sessions: tuple[AnyTable, int, int, int],
     ) -> int:
         """Apply ``commands[start:stop]`` on the C fast path, up to the first operation that it does
         not support.
@@ -345,6 +351,7 @@ class Cache:
         Args:
             max_work: Limit on the CPU cost of the current log entry. Once it is reached, only cheap
                 single-key operations (``LIGHT``) are applied.
+            sessions: The group's idempotency sessions (``Sessions.native``).
 
         Returns:
             The index of the first operation that was not applied, or ``stop`` if all were.
@@ -359,6 +366,7 @@ class Cache:
             self.meter,
             max_work,
             self.max_work_bytes,
+            sessions,
         )
         return self.table.run(commands, start, stop, results, *context)
 

@@ -391,6 +391,14 @@ class Table:
                 return key
         return None
 
+    def oldest(self) -> tuple[bytes, int] | None:
+        """Return the key and version of the least recently used entry, or None if there is none.
+
+        The table must always have used the ``lru`` policy.
+        """
+        key = next(iter(self.order.queues[0]), None)
+        return None if key is None else (key, self.entries[key].version)
+
     def missing_since(self, key: bytes) -> int:
         """Return a value of the group's version counter since which ``key`` has been missing.
 

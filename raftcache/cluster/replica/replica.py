@@ -877,7 +877,7 @@ class Replica:
 
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance. Called every half heartbeat."""
-        self.machine.cache.reclaim(FREED_PER_TIMER)
+        self.machine.reclaim(FREED_PER_TIMER)
         self._schedule()
         self.raft.on_timer()
         self._publish_leader()

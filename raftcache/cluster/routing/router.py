@@ -211,6 +211,7 @@ class Router:
             group, _WRITE if ops.writes else BatchKind.READ, self._attempt_ended, deadline
         )
         batch.ops, batch.size = ops, size
+        batch.idempotent |= ops.idempotent == count
         batch.parts.append(
             (ClientRequest(count, deadline, finish, disconnected), range(count), slice(None))
         )

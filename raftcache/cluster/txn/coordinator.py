@@ -461,6 +461,9 @@ class Coordinator:
         elif not sequential and any(cause_of(vote) == REPLY_TOO_LARGE for vote in votes):
             mark("transaction retried sequentially after oversized reply")
             self._prepare(sequential=True)
+        # A later transaction of the session has replaced this one's result in at least one group.
+        elif Status.STALE_SEQUENCE in statuses:
+            self._finish((Result(Status.STALE_SEQUENCE),))
         # Rejected for a permanent reason.
         elif reason is not None and not maybe_applied:
             parts = self._results(votes) if reason.parts else ()

@@ -67,9 +67,12 @@ static inline uint64_t murmur_fmix(uint64_t k)
     return k ^ k >> 33;
 }
 
-/* Return the first 64 bits of MurmurHash3_x64_128 (Appleby) with seed 0, like ``mmh3.hash64``.
- * The seed is fixed because all replicas must choose the same keys to evict. */
-static uint64_t murmur_hash(const uint8_t *data, size_t length)
+typedef struct {
+    uint64_t low, high;
+} Hash128;
+
+/* Return MurmurHash3_x64_128 (Appleby) with seed 0, like ``mmh3.mmh3_x64_128_digest``. */
+static Hash128 murmur_hash128(const uint8_t *data, size_t length)
 {
     const uint64_t c1 = 0x87c37b91114253d5, c2 = 0x4cf5ad432745937f;
     uint64_t h1 = 0, h2 = 0, size = length;
@@ -88,5 +91,12 @@ static uint64_t murmur_hash(const uint8_t *data, size_t length)
     h1 ^= size, h2 ^= size;
     h1 += h2, h2 += h1;
     h1 = murmur_fmix(h1), h2 = murmur_fmix(h2);
-    return h1 + h2;
+    return (Hash128){h1 + h2, h1 + 2 * h2};
+}
+
+/* Return the first 64 bits of ``murmur_hash128``, like ``mmh3.hash64``. The seed is fixed because
+ * all replicas must choose the same keys to evict. */
+static inline uint64_t murmur_hash(const uint8_t *data, size_t length)
+{
+    return murmur_hash128(data, length).low;
 }

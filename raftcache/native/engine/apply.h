@@ -13,6 +13,12 @@
 /* Values of ``eviction.EvictionScope``. */
 enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
 
+/* A group's idempotency sessions and their limits (``Sessions.native``). */
+typedef struct {
+    Table *table;
+    long long ttl_ms, max_count, max_bytes;
+} Sessions;
+
 typedef struct {
     /* Output for the results, or NULL if they are not needed. */
     Results *results;
@@ -28,6 +34,7 @@ typedef struct {
     /* ``Cache.meter``, the work limit per log entry, and ``Cache.max_work_bytes``. */
     Meter *meter;
     unsigned long long max_work, max_bytes;
+    Sessions sessions;
 } ApplyContext;
 
 /* Return whether the values in ``results`` total more than 32 MiB.
@@ -198,7 +205,9 @@ static int apply_incr(Table *table, const ApplyContext *ctx, Span key, Entry *en
 static inline int condition_holds(const Record *record, int exists, uint64_t version)
 {
     if (!exists)
-        return record->condition == ALWAYS || record->condition == IF_ABSENT;
+        return record->condition == ALWAYS || record->condition == IF_ABSENT || record->condition == IF_NOT_VERSION;
+    if (record->condition == IF_NOT_VERSION)
+        return version != record->version;
     return record->condition != IF_ABSENT && (record->condition != IF_VERSION || version == record->version);
 }
 
@@ -222,7 +231,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
             .deadline = deadline,
             .flags = record->flags,
         };
-        if (record->op != NULL && content.value.length > knobs.inline_bytes
+        if (record->op != NULL && !record->idempotent && content.value.length > knobs.inline_bytes
             && (content.object = PyObject_GetAttrString(record->op, "value")) == NULL)
             return 0;
         int ok = store_entry(table, ctx, key, &content, 1, 0);
@@ -411,6 +420,9 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
  * ``engine/transaction.h``. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx);
 
+/* Apply an ``Idempotent`` operation. This function is defined in ``engine/sessions.h``. */
+static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
+
 /* ``Table.run(commands, start, stop, results, ...)``: apply the commands of a log entry in [start, stop), stopping at
  * the first one that requires Python. Returns the index of the first command that was not applied. */
 static PyObject *table_run(Table *table, PyObject *args)
@@ -418,9 +430,11 @@ static PyObject *table_run(Table *table, PyObject *args)
     PyObject *commands, *results, *changes;
     Py_ssize_t index, stop;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK", &CommandBatchType, &commands, &index, &stop, &results,
+    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK(O!LLL)", &CommandBatchType, &commands, &index, &stop, &results,
                           &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type, &ctx.names,
-                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes))
+                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes,
+                          Py_TYPE(table), &ctx.sessions.table, &ctx.sessions.ttl_ms, &ctx.sessions.max_count,
+                          &ctx.sessions.max_bytes))
         return NULL;
     if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
         return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");
@@ -440,13 +454,14 @@ static PyObject *table_run(Table *table, PyObject *args)
     for (; ok && index < stop; index++) {
         const Record *record = &batch->records[index];
         if (record->code == OTHER || record->code == READ_UNCHANGED || record->bytes == 0
-            || (record->code > EXPIRE && work_of(ctx.meter) >= ctx.max_work)
+            || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= ctx.max_work)
             || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
             || (table->collections && needs_collection_value(table, batch, record, 1)))
             break;
-        int outcome = record->code <= EXPIRE ? apply_command(table, batch, record, &ctx)
-            : is_call(record->code)          ? apply_call(table, batch, record, &ctx)
-                                             : apply_multi_key(table, batch, record, &ctx);
+        int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
+            : record->code <= EXPIRE     ? apply_command(table, batch, record, &ctx)
+            : is_call(record->code)      ? apply_call(table, batch, record, &ctx)
+                                         : apply_multi_key(table, batch, record, &ctx);
         if (outcome < 0)
             break;
         ok = outcome

@@ -10,6 +10,7 @@
  *   traffic. Their preconditions may check only the key's existence or version, and they must
  *   not have an absolute expiration time.
  * - ``Atomic`` and ``SetMany``, if they consist of the operations above.
+ * - ``Idempotent``, if it wraps one of the single-key writes above.
  * - ``ReadUnchanged`` of a single key.
  * - ``Execute`` and ``Query`` (a "call") of a collection command in ``engine/commands.h``.
  *
@@ -29,6 +30,7 @@ enum {
     INCR,
     EXPIRE,
     ATOMIC = 6,
+    IDEMPOTENT = 7,
     SET_MANY = 14,
     READ_UNCHANGED = 22,
     EXECUTE = 32,
@@ -40,11 +42,12 @@ enum {
  * extension handles. Larger ones are applied in Python. */
 #define MAX_PARTS 1024
 /* Preconditions. The values are those of ``ops.Match`` plus 1. */
-enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION };
+enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION };
 #define MAX_TTL_MS ((int64_t)1 << 53)
 
 typedef struct {
-    uint8_t code, condition;
+    /* If ``idempotent`` is set, the record is an ``Idempotent``, and the fields describe the write that it wraps. */
+    uint8_t code, condition, idempotent;
     /* Location of the record and its fields. ``bytes`` is 0 while the record exists only as ``op``. */
     uint32_t offset, bytes, key_offset, key_bytes, value_offset, value_bytes, flags;
     /* Range in ``CommandBatch.parts`` of the operations of an ``Atomic`` or the pairs of a ``SetMany``. */
@@ -62,7 +65,7 @@ typedef struct {
     int64_t number;
     /* For an ``Incr``: the TTL in milliseconds if it creates the key, or 0. */
     int64_t initial_ttl_ms;
-    /* Version for ``IF_VERSION`` or ``ReadUnchanged``. */
+    /* Version for ``IF_VERSION``, ``IF_NOT_VERSION`` or ``ReadUnchanged``. */
     uint64_t version;
     /* Python object for the operation, created lazily, or NULL. */
     PyObject *op;
@@ -81,6 +84,8 @@ typedef struct {
     /* ``heavy`` counts operations that may cost more than changing one small value (``cache.engine.cost``). ``changes``
      * counts the small values that all other operations read or change. */
     uint32_t writes, heavy, changes;
+    /* Number of ``Idempotent`` operations that the fast path has added. */
+    uint32_t idempotent;
 } CommandBatch;
 
 static PyTypeObject CommandBatchType;
@@ -157,7 +162,7 @@ static inline Record *add_record(CommandBatch *batch)
 typedef struct {
     Span key, value;
     /* See ``Record``. For a collection command, ``number`` is the argument count. */
-    int64_t number;
+    int64_t number, initial_ttl_ms;
     uint64_t version;
     uint32_t flags;
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
@@ -168,9 +173,34 @@ typedef struct {
     PyObject *object;
 } Operation;
 
+/* The idempotency session of a write that was parsed from a client request. */
+typedef struct {
+    /* The session's name is ``scope``, which identifies the user, followed by the client's ``key``. */
+    Span scope, key;
+    int64_t seq;
+} SessionId;
+
+/* Return the single-key operation that ``record`` describes. */
+static Operation operation_of(const CommandBatch *batch, const Record *record)
+{
+    return (Operation){.key = span_in(batch, record->key_offset, record->key_bytes),
+                       .value = span_in(batch, record->value_offset, record->value_bytes),
+                       .number = record->number,
+                       .initial_ttl_ms = record->initial_ttl_ms,
+                       .version = record->version,
+                       .flags = record->flags,
+                       .code = record->code,
+                       .condition = record->condition};
+}
+
+static inline int compares_version(uint64_t condition)
+{
+    return condition == IF_VERSION || condition == IF_NOT_VERSION;
+}
+
 static int pack_condition(Buffer *out, const Operation *op)
 {
-    uint64_t versions = op->condition == IF_VERSION;
+    uint64_t versions = (uint64_t)compares_version(op->condition);
     if (op->condition == ALWAYS)
         return put_bytes(out, "\xc0", 1);
     return pack_array(out, 3) && pack_uint(out, op->condition - 1u) && pack_array(out, versions)
@@ -185,15 +215,20 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
     if (op->code == SET)
         fields = op->condition ? 6 : op->flags ? 5 : op->number ? 4 : 3;
     else if (op->code == INCR)
-        fields = op->condition ? 4 : op->number != 1 ? 3 : 2;
+        fields = op->initial_ttl_ms ? 5 : op->condition ? 4 : op->number != 1 ? 3 : 2;
     else if (op->code == EXPIRE)
+        fields = 3;
+    else if (op->code == DELETE && op->condition)
         fields = 3;
     if (!pack_array(out, fields) || !pack_uint(out, op->is_inspect ? INSPECT : op->code) || !pack_bin(out, op->key))
         return 0;
     if (record != NULL)
         record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
+    if (op->code == DELETE)
+        return fields < 3 || pack_condition(out, op);
     if (op->code != SET)
-        return (fields < 3 || pack_int(out, op->number)) && (fields < 4 || pack_condition(out, op));
+        return (fields < 3 || pack_int(out, op->number)) && (fields < 4 || pack_condition(out, op))
+            && (fields < 5 || pack_int(out, op->initial_ttl_ms));
     if (!pack_bin(out, op->value))
         return 0;
     if (record != NULL)
@@ -227,6 +262,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
                        .condition = op->condition,
                        .flags = op->flags,
                        .number = op->number,
+                       .initial_ttl_ms = op->initial_ttl_ms,
                        .version = op->version,
                        .offset = (uint32_t)out->used};
     int ok;
@@ -250,6 +286,23 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
     batch->writes += !reads_keys(op->code);
     batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
     return ok;
+}
+
+/* Append the record of an ``Idempotent`` that wraps the single-key write ``op``. Returns false if out of memory. */
+static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, const Operation *op)
+{
+    Buffer *out = &batch->data;
+    uint32_t offset = (uint32_t)out->used;
+    if (!pack_array(out, 4) || !pack_uint(out, IDEMPOTENT)
+        || !pack_header(out, session->scope.length + session->key.length, 0, 0, BIN_MARKERS)
+        || !put_bytes(out, session->scope.data, session->scope.length)
+        || !put_bytes(out, session->key.data, session->key.length) || !pack_int(out, session->seq)
+        || !batch_add_operation(batch, op))
+        return 0;
+    Record *record = &batch->records[batch->count - 1];
+    record->idempotent = 1, record->offset = offset, record->bytes = (uint32_t)out->used - offset;
+    batch->idempotent++;
+    return 1;
 }
 
 /* Return the encoded size of the operations in bytes. */
@@ -383,14 +436,14 @@ static int unpack_ttl(Input *input, int64_t *out)
     return 1;
 }
 
-/* Decode a precondition: None, ``EXISTS``, ``ABSENT``, or ``VERSION_IN`` with one version. */
+/* Decode a precondition: None, ``EXISTS``, ``ABSENT``, or ``VERSION_IN`` or ``VERSION_NOT_IN`` with one version. */
 static int unpack_condition(Input *input, Record *record)
 {
     uint64_t fields, match, versions;
     if (consume_byte(input, NIL))
         return 1;
-    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match) || match >= IF_VERSION
-        || !unpack_array(input, &versions) || versions != (match + 1 == IF_VERSION)
+    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match) || match >= IF_NOT_VERSION
+        || !unpack_array(input, &versions) || versions != (uint64_t)compares_version(match + 1)
         || (versions && !unpack_uint(input, &record->version)) || !consume_byte(input, 0xc4) || !consume_byte(input, 0))
         return 0;
     record->condition = (uint8_t)(match + 1);
@@ -421,7 +474,7 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
         return NEXT(unpack_condition(input, record)) && NEXT(consume_byte(input, FALSE_))
             && NEXT(consume_byte(input, FALSE_)) && NEXT(consume_byte(input, 0)) && left == 0;
     case DELETE:
-        return NEXT(consume_byte(input, NIL)) && NEXT(consume_byte(input, FALSE_)) && left == 0;
+        return NEXT(unpack_condition(input, record)) && NEXT(consume_byte(input, FALSE_)) && left == 0;
     case INCR:
         record->number = 1;
         return NEXT(unpack_int(input, &record->number)) && NEXT(unpack_condition(input, record))
@@ -458,6 +511,32 @@ static int unpack_single(Input *input, Record *record, const uint8_t *begin)
     record->code = (uint8_t)code;
     record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
     return unpack_fields(input, record, fields - 2, begin);
+}
+
+/* Decode the start of an ``Idempotent``, up to the operation that it wraps. Returns false for any other operation, and
+ * if the session's name or sequence number is invalid. */
+static int unpack_session(Input *input, Span *name, int64_t *seq)
+{
+    uint64_t fields;
+    return unpack_array(input, &fields) && fields == 4 && consume_byte(input, IDEMPOTENT) && unpack_bin(input, name)
+        && name->length <= UINT16_MAX && unpack_int(input, seq) && *seq >= 0;
+}
+
+/* Decode an ``Idempotent`` that wraps a single-key write. For any other operation, returns false and changes
+ * nothing. */
+static int unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
+{
+    Input rest = *input;
+    Span name;
+    int64_t seq;
+    if (!unpack_session(&rest, &name, &seq))
+        return 0;
+    Record write = *record;
+    if (!unpack_single(&rest, &write, begin) || write.code == GET)
+        return 0;
+    write.idempotent = 1;
+    *record = write, *input = rest;
+    return 1;
 }
 
 /* Decode an ``Inspect``, which is a ``Get`` that omits the value. For any other operation,
@@ -594,7 +673,7 @@ static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObje
         uint32_t parts = batch->part_count;
         input->pos = start, *record = empty;
         if (!unpack_call(input, record, begin) && !unpack_read_unchanged(input, record, begin)
-            && !unpack_multi_key(batch, input, record, begin)) {
+            && !unpack_idempotent(input, record, begin) && !unpack_multi_key(batch, input, record, begin)) {
             input->pos = start, *record = empty, batch->part_count = parts;
             if (!skip_value(input, 0))
                 return 0;
@@ -721,6 +800,7 @@ static PyMethodDef batch_methods[] = {
 
 static PyMemberDef batch_members[] = {
     {"writes", T_UINT, offsetof(CommandBatch, writes), READONLY, NULL},
+    {"idempotent", T_UINT, offsetof(CommandBatch, idempotent), READONLY, NULL},
     {"heavy", T_UINT, offsetof(CommandBatch, heavy), READONLY, NULL},
     {"changes", T_UINT, offsetof(CommandBatch, changes), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},

@@ -15,6 +15,8 @@ enum {
     NOT_AN_INTEGER = 4,
     OVERFLOWS = 5,
     TOO_LARGE = 6,
+    SESSION_MISMATCH = 7,
+    STALE_SEQUENCE = 8,
     ABORTED = 10,
     OUT_OF_MEMORY = 15,
     LOCKED = 16,

@@ -4,6 +4,7 @@
 #include "apply.h"
 #include "../keyspace/edit.h"
 #include "../keyspace/snapshots.h"
+#include "sessions.h"
 #include "transaction.h"
 
 /* Convert a policy name to its number. Returns -1 on a Python error. */
@@ -118,6 +119,14 @@ static PyObject *table_random_key(Table *table, PyObject *argument)
         }
     }
     return Py_NewRef(Py_None);
+}
+
+static PyObject *table_oldest(Table *table, PyObject *unused)
+{
+    if (table->queues[0].live == 0)
+        Py_RETURN_NONE;
+    Entry *entry = queue_oldest(&table->queues[0]);
+    return Py_BuildValue("NK", key_as_bytes(entry), (unsigned long long)entry->version);
 }
 
 static PyObject *table_store(Table *table, PyObject *const *args, Py_ssize_t count)
@@ -462,6 +471,7 @@ static PyMethodDef table_methods[] = {
     {"get", (PyCFunction)table_get, METH_O, NULL},
     {"find", (PyCFunction)table_find, METH_O, NULL},
     {"random_key", (PyCFunction)table_random_key, METH_O, NULL},
+    {"oldest", (PyCFunction)table_oldest, METH_NOARGS, NULL},
     {"store", FAST(table_store), NULL},
     {"edit", FAST(table_edit), NULL},
     {"remove", (PyCFunction)table_remove, METH_O, NULL},

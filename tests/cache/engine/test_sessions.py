@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from raftcache.cache import Machine
 from raftcache.cache.engine.sessions import BUDGET_DIVISOR, BYTES_PER_SESSION
 from raftcache.cache.ops import (
+    POSTPONED,
     Atomic,
     Condition,
     Configure,
@@ -25,6 +26,7 @@ from raftcache.cache.ops import (
     Result,
     Set,
     Status,
+    encode_command,
 )
 from tests.support.cache.strategies import (
     atomics,
@@ -107,6 +109,7 @@ def test_sessions_are_independent() -> None:
     [
         Idempotent(b"s", -1, Incr(b"n")),
         Idempotent(b"s", 2**63, Incr(b"n")),
+        Idempotent(bytes(65_536), 1, Incr(b"n")),
         Idempotent(b"s", 1, Set(b"n", b"", ttl_ms=-1)),
         Idempotent(b"s", 1, Get(b"n")),  # type: ignore[arg-type]
         Idempotent(b"s", 1, Idempotent(b"s", 1, Incr(b"n"))),  # type: ignore[arg-type]
@@ -156,6 +159,14 @@ def test_sessions_are_bounded_by_count_and_bytes(sizes: list[int], limit: int) -
             assert apply_op(machine, op) == first
 
 
+def test_retries_of_a_large_result_count_toward_the_work_limit() -> None:
+    machine = Machine()
+    apply_op(machine, Set(b"k", bytes(1_000_000)))
+    op = Idempotent(b"s", 1, Delete(b"k", get=True))
+    first, *retries = machine.apply(LogCommand(0, (), (op,) * 100))
+    assert (retries[0], retries[-1]) == (first, POSTPONED)
+
+
 def test_lower_session_limit_applies_immediately_and_frees_memory() -> None:
     machine = configured(sessions=50)
     for number in range(50):
@@ -164,6 +175,13 @@ def test_lower_session_limit_applies_immediately_and_frees_memory() -> None:
     assert machine.stats.sessions == 3
     apply_op(machine, Configure(0, "cache-lru", 10_000, 0))
     assert machine.stats.session_bytes == 0
+
+
+def test_default_group_retains_documented_number_of_sessions() -> None:
+    machine = configured(budget=32 * 1024**2, sessions=100_000)
+    ops = tuple(Idempotent(b"%036d" % number, 0, Set(b"k", b"v")) for number in range(25_000))
+    machine.apply_payload(encode_command(LogCommand(0, (), ops, min_version=2**50)))
+    assert 22_000 < machine.stats.sessions < 24_000
 
 
 def test_sessions_use_at_most_an_eighth_of_the_budget() -> None:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, MAGIC
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.strategies import (
     ALLKEYS,
@@ -111,7 +112,7 @@ def test_different_states_have_different_snapshots(
         and first.cache.table.version == second.cache.table.version
         and order(first) == order(second)
         and missing_key_state(first) == missing_key_state(second)
-        and list(first.sessions.table.items()) == list(second.sessions.table.items())
+        and [*rows(first.sessions.table)] == [*rows(second.sessions.table)]
     )
     assert (snapshot_of(first) == snapshot_of(second)) == same
 

@@ -34,7 +34,9 @@ CORRUPTIONS: dict[str, Callable[[Machine], object]] = {
     "ttl": lambda machine: change_newest(machine, deadline=10**9),
     "version": lambda machine: change_newest(machine, version=1),
     "eviction order": lambda machine: machine.cache.touch([next(rows(machine.cache.table))[0]]),
-    "session": lambda machine: machine.sessions.remember(b"s", 1, b"", Result(Status.OK), 10**9),
+    "session": lambda machine: machine.sessions.remember(
+        machine.cache, b"s", 1, b"", Result(Status.OK)
+    ),
     "transaction": lambda machine: machine.participant.restore(
         b"t", PreparedTransaction((), 10**9, 10**9, (), Result(Status.OK), ())
     ),

@@ -10,14 +10,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
-from raftcache.cache.command_batch import CommandBatch, decode_commands, decode_results
+from raftcache.cache.command_batch import CommandBatch, Results, decode_commands, decode_results
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import Table
-from raftcache.cache.ops import Configure, LogCommand, ReadUnchanged, Set, encode_command
+from raftcache.cache.ops import (
+    Configure,
+    Idempotent,
+    LogCommand,
+    ReadUnchanged,
+    Set,
+    encode_command,
+)
 from raftcache.native import core
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.strategies import (
     at_pace,
+    fastpath_operations,
     fastpath_transactions,
     keys,
     logs,
@@ -64,6 +72,41 @@ def test_tables_apply_fast_path_transactions_identically(
 ) -> None:
     with at_pace(pace):
         compare(policy, budget, keep, [log])
+
+
+@st.composite
+def retried_writes(draw: st.DrawFn) -> list[LogCommand]:
+    """Draw a log whose few writes, names and sequence numbers often form a retry or a conflict."""
+    write = st.sampled_from(draw(st.lists(fastpath_operations, min_size=1, max_size=3)))
+    names = st.sampled_from([b"", b"s", b"t", b"u" * 300])
+    idempotent = st.builds(Idempotent, names, st.sampled_from([0, 0, 1, 2**63 - 1, -1]), write)
+    limits = st.builds(
+        Configure,
+        st.sampled_from([0, 300, 3000]),
+        policies,
+        st.sampled_from([0, 30, 10_000]),
+        st.sampled_from([0, 2, 100]),
+    )
+    return draw(logs(st.one_of(*[idempotent] * 8, write, limits), max_ops=10))
+
+
+@settings(deadline=None, max_examples=2 * EXAMPLES)
+@given(retried_writes(), st.sampled_from([0, 1, 4096]))
+def test_tables_apply_idempotent_writes_identically(log: list[LogCommand], inline: int) -> None:
+    previous = core.set_knob("inline_bytes", inline)
+    try:
+        compare("cache-lru", 0, (), [log])
+    finally:
+        core.set_knob("inline_bytes", previous)
+
+
+def test_c_table_applies_idempotent_writes_and_retries_without_python() -> None:
+    machine, write = Machine(), Set(b"k", b"v")
+    ops = [Idempotent(b"s", seq, op) for seq, op in [(1, write), (1, write), (0, write)]]
+    batch, results = decode_commands(CommandBatch(ops).encode()), Results()
+    assert machine.cache.run(batch, 0, 3, results, 1, machine.sessions.native) == 3
+    assert [each.status.name for each in results] == ["CREATED", "CREATED", "STALE_SEQUENCE"]
+    assert (batch.heavy, batch.changes) == (0, 3)
 
 
 def compare(

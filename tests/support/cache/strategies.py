@@ -130,12 +130,16 @@ atomics = st.builds(
 )
 only_if = st.one_of(
     st.sampled_from([None, None, Condition(Match.EXISTS), Condition(Match.ABSENT)]),
-    st.integers(0, 12).map(lambda version: Condition(Match.VERSION_IN, (version,))),
+    st.builds(
+        Condition,
+        st.sampled_from([Match.VERSION_IN, Match.VERSION_NOT_IN]),
+        st.tuples(st.integers(0, 12)),
+    ),
 )
 fastpath_operations = st.one_of(
     gets,
     st.builds(Set, keys, values, ttls, st.integers(0, 3), only_if),
-    st.builds(Delete, keys),
+    st.builds(Delete, keys, only_if),
     st.builds(Incr, keys, st.integers(-3, 2**62), only_if, ttls),
     st.builds(Expire, keys, ttls),
 )
