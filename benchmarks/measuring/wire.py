@@ -76,6 +76,10 @@ class SocketSystem(RunningSystem):
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(measurement).summary()
 
+    def address(self, through: TargetNodes) -> Address:
+        """Return the current address of the leader or of a follower."""
+        return self._addresses()[through is TargetNodes.FOLLOWER]
+
     def _target_addresses(self, load: BenchmarkLoad) -> Sequence[Address]:
         addresses = self._addresses()
         return {
