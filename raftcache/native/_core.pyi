@@ -297,6 +297,7 @@ class Client:
     readable: tuple[bytes, ...] | None
     writable: tuple[bytes, ...] | None
     authorization: bytes | None
+    session_scope: bytes | None
     denied: int
     protocol: int
     received_commands: bool
@@ -326,6 +327,7 @@ class Callers:
 @final
 class FastPath:
     traces: bool
+    max_idempotency_key_bytes: int
     lease_until: float
     hosts: set[bytes]
     date: bytes

@@ -55,6 +55,7 @@ static PyMemberDef client_members[] = {
     {"readable", T_OBJECT, offsetof(Client, readable), 0, NULL},
     {"writable", T_OBJECT, offsetof(Client, writable), 0, NULL},
     {"authorization", T_OBJECT, offsetof(Client, authorization), 0, NULL},
+    {"session_scope", T_OBJECT, offsetof(Client, session_scope), 0, NULL},
     {"denied", T_ULONGLONG, offsetof(Client, denied), 0, NULL},
     {"protocol", T_UBYTE, offsetof(Client, protocol), 0, NULL},
     {"received_commands", T_BOOL, offsetof(Client, received_commands), 0, NULL},
@@ -116,7 +117,7 @@ static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     fastpath->groups = groups;
     fastpath->max_key_bytes = (size_t)max_key_bytes, fastpath->max_value_bytes = (size_t)max_value_bytes;
     fastpath->max_response_bytes = (size_t)max_response_bytes;
-    fastpath->open_batches = raw_calloc(2 * groups, sizeof *fastpath->open_batches);
+    fastpath->open_batches = raw_calloc(BATCH_KINDS * groups, sizeof *fastpath->open_batches);
     if (fastpath->open_batches == NULL || fastpath->led_groups == NULL || fastpath->hosts == NULL) {
         Py_DECREF(fastpath);
         return PyErr_NoMemory();
@@ -130,7 +131,8 @@ static int fastpath_traverse(FastPath *fastpath, visitproc visit, void *arg)
     for (int i = 0; i < FASTPATH_OBJECTS; i++)
         Py_VISIT(fastpath->objects[i]);
     Py_VISIT(fastpath->resumed);
-    for (uint32_t batch_index = 0; fastpath->open_batches != NULL && batch_index < 2 * fastpath->groups; batch_index++)
+    for (uint32_t batch_index = 0; fastpath->open_batches != NULL && batch_index < BATCH_KINDS * fastpath->groups;
+         batch_index++)
         Py_VISIT(fastpath->open_batches[batch_index].callers);
     return 0;
 }
@@ -148,7 +150,7 @@ static void fastpath_dealloc(FastPath *fastpath)
 {
     PyObject_GC_UnTrack(fastpath);
     fastpath_clear(fastpath);
-    for (uint32_t batch_index = 0; fastpath->open_batches != NULL && batch_index < 2 * fastpath->groups;
+    for (uint32_t batch_index = 0; fastpath->open_batches != NULL && batch_index < BATCH_KINDS * fastpath->groups;
          batch_index++) {
         Py_XDECREF(fastpath->open_batches[batch_index].batch);
         Py_XDECREF(fastpath->open_batches[batch_index].callers);
@@ -166,6 +168,7 @@ static PyMethodDef fastpath_methods[] = {
 static PyMemberDef fastpath_members[] = {
     {"led_groups", T_OBJECT, offsetof(FastPath, led_groups), READONLY, NULL},
     {"traces", T_BOOL, offsetof(FastPath, traces), 0, NULL},
+    {"max_idempotency_key_bytes", T_PYSSIZET, offsetof(FastPath, max_idempotency_key_bytes), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},
     {"hosts", T_OBJECT, offsetof(FastPath, hosts), 0, NULL},
     {"date", T_OBJECT, offsetof(FastPath, date), 0, NULL},

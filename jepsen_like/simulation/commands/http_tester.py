@@ -67,6 +67,10 @@ class HttpTester(Tester):
         """Whether the last request had a timeout so short that it may fail even without faults."""
         self._completed: deque[tuple[EncodedRequest, Response]] = deque(maxlen=5)
         """Recent requests with an ``Idempotency-Key``, and their responses."""
+        self._sequenced: deque[tuple[EncodedRequest, Response]] = deque(maxlen=2)
+        """The last requests on the current keys with an ``Idempotency-Sequence``, and their
+        responses.
+        """
         self._late_retries = 0
         """Number of items of ``Cluster.late_retries`` that this client has already examined.
 
@@ -78,6 +82,9 @@ class HttpTester(Tester):
         tag = next(self._unevictable_prefixes((b"",))).decode()
         self._keys = [tag + name for name in KEYS]
         self._states = [KeyspaceState()]
+        self._session = f"{self._name}-{next(self._serial)}"
+        """The ``Idempotency-Key`` of the requests on these keys that have a sequence number."""
+        self._sequenced.clear()
 
     def _disconnect(self) -> None:
         for connection in self._connections.values():
@@ -241,10 +248,14 @@ class HttpTester(Tester):
     async def _send_and_check(self, request: ModelRequest) -> None:
         """Send a request and check the response against the model."""
         method, target, body, lines = _encode(request)
-        idempotent = method not in ("GET", "HEAD") and self._rng.random() < 0.3
+        idempotent = method not in ("GET", "HEAD") and self._rng.random() < 0.4
         # Only writes are deduplicated. The reads of a retried batch return current values.
         repeatable = idempotent and not any(part.method == "GET" for part in request.parts)
-        if idempotent:
+        sequenced = idempotent and request.method != "BATCH" and self._rng.random() < 0.6
+        if sequenced:
+            lines.append(f"Idempotency-Key: {self._session}")
+            lines.append(f"Idempotency-Sequence: {next(self._serial)}")
+        elif idempotent:
             lines.append(f"Idempotency-Key: {self._name}-{next(self._serial)}")
         if self._rng.random() < 0.15:
             target += f"{'&' if '?' in target else '?'}timeout={self._rng.choice((50, 300))}ms"
@@ -257,7 +268,11 @@ class HttpTester(Tester):
                 if not repeatable or attempt == MAX_ATTEMPTS - 1:
                     raise OutcomeUnknown("no complete response") from None
         self._compare(request, actual, f"{method} {target} {lines} {body[:200]!r}")
-        if repeatable:
+        if sequenced:
+            self._sequenced.append(((method, target, body, lines), actual))
+            if self._rng.random() < 0.6:
+                await self._repeat_sequenced()
+        elif repeatable:
             self._completed.append(((method, target, body, lines), actual))
             if self._rng.random() < 0.5:
                 await self._repeat(*self._completed[-1])
@@ -303,6 +318,15 @@ class HttpTester(Tester):
             self._report(
                 "idempotent request applied twice", f"{request}: got {replayed}, expected {actual}"
             )
+
+    async def _repeat_sequenced(self) -> None:
+        """Resend the last request with a sequence number, or the outdated one before it."""
+        index = self._rng.randrange(len(self._sequenced))
+        request, actual = self._sequenced[index]
+        if index == len(self._sequenced) - 1:
+            await self._repeat(request, actual)
+        elif b"idempotency-sequence-outdated" not in (replayed := await self._send(*request)).body:
+            self._report("outdated request not rejected", f"{request}: got {replayed}")
 
     def _compare(self, request: ModelRequest, actual: Response, description: str) -> None:
         """Check a response against the model. ``description`` identifies the request in reports."""

@@ -50,10 +50,13 @@ typedef struct {
     /* ``kind`` is the index in the protocol's command table. ``queued`` marks a command inside ``MULTI``, and
      * ``noreply`` suppresses the reply. */
     uint8_t kind, queued, noreply;
+    /* HTTP: the request's precondition. ``version`` is its entity tag. */
+    uint8_t condition;
     /* Range of the command's operations in the pipeline. */
     uint16_t first, count;
     /* Offset of the command in ``Client.pipeline_data``. */
     uint32_t offset;
+    uint64_t version;
     /* For a command that Python translated into operations: the object from which Python renders
      * the reply. */
     PyObject *plan;
@@ -84,6 +87,9 @@ typedef struct {
     /* HTTP: the Authorization value that Python last authenticated, or empty if the header was absent. Requests with
      * another value go to Python, as do all requests if this is NULL or None. */
     PyObject *authorization;
+    /* HTTP: the prefix of the names of that user's idempotency sessions. If it is NULL or None, requests with an
+     * idempotency key go to Python. */
+    PyObject *session_scope;
     /* ``cluster_aware``: the client uses Redis Cluster routing to reach the leaders itself.
      * ``python_has_input``: Python received input meanwhile and must be resumed after the replies.
      * ``received_commands``: commands have arrived since Python last cleared this flag. */
@@ -177,6 +183,7 @@ static void client_dealloc(Client *client)
     Py_XDECREF(client->readable);
     Py_XDECREF(client->writable);
     Py_XDECREF(client->authorization);
+    Py_XDECREF(client->session_scope);
     client_clear(client);
     Py_TYPE(client)->tp_free((PyObject *)client);
 }
@@ -215,6 +222,8 @@ typedef struct {
     uint32_t transaction;
     /* Whether the pipeline is read-only and includes a cross-group read (``protocol/snapshot_read.h``). */
     int snapshot_read;
+    /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
+    SessionId session;
     Command commands[MAX_COMMANDS];
     Operation operations[MAX_OPERATIONS];
     PyObject *plans;

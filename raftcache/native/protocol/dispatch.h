@@ -11,7 +11,8 @@
 /* Size of the array in which ``fastpath_finish`` counts commands and errors for the statistics.
  * It is large enough for every protocol. */
 #define MAX_COUNTERS 64
-_Static_assert(RESP_COMMAND_COUNT + LIMIT_EXCEEDED < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS,
+_Static_assert(RESP_COMMAND_COUNT + LIMIT_EXCEEDED < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
+                   && HTTP_COUNTERS <= MAX_COUNTERS,
                "MAX_COUNTERS is too small");
 
 /* -- from input to batches */
@@ -81,7 +82,7 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
     Callers *callers = fastpath->open_batches[batch_index].callers;
     fastpath->open_batches[batch_index].batch = NULL, fastpath->open_batches[batch_index].callers = NULL;
-    PyObject *result = PyObject_CallFunction(fastpath->submit, "INN", batch_index / 2, batch, callers);
+    PyObject *result = PyObject_CallFunction(fastpath->submit, "INN", batch_index / BATCH_KINDS, batch, callers);
     Py_XDECREF(result);
     return result != NULL;
 }
@@ -91,13 +92,15 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
 {
     uint8_t writes[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
+    int idempotent = pipeline->session.key.length > 0;
     fastpath->tick_operations += pipeline->operation_count;
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
         client->pending_operations++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
-        uint32_t batch_index = 2u * op->group + writes[op->group];
+        uint32_t kind = idempotent ? IDEMPOTENT_BATCH : writes[op->group] ? WRITE_BATCH : READ_BATCH;
+        uint32_t batch_index = BATCH_KINDS * (uint32_t)op->group + kind;
         CommandBatch *batch = fastpath->open_batches[batch_index].batch;
         /* All of a client's operations on a group go into one batch, so that its reads see its writes. */
         int batch_full = batch != NULL
@@ -116,6 +119,7 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
                 return 0;
         }
         int added = op->object != NULL ? batch_add_object(batch, op->object, op->value.length)
+            : idempotent               ? batch_add_idempotent(batch, &pipeline->session, op)
                                        : batch_add_operation(batch, op);
         if (!added
             || !add_caller(fastpath->open_batches[batch_index].callers, client, (uint32_t)(op - pipeline->operations)))
@@ -154,7 +158,8 @@ static int process_input(Client *client, PyObject *data)
     FastPath *fastpath = (FastPath *)client->fastpath;
     Pipeline pipeline;
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
-    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = 0;
+    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = 0, pipeline.session.key.length = 0;
+    PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
     Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;
     if (ok && parsed_bytes == 0 && rest >= NOTICE_BYTES)
@@ -184,6 +189,7 @@ static int process_input(Client *client, PyObject *data)
     }
     free_buffer(&pipeline.keys);
     Py_XDECREF(pipeline.plans);
+    Py_XDECREF(scope);
     return ok > 0 && !account_unparsed(client) ? -1 : ok;
 }
 
@@ -309,7 +315,7 @@ static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
     }
     Py_XDECREF(resumed);
     Py_CLEAR(fastpath->versions);
-    for (uint32_t batch_index = 0; batch_index < 2 * fastpath->groups; batch_index++)
+    for (uint32_t batch_index = 0; batch_index < BATCH_KINDS * fastpath->groups; batch_index++)
         if (fastpath->open_batches[batch_index].batch != NULL && !submit_batch(fastpath, batch_index))
             return NULL;
     Py_RETURN_NONE;
@@ -384,10 +390,8 @@ static int continue_client(FastPath *fastpath, Client *client, int late)
 static int put_error(const FastPath *fastpath, const Command *command, const ResultRef *refs, Output *out)
 {
     const OpResult *first = deref_result(refs);
-    PyObject *text = PyTuple_Check(fastpath->errors) && first->status < PyTuple_GET_SIZE(fastpath->errors)
-        ? PyTuple_GET_ITEM(fastpath->errors, first->status)
-        : Py_None;
-    if (!PyBytes_Check(text) || RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
+    PyObject *text = error_text(fastpath, first->status);
+    if (text == NULL || RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
         return 0;
     for (uint16_t i = 1; i < command->count; i++)
         if (deref_result(&refs[i])->status != first->status)
@@ -398,7 +402,7 @@ static int put_error(const FastPath *fastpath, const Command *command, const Res
 /* Send the replies to a client's pipeline after all of its results have arrived.
  *
  * This also updates the statistics in ``counters``. That array holds one counter per command
- * kind, followed by counters per result status. Returns false on a Python error or if out of
+ * kind, followed by counters per result status, except for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python error or if out of
  * memory. */
 static int send_replies(FastPath *fastpath, Client *client, int may_retry, int late, uint32_t *counters)
 {
@@ -412,7 +416,7 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
             ok = put_planned_reply(fastpath, client, command, &output);
             continue;
         }
-        int rendered = client->protocol == HTTP ? put_http_reply(fastpath, command, refs, &output)
+        int rendered = client->protocol == HTTP ? put_http_reply(fastpath, command, refs, &output, counters)
             : client->protocol == MEMCACHED ? put_memcached_reply(fastpath, client, command, refs, &output, counters)
                                             : put_redis_reply(fastpath, client, command, &output);
         int status = rendered || client->protocol != REDIS ? 0 : put_error(fastpath, command, refs, &output);
@@ -423,7 +427,7 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
         else
             ok = rendered >= 0 && status >= 0;
         /* For HTTP and memcached, ``render_reply`` counts the replies that Python renders. */
-        counters[command->kind] += rendered != 0 || client->protocol == REDIS;
+        counters[command->kind] += client->protocol == REDIS || (client->protocol == MEMCACHED && rendered != 0);
     }
     if (completed < client->command_count)
         ok = ok && retry_reads(fastpath, client, completed, may_retry);

@@ -8,6 +8,10 @@
 
 #define MAX_GROUPS 256
 
+/* The kinds of batches. The router retries a batch after an unknown outcome only if it is safe to repeat as a whole, so
+ * idempotent writes are kept apart from other writes. */
+enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, BATCH_KINDS };
+
 static PyTypeObject FastPathType, CallersType;
 
 /* A client that is waiting for the result of one operation.
@@ -47,7 +51,7 @@ typedef struct {
             PyObject *group_of_slot;
             /* HTTP: the set of previously accepted Host values, and the current Date value. */
             PyObject *hosts, *date;
-            /* RESP: preformatted error replies indexed by status, or None. */
+            /* Preformatted RESP error replies or HTTP problem documents, indexed by status, or None. */
             PyObject *errors;
             /* Bytearray with a flag for each group that this node leads. */
             PyObject *led_groups;
@@ -65,8 +69,8 @@ typedef struct {
     char traces;
     /* Expiration time of the ACL lease on the ``now`` clock, as of the last ``Client.check_lease``. */
     double lease_until;
-    size_t max_key_bytes, max_value_bytes, max_response_bytes;
-    /* Two open batches per group: one for read-only pipelines, then one for pipelines that write. */
+    size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes;
+    /* The open batches: ``BATCH_KINDS`` for each group. */
     struct {
         CommandBatch *batch;
         Callers *callers;
@@ -221,6 +225,15 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
 }
 
 /* -- reply helpers */
+
+/* Return a borrowed reference to the item of ``FastPath.errors`` for ``status``, or NULL if there is none. */
+static PyObject *error_text(const FastPath *fastpath, int status)
+{
+    PyObject *errors = fastpath->errors;
+    PyObject *text = PyTuple_Check(errors) && status < PyTuple_GET_SIZE(errors) ? PyTuple_GET_ITEM(errors, status)
+                                                                                : Py_None;
+    return PyBytes_Check(text) && PyBytes_GET_SIZE(text) > 0 ? text : NULL;
+}
 
 #define STALE 0xFFFF0000
 #define PLACEHOLDER 0xFFFFFFFF

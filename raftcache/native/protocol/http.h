@@ -1,23 +1,28 @@
-/* Fast path for HTTP ``GET`` and ``PUT`` of a key (RFC 9112), in the form that common clients send. Any request that
- * another parser or ``server.http`` could interpret differently falls back to Python. */
+/* Fast path for HTTP requests that get, set, delete or increment one key (RFC 9112), in the form that common clients
+ * send. ``server.http.keys`` defines the behavior. Any request that another parser or ``server.http`` could interpret
+ * differently falls back to Python. */
 
 #pragma once
 
+#include "../engine/apply.h"
 #include "fastpath.h"
 
 #define MAX_HEADER_FIELDS 64
 
-/* Command kinds. ``HTTP_CREATED`` is a ``PUT`` with a 201 response. */
-enum { HTTP_GET, HTTP_PUT, HTTP_CREATED };
+/* The request methods, indexed by the opcodes ``GET`` to ``INCR``, which are also the kinds of commands. */
+static const char *const METHODS[] = {[GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST"};
+/* The responses that C renders, in the order of ``fastpath._STATUSES``. */
+enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES };
+/* Number of counters: one per combination of command kind and response status. */
+#define HTTP_COUNTERS ((INCR + 1) * HTTP_STATUSES)
 
-static const char PREFIX[] = " /v1/keys/", VERSION[] = " HTTP/1.1\r\n";
+static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = " HTTP/1.1\r\n";
 
 /* Header fields that change the meaning of a request, so that it must be handled in Python
  * instead of C. Unknown fields are ignored. */
 static const char *const FALLBACK_FIELDS[] = {
-    "transfer-encoding", "expect",        "if-match",     "if-none-match",  "idempotency-key",
-    "content-encoding",  "content-range", "origin",       "sec-fetch-site", "upgrade",
-    "content-location",  "etag",          "max-forwards", "server",
+    "transfer-encoding", "expect", "content-encoding", "content-range", "origin", "sec-fetch-site", "upgrade",
+    "content-location",  "etag",   "max-forwards",     "server",
 };
 
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */
@@ -42,6 +47,16 @@ static inline int equals_ignore_case(Span span, const char *lower)
             return 0;
     }
     return i == span.length && lower[i] == 0;
+}
+
+static inline int is_quoted(Span text)
+{
+    return text.length >= 2 && text.data[0] == '"' && text.data[text.length - 1] == '"';
+}
+
+static inline Span unquoted(Span text)
+{
+    return (Span){text.data + 1, text.length - 2};
 }
 
 static inline int hex_digit(uint8_t byte)
@@ -139,11 +154,43 @@ static int has_same_credentials(const Client *client, Span authorization)
     return !differs;
 }
 
-/* Parse the header fields and set ``length`` to the Content-Length, or -1 if it is absent. Returns false if Python must
- * handle the request. */
-static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, int64_t *length)
+/* Parse the value of ``If-Match``, or of ``If-None-Match`` if ``negated`` is set, into the condition of ``op``. Returns
+ * false unless it is the first condition, and is ``*`` or one strong entity tag that can be a version. */
+static int parse_condition(Span value, int negated, Operation *op)
 {
-    int hosts = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
+    int64_t version;
+    if (op->condition != ALWAYS)
+        return 0;
+    if (is_char(value, '*')) {
+        op->condition = negated ? IF_ABSENT : IF_EXISTS;
+        return 1;
+    }
+    if (!is_quoted(value) || !parse_decimal(unquoted(value), &version) || version == 0)
+        return 0;
+    op->condition = negated ? IF_NOT_VERSION : IF_VERSION, op->version = (uint64_t)version;
+    return 1;
+}
+
+/* Parse the value of ``Idempotency-Key``, like ``request.session_of``. Returns false if it is invalid or repeated. */
+static int parse_idempotency_key(const FastPath *fastpath, const Client *client, Span value, SessionId *session)
+{
+    Span key = is_quoted(value) ? unquoted(value) : value;
+    PyObject *scope = client->session_scope;
+    if (session->key.length > 0 || key.length == 0 || key.length > fastpath->max_idempotency_key_bytes
+        || memchr(key.data, ' ', key.length) != NULL || memchr(key.data, '\t', key.length) != NULL || scope == NULL
+        || !PyBytes_Check(scope))
+        return 0;
+    session->key = key;
+    session->scope = (Span){(const uint8_t *)PyBytes_AS_STRING(scope), (size_t)PyBytes_GET_SIZE(scope)};
+    return 1;
+}
+
+/* Parse the header fields into the condition of ``op``, ``session`` and ``length``, which is the Content-Length or -1
+ * if it is absent. Returns false if Python must handle the request. */
+static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
+                        int64_t *length)
+{
+    int hosts = 0, sequences = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
     Span authorization = {NULL, 0};
     *length = -1;
     for (int fields = 0; !consume_text(input, "\r\n", 2); fields++) {
@@ -170,60 +217,140 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
                 return 0;
         } else if (equals_ignore_case(name, "authorization")) {
             authorization = value;
+        } else if (equals_ignore_case(name, "if-match")) {
+            if (!parse_condition(value, 0, op))
+                return 0;
+        } else if (equals_ignore_case(name, "if-none-match")) {
+            if (!parse_condition(value, 1, op))
+                return 0;
+        } else if (equals_ignore_case(name, "idempotency-key")) {
+            if (op->code == GET || !parse_idempotency_key(fastpath, client, value, session))
+                return 0;
+        } else if (equals_ignore_case(name, "idempotency-sequence")) {
+            if (sequences++ || !parse_decimal(value, &session->seq))
+                return 0;
         }
     }
-    return hosts && has_same_credentials(client, authorization);
+    return hosts && (!sequences || session->key.length > 0) && has_same_credentials(client, authorization);
 }
 
-/* Parse the URL's query string, if any. Returns false unless it is absent or is a ``ttl``
- * parameter on a ``PUT`` (for the duration syntax, see ``config.units.parse_duration_ms``). */
-static int parse_query(Input *input, Operation *op)
+/* Parse a positive duration (see ``config.units.parse_duration_ms``). Returns false if it is invalid or a fraction. */
+static int parse_duration(Span text, int64_t *ttl_ms)
 {
     static const struct {
         const char *name;
         int64_t ms;
     } UNITS[] = {{"ms", 1}, {"s", 1000}, {"", 1000}, {"m", 60 * 1000}, {"h", 3600 * 1000}, {"d", 24 * 3600 * 1000}};
-    if (input->pos < input->end && *input->pos != '?')
-        return 1;
-    if (op->code != SET || !consume_text(input, "?ttl=", 5))
-        return 0;
-    Span digits = {input->pos, 0}, unit = {NULL, 0};
-    while (input->pos < input->end && is_digit(*input->pos))
-        input->pos++, digits.length++;
-    unit.data = input->pos;
-    while (input->pos < input->end && *input->pos != ' ')
-        input->pos++, unit.length++;
+    Span digits = {text.data, 0};
+    while (digits.length < text.length && is_digit(text.data[digits.length]))
+        digits.length++;
+    Span unit = {text.data + digits.length, text.length - digits.length};
     for (size_t i = 0; i < sizeof UNITS / sizeof *UNITS; i++)
         if (unit.length == strlen(UNITS[i].name) && memcmp(unit.data, UNITS[i].name, unit.length) == 0)
-            return parse_decimal(digits, &op->number) && op->number > 0 && op->number <= MAX_TTL_MS / UNITS[i].ms
-                && (op->number *= UNITS[i].ms);
+            return parse_decimal(digits, ttl_ms) && *ttl_ms > 0 && *ttl_ms <= MAX_TTL_MS / UNITS[i].ms
+                && (*ttl_ms *= UNITS[i].ms);
     return 0;
 }
 
+/* Consume and return the value of a query parameter. */
+static Span parse_query_value(Input *input)
+{
+    const uint8_t *begin = input->pos;
+    while (input->pos < input->end && *input->pos != ' ' && *input->pos != '&')
+        input->pos++;
+    return (Span){begin, (size_t)(input->pos - begin)};
+}
+
+/* Parse the URL's query string, if any. Returns false unless it has only ``ttl``, for a ``PUT`` or an increment, and
+ * ``by``, for an increment. */
+static int parse_query(Input *input, Operation *op)
+{
+    int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
+    int64_t *by = op->code == INCR ? &op->number : NULL;
+    for (uint8_t separator = '?'; consume_byte(input, separator); separator = '&') {
+        if (ttl_ms != NULL && consume_text(input, "ttl=", 4)) {
+            if (!parse_duration(parse_query_value(input), ttl_ms))
+                return 0;
+            ttl_ms = NULL;
+        } else if (by != NULL && consume_text(input, "by=", 3)) {
+            if (!parse_int64(parse_query_value(input), by))
+                return 0;
+            by = NULL;
+        } else
+            return 0;
+    }
+    return 1;
+}
+
+/* Parse the request line into ``op``. Returns false if Python must handle the request. */
+static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
+{
+    while (op->code <= INCR && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
+        op->code++;
+    if (op->code > INCR || !consume_text(input, PREFIX, sizeof PREFIX - 1) || !parse_target_key(input, keys, &op->key))
+        return 0;
+    if (op->code == INCR) {
+        size_t suffix = sizeof INCR_SUFFIX - 1; /* it must not be percent-encoded */
+        if (op->key.length < suffix || memcmp(input->pos - suffix, INCR_SUFFIX, suffix) != 0)
+            return 0;
+        op->key.length -= suffix, op->number = 1;
+    }
+    return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes && parse_query(input, op)
+        && consume_text(input, VERSION, sizeof VERSION - 1);
+}
+
+/* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
+ * after an unknown outcome without changing the order of the client's requests. */
 static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
+    Operation op = {.code = GET};
+    SessionId session = {0};
     int64_t length;
-    int is_get = consume_text(input, "GET", 3);
-    Operation op = {.code = is_get ? GET : SET};
-    if ((!is_get && !consume_text(input, "PUT", 3)) || !consume_text(input, PREFIX, sizeof PREFIX - 1)
-        || !parse_target_key(input, &pipeline->keys, &op.key) || op.key.length == 0
-        || op.key.length > fastpath->max_key_bytes || !parse_query(input, &op)
-        || !consume_text(input, VERSION, sizeof VERSION - 1)
-        || !parse_fields(fastpath, pipeline->client, input, &length)
-        || pipeline->client->denied >> (is_get ? HTTP_GET : HTTP_PUT) & 1)
+    if (pipeline->session.key.length > 0)
+        return DEFERRED;
+    if (!parse_request_line(fastpath, input, &pipeline->keys, &op)
+        || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length)
+        || pipeline->client->denied >> op.code & 1
+        || (op.code == SET ? length < 0 || (size_t)length > fastpath->max_value_bytes : length > 0))
         return FALLBACK;
-    if (is_get ? length > 0 : length < 0 || (size_t)length > fastpath->max_value_bytes)
-        return FALLBACK;
-    if (!is_get && input->end - input->pos < length)
-        return DEFERRED; /* many clients send the body in a separate write */
-    if (!is_get) {
+    if (session.key.length > 0 && pipeline->command_count > 0)
+        return DEFERRED;
+    if (op.code == SET) {
+        if (input->end - input->pos < length)
+            return DEFERRED; /* many clients send the body in a separate write */
         op.value = (Span){input->pos, (size_t)length};
         input->pos += length;
     }
+    uint8_t condition = op.condition;
+    if (op.code == GET)
+        op.condition = ALWAYS; /* evaluated when the response is rendered */
     int outcome = add_operation(fastpath, pipeline, &op);
-    uint32_t last = pipeline->operation_count - 1;
-    return outcome == PARSED ? add_command(pipeline, is_get ? HTTP_GET : HTTP_PUT, begin, last) : outcome;
+    if (outcome == PARSED
+        && (outcome = add_command(pipeline, op.code, begin, pipeline->operation_count - 1)) == PARSED) {
+        Command *command = &pipeline->commands[pipeline->command_count - 1];
+        command->condition = condition, command->version = op.version;
+        pipeline->session = session;
+    }
+    return outcome;
+}
+
+/* -- responses */
+
+/* Return the ``HTTP_*`` status of the response for a result, or -1 if Python must render the response. */
+static int http_status(const Command *command, const OpResult *res)
+{
+    if (res->status == NOT_FOUND)
+        return HTTP_404;
+    /* Conditions are ignored if the response would otherwise be 404 (RFC 9110, section 13.2.1). */
+    if (res->status == PRECONDITION_FAILED)
+        return command->kind == DELETE && res->version == 0 ? HTTP_404 : HTTP_412;
+    if (res->status > CREATED)
+        return -1;
+    if (command->kind == GET && command->condition != ALWAYS
+        && !condition_holds(&(Record){.condition = command->condition, .version = command->version}, 1, res->version))
+        return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
+    return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
 }
 
 static int put_field(Buffer *out, const char *name, uint64_t number, const char *end)
@@ -231,36 +358,93 @@ static int put_field(Buffer *out, const char *name, uint64_t number, const char 
     return put_text(out, name) && put_decimal(out, number) && put_text(out, end);
 }
 
+static int put_etag(Buffer *out, const OpResult *res)
+{
+    return put_field(out, "\r\nETag: \"", res->version, "\"");
+}
+
 /* Append the header fields with the version and the fencing token of the entry that was read or stored. */
 static int put_versions(Buffer *out, const OpResult *res)
 {
-    return put_field(out, "\r\nETag: \"", res->version, "\"")
+    return put_etag(out, res)
         && put_field(out, "\r\nRaftcache-Fencing-Token: ", res->token ? res->token : res->version, "");
 }
 
-/* Append the response to a request. Returns 1 on success, 0 if Python must render it, or -1 if out of memory. */
-static int put_http_reply(const FastPath *fastpath, Command *command, const ResultRef *ref, Output *out)
+/* Append the last header field of a response whose body has ``length`` bytes, and the empty line. */
+static int put_length(Buffer *out, size_t length)
 {
-    const OpResult *res = deref_result(ref);
-    int is_get = command->kind == HTTP_GET, created = res->status == CREATED;
-    uint32_t flags = flags_of(res->flags);
+    return put_field(out, "\r\nContent-Length: ", length, "\r\n\r\n");
+}
+
+/* Append the rest of an error response. ``document`` is the problem document, to which ``version`` is added unless it
+ * is 0. */
+static int put_problem(Buffer *out, PyObject *document, uint64_t version)
+{
+    char end[40] = "}";
+    size_t length = (size_t)PyBytes_GET_SIZE(document) - 1;
+    if (version)
+        sprintf(end, ",\"version\":%llu}", (unsigned long long)version);
+    return put_text(out, "\r\nContent-Type: application/problem+json\r\nCache-Control: no-store")
+        && put_length(out, length + strlen(end)) && put_bytes(out, PyBytes_AS_STRING(document), length)
+        && put_text(out, end);
+}
+
+/* Append the rest of the response to a successful ``GET``. */
+static int put_entry(Output *out, const Results *results, const OpResult *res)
+{
     Buffer *text = &out->text;
-    if (res->status > CREATED)
-        return 0;
-    if (!put_text(text, created ? "HTTP/1.1 201 Created\r\nDate: " : "HTTP/1.1 200 OK\r\nDate: ")
-        || !put_bytes(text, PyBytes_AS_STRING(fastpath->date), (size_t)PyBytes_GET_SIZE(fastpath->date)))
-        return -1;
-    if (!is_get) {
-        command->kind = created ? HTTP_CREATED : HTTP_PUT;
-        return put_versions(text, res) && put_text(text, "\r\nContent-Length: 0\r\n\r\n") ? 1 : -1;
-    }
-    int ok = put_text(text,
-                      "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff"
-                      "\r\nCache-Control: no-cache")
+    uint32_t flags = flags_of(res->flags);
+    return put_text(text,
+                    "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff"
+                    "\r\nCache-Control: no-cache")
         && put_versions(text, res)
         && (res->ttl_ms < 0 || put_field(text, "\r\nRaftcache-TTL-Ms: ", (uint64_t)res->ttl_ms, ""))
         && (flags == 0 || put_field(text, "\r\nRaftcache-Flags: ", flags, ""))
-        && put_field(text, "\r\nContent-Length: ", result_value(ref->results, res).length, "\r\n\r\n")
-        && put_value(out, ref->results, res);
+        && put_length(text, result_value(results, res).length) && put_value(out, results, res);
+}
+
+/* Append the rest of the response to a successful increment. */
+static int put_counter(Buffer *out, const OpResult *res)
+{
+    char body[128];
+    int length = sprintf(body, "{\"value\":%lld,\"version\":%llu", (long long)res->number,
+                         (unsigned long long)res->version);
+    if (res->ttl_ms >= 0)
+        length += sprintf(body + length, ",\"ttl_ms\":%lld", (long long)res->ttl_ms);
+    body[length++] = '}';
+    return put_text(out, "\r\nContent-Type: application/json\r\nCache-Control: no-store") && put_etag(out, res)
+        && put_length(out, (size_t)length) && put_bytes(out, body, (size_t)length);
+}
+
+/* Append the response to a request and update ``counters`` (see ``HTTP_COUNTERS``). Returns 1 on success, 0 if Python
+ * must render the response, or -1 if out of memory. */
+static int put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
+                          uint32_t *counters)
+{
+    static const char *const STATUS_LINES[] = {
+        [HTTP_200] = "HTTP/1.1 200 OK\r\nDate: ",         [HTTP_201] = "HTTP/1.1 201 Created\r\nDate: ",
+        [HTTP_204] = "HTTP/1.1 204 No Content\r\nDate: ", [HTTP_304] = "HTTP/1.1 304 Not Modified\r\nDate: ",
+        [HTTP_404] = "HTTP/1.1 404 Not Found\r\nDate: ",  [HTTP_412] = "HTTP/1.1 412 Precondition Failed\r\nDate: ",
+    };
+    const OpResult *res = deref_result(ref);
+    int status = http_status(command, res);
+    PyObject *problem = status < HTTP_404 ? NULL
+                                          : error_text(fastpath, status == HTTP_404 ? NOT_FOUND : PRECONDITION_FAILED);
+    if (status < 0 || (status >= HTTP_404 && problem == NULL))
+        return 0;
+    counters[command->kind * HTTP_STATUSES + status]++;
+    Buffer *text = &out->text;
+    int ok = put_text(text, STATUS_LINES[status])
+        && put_bytes(text, PyBytes_AS_STRING(fastpath->date), (size_t)PyBytes_GET_SIZE(fastpath->date));
+    if (problem != NULL)
+        ok = ok && put_problem(text, problem, status == HTTP_412 ? res->version : 0);
+    else if (status == HTTP_304)
+        ok = ok && put_text(text, "\r\nCache-Control: no-cache") && put_etag(text, res) && put_text(text, "\r\n\r\n");
+    else if (command->kind == GET)
+        ok = ok && put_entry(out, ref->results, res);
+    else if (command->kind == SET)
+        ok = ok && put_versions(text, res) && put_length(text, 0);
+    else
+        ok = ok && (command->kind == INCR ? put_counter(text, res) : put_text(text, "\r\n\r\n"));
     return ok ? 1 : -1;
 }

@@ -533,6 +533,7 @@ async def restore_version(request: web.Request, query: VersionQuery) -> web.Resp
         ProblemType.BATCH_TOO_LARGE,
         ProblemType.EXCEEDS_BUDGET,
         ProblemType.OUT_OF_MEMORY,
+        ProblemType.SEQUENCE_OUTDATED,
     ),
 )
 async def restore(request: web.Request, query: RestoreQuery) -> web.Response:

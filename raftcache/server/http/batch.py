@@ -22,7 +22,7 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl import RequiredPermissions
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
-from raftcache.server.http.keys import IDEMPOTENCY_KEY
+from raftcache.server.http.keys import IDEMPOTENCY_HEADERS
 from raftcache.server.http.operations import (
     Base64,
     BatchRequest,
@@ -45,6 +45,7 @@ from raftcache.server.http.request import (
     reject_content_codings,
     require,
     require_on_keys,
+    sequence_of,
     server_of,
     session_of,
     user_of,
@@ -151,7 +152,7 @@ class BatchQuery(TimeoutQuery, frozen=True):
     "batch",
     "POST /v1/batch",
     acl_command=AUTHORIZED_BY_HANDLER,
-    request_headers=(IDEMPOTENCY_KEY,),
+    request_headers=IDEMPOTENCY_HEADERS,
     body=Content(
         BatchRequest | list[Operation],
         f"At most {{max_batch_operations}} operations ({MAX_ATOMIC_OPERATIONS} with `atomic`) and"
@@ -204,7 +205,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         if not user_of(request).unrestricted:
             _require_permissions(request, operations[chunk], ops[chunk])
     if session is not None:
-        ops = make_idempotent(ops, session)
+        ops = make_idempotent(ops, session, sequence_of(request))
     results: list[Result] = []
     if atomic and ops:
         results = await service.batch(ops, deadline, atomic=True)

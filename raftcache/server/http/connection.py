@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.runtime.buggify import buggify
 from raftcache.server.acl import User
+from raftcache.server.http import fastpath
 from raftcache.server.http.framing import incomplete_request
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.protocol import SingleRequestHandler
+from raftcache.server.http.request import session_scope
 from raftcache.server.http.responses import encode_response
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
@@ -51,7 +53,7 @@ class HttpConnection(ClientConnection):
     """An HTTP client connection."""
 
     server: HttpServer
-    fastpath_commands = ("get", "set")
+    fastpath_commands = tuple(str(each.acl_command) for each in fastpath.ENDPOINTS)
 
     def __init__(self, server: HttpServer) -> None:
         super().__init__(server)
@@ -180,6 +182,7 @@ class HttpConnection(ClientConnection):
 
     def update_fastpath(self) -> None:
         super().update_fastpath()
+        self.session_scope = None if self.user is None else session_scope(self.user)
         if self.server.draining:
             self.fastpath_eligible = False  # the fast path would keep the connection open
 

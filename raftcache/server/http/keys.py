@@ -50,6 +50,7 @@ from raftcache.server.http.request import (
     read_body,
     reject_content_codings,
     require_on_keys,
+    sequence_of,
     server_of,
     session_of,
 )
@@ -63,7 +64,7 @@ _VALUE_HEADERS: Final = {
     "Cache-Control": "no-cache",
 }
 
-IDEMPOTENCY_KEY: Final[Json] = {
+_IDEMPOTENCY_KEY: Final[Json] = {
     "name": "Idempotency-Key",
     "in": "header",
     "description": (
@@ -73,6 +74,19 @@ IDEMPOTENCY_KEY: Final[Json] = {
     ),
     "schema": {"type": "string", "pattern": "^[!-~]+$", "minLength": 1, "maxLength": 255},
 }
+_IDEMPOTENCY_SEQUENCE: Final[Json] = {
+    "name": "Idempotency-Sequence",
+    "in": "header",
+    "description": (
+        "Lets a client use one `Idempotency-Key` for a series of writes, one at a time. Send a"
+        " higher number with each new write, and the same number with each retry. Only the result"
+        " of the highest number is retained. A lower number returns 409, which does not mean that"
+        " an earlier attempt was not applied. Requires `Idempotency-Key`."
+    ),
+    "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX, "default": 0},
+}
+IDEMPOTENCY_HEADERS: Final = (_IDEMPOTENCY_KEY, _IDEMPOTENCY_SEQUENCE)
+"""OpenAPI parameter objects for the headers that make a write safe to retry."""
 ETAG: Final[Json] = {
     "ETag": {
         "description": "The key's version in quotes. Versions only increase and are never reused.",
@@ -338,7 +352,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     "putKey",
     "PUT /v1/keys/{key}",
     acl_command="set",
-    request_headers=(*CONDITION_HEADERS, IDEMPOTENCY_KEY),
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     body=Content(
         "application/octet-stream",
         "The value to store: binary data of at most {max_value_bytes} bytes. `Content-Encoding`"
@@ -378,7 +392,7 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     "deleteKey",
     "DELETE /v1/keys/{key}",
     acl_command="del",
-    request_headers=(*CONDITION_HEADERS, IDEMPOTENCY_KEY),
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     responses={204: Content(None, "The key was deleted")},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
@@ -392,7 +406,7 @@ async def delete(request: web.Request, query: WriteQuery) -> web.Response:
     "incrementKey",
     "POST /v1/keys/{key}/incr",
     acl_command="incrby",
-    request_headers=(*CONDITION_HEADERS, IDEMPOTENCY_KEY),
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     responses={200: Content(IncrResponse, "The counter's value after the increment", ETAG)},
     problems=(
         *WRITE_PROBLEMS,
@@ -419,7 +433,7 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     "expireKey",
     "POST /v1/keys/{key}/expire",
     acl_command="expire",
-    request_headers=(*CONDITION_HEADERS, IDEMPOTENCY_KEY),
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     responses={200: Content(ExpireResponse, "The TTL was updated", _VERSION_HEADERS)},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
@@ -465,7 +479,7 @@ async def _write(
     session = session_of(request)
     result = await execute(
         request,
-        operation if session is None else Idempotent(session, 0, operation),
+        operation if session is None else Idempotent(session, sequence_of(request), operation),
         deadline_of(request, query),
     )
     if result.status in (Status.OK, Status.CREATED):

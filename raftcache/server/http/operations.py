@@ -394,14 +394,14 @@ _CONVERT: Final[dict[type, Callable[[Any, Limits], Item]]] = {
 }
 
 
-def make_idempotent(ops: Sequence[Item], session: bytes) -> list[Item]:
+def make_idempotent(ops: Sequence[Item], session: bytes, seq: int = 0) -> list[Item]:
     """Wrap each write so that it is applied at most once.
 
     A write is identified by the request's ``Idempotency-Key`` and its index in the batch, separated
-    by a NUL byte, which cannot occur in such a key.
+    by a NUL byte, which cannot occur in such a key. All writes get the sequence number ``seq``.
     """
     return [
-        Idempotent(b"%b\0%d" % (session, index), 0, op)
+        Idempotent(b"%b\0%d" % (session, index), seq, op)
         if isinstance(op, Set | Delete | Incr | Expire)
         else op
         for index, op in enumerate(ops)

@@ -8,7 +8,7 @@ OpenAPI document. Handlers raise ``ProblemError`` for an invalid request or a fa
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 
 import msgspec
@@ -44,6 +44,11 @@ class ProblemType(enum.Enum):
     COMMAND_FAILED = ("command-failed", 422, "Command returned an error")
     BACKUP_GONE = ("backup-gone", 410, "Backup is no longer available")
     OVERFLOW = ("overflow", 409, "Increment would overflow a signed 64-bit integer")
+    SEQUENCE_OUTDATED = (
+        "idempotency-sequence-outdated",
+        409,
+        "Sequence number is outdated; an earlier attempt may have been applied",
+    )
     PRECONDITION_FAILED = ("precondition-failed", 412, "Precondition failed")
     KEY_TOO_LARGE = ("key-too-large", 413, "Key exceeds the size limit")
     VALUE_TOO_LARGE = ("value-too-large", 413, "Value exceeds the size limit")
@@ -120,6 +125,7 @@ WRITE_PROBLEMS: Final = (
     ProblemType.EXCEEDS_BUDGET,
     ProblemType.OUT_OF_MEMORY,
     ProblemType.IDEMPOTENCY_MISMATCH,
+    ProblemType.SEQUENCE_OUTDATED,
 )
 
 
@@ -181,6 +187,11 @@ class ProblemError(Exception):
         self._close = close
         self._version = version
         self._deleted = deleted
+
+    def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
+        """Put the cause that ``find_reason`` returns, if any, into an ``unavailable`` problem."""
+        if self.kind is ProblemType.UNAVAILABLE and (reason := find_reason()):
+            self.detail = f"The operation was not applied: {reason}."
 
     def response(self) -> web.Response:
         """Build the ``application/problem+json`` response."""
@@ -246,13 +257,16 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
     ),
     Status.SESSION_MISMATCH: (
         ProblemType.IDEMPOTENCY_MISMATCH,
-        "This Idempotency-Key was already used for a different operation, so nothing was"
-        " applied. Use a new key for each operation.",
+        "This Idempotency-Key was already used for a different operation with the same sequence"
+        " number, so nothing was applied. Use a new key or a higher Idempotency-Sequence for each"
+        " operation.",
     ),
     Status.STALE_SEQUENCE: (
-        ProblemType.IDEMPOTENCY_MISMATCH,
-        "A later operation has already used this Idempotency-Key, so nothing was applied. Use a"
-        " new key for each operation.",
+        ProblemType.SEQUENCE_OUTDATED,
+        "This Idempotency-Key has already been used with a higher Idempotency-Sequence. This"
+        " attempt changed nothing, but an earlier attempt may have been applied, and its result is"
+        " no longer stored. Increase the sequence number only after the previous operation has"
+        " ended.",
     ),
     Status.INVALID: (
         ProblemType.BAD_REQUEST,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from raftcache.cache.ops import Get, Result, Status, Write
+from raftcache.cache.ops import INT64_MAX, Get, Result, Status, Write
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT
 from raftcache.server.http.endpoint import ENDPOINT
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
 
 _VISIBLE_ASCII: Final = re.compile(r"[\x21-\x7e]+")
+_SEQUENCE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 
 
 def connection_of(request: web.Request) -> HttpConnection:
@@ -87,6 +88,8 @@ def session_of(request: web.Request) -> bytes | None:
     """
     values = request.headers.getall("Idempotency-Key", None)
     if values is None:
+        if "Idempotency-Sequence" in request.headers:
+            raise bad_request("Idempotency-Sequence requires an Idempotency-Key.")
         return None
     text = values[0]
     if len(text) >= 2 and text[0] == '"' == text[-1]:
@@ -99,15 +102,33 @@ def session_of(request: web.Request) -> bytes | None:
     return scope_to_user(request, text.encode())
 
 
-def scope_to_user(request: web.Request, session: bytes) -> bytes:
-    """Prefix the idempotency key ``session`` with the user's name and unique number
-    (``User.identity``).
+def sequence_of(request: web.Request) -> int:
+    """Return the number in the ``Idempotency-Sequence`` header, or 0 if the header is absent.
 
-    This keeps the idempotency keys of different users from colliding. ``session`` must not
-    contain spaces. The user ``default`` gets no prefix.
+    Raises:
+        ProblemError: The header is repeated or is not a valid number.
     """
-    user = user_of(request)
-    return session if user.name == DEFAULT else b"%b %d %b" % (user.name, user.identity, session)
+    text = ",".join(request.headers.getall("Idempotency-Sequence", ("0",)))
+    if not _SEQUENCE.fullmatch(text) or int(text) > INT64_MAX:
+        raise bad_request(
+            f"Idempotency-Sequence must be a single decimal integer from 0 to {INT64_MAX}, without"
+            " leading zeros."
+        )
+    return int(text)
+
+
+def session_scope(user: User) -> bytes:
+    """Return the prefix that keeps the idempotency keys of ``user`` apart from those of others.
+
+    It consists of the user's name and unique number (``User.identity``), and is empty for the user
+    ``default``.
+    """
+    return b"" if user.name == DEFAULT else b"%b %d " % (user.name, user.identity)
+
+
+def scope_to_user(request: web.Request, session: bytes) -> bytes:
+    """Make the idempotency key ``session``, which must not contain spaces, unique to the user."""
+    return session_scope(user_of(request)) + session
 
 
 def timeout_of(request: web.Request, query: TimeoutQuery) -> float:

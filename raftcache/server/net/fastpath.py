@@ -89,6 +89,11 @@ class PythonClient:
     It is empty if the accepted request had no such header. The fast path handles a request only if
     its header has exactly this value. If the value is None, the fast path handles no requests.
     """
+    session_scope: bytes | None = None
+    """The prefix that makes the HTTP idempotency keys of the connection's user unique.
+
+    If it is None, the fast path handles no requests with an idempotency key.
+    """
     resp3 = False
     cluster_aware = False
     """Whether the client routes commands to the leaders itself."""

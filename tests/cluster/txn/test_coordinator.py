@@ -77,6 +77,15 @@ def test_transaction_retry_in_same_session_returns_first_result(stage: Stage) ->
     assert (stage.read(one).value, stage.read(two).value) == (b"1", b"5")
 
 
+def test_transaction_retry_is_stale_once_any_group_has_a_later_write(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    op = Idempotent(b"session", 0, Atomic((Incr(one), Incr(two))))
+    run_transaction(stage, op)
+    stage.write(Idempotent(b"session", 1, Incr(two)))
+    assert run_transaction(stage, op).status is Status.STALE_SEQUENCE
+    assert (stage.read(one).value, stage.read(two).value) == (b"1", b"2")
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_transaction_transfers_preserve_total_balance(seed: int, stage: Stage) -> None:
     """All nodes transfer between accounts in all groups while concurrent reads sum the balances."""

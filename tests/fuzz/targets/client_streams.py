@@ -18,5 +18,5 @@ def run(data: bytes) -> None:
     if data[1:4] in MEMCACHED:
         assert memcached.replies(True, chunks) == memcached.replies(False, chunks)
         return
-    send = http.responses if data[1:4] in (b"GET", b"PUT") else redis.replies
+    send = http.responses if data[1:4] in (b"GET", b"PUT", b"DEL", b"POS") else redis.replies
     assert send(True, chunks) == send(False, chunks)

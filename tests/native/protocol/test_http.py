@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import Counter
 from collections.abc import Callable
-from typing import cast
+from itertools import count
+from typing import NamedTuple, cast
 
 import pytest
 from hypothesis import given, settings
@@ -13,7 +15,14 @@ from hypothesis import strategies as st
 
 from raftcache.cache.ops import Set
 from raftcache.server.recaching import PLACEHOLDER, STALE
-from tests.support.native.http import responses, send_chunks, shared_server
+from tests.support.cluster.stage import Stage
+from tests.support.native.http import (
+    HttpClient,
+    create_server,
+    responses,
+    send_chunks,
+    shared_server,
+)
 from tests.support.repetitions import EXAMPLES
 from tests.support.server.transport import SlowReader, Transport
 
@@ -33,7 +42,16 @@ targets = st.sampled_from(
         "/v1/keys/a?ttl=9x",
         "/v1/keys/a?flags=1",
         "/v1/keys/a?",
+        "/v1/keys/a?ttl=9s&ttl=9s",
+        "/v1/keys/a?by=2",
         "/v1/keys/a/incr",
+        "/v1/keys/a/incr?by=-3&ttl=1h",
+        "/v1/keys/a/incr?by=1&by=1",
+        "/v1/keys/a/incr?by=9223372036854775808",
+        "/v1/keys/a/incr?by=01&",
+        "/v1/keys/a%2Fincr",
+        "/v1/keys//incr",
+        "/v1/keys/incr",
         "/v1/keys/" + "k" * 1025,
         "/v1/keys/\xe9",
         "/healthz",
@@ -54,7 +72,14 @@ fields = st.lists(
             "Expect: 100-continue",
             "If-None-Match: *",
             'If-Match: "1"',
+            'If-Match: "',
+            'If-None-Match: "0"',
             "Idempotency-Key: x",
+            'Idempotency-Key: ""',
+            "Idempotency-Key: a b",
+            "Idempotency-Key: " + "k" * 256,
+            "Idempotency-Sequence: 1",
+            "Idempotency-Sequence: -1",
             "Content-Encoding: gzip",
             "Transfer-Encoding: chunked",
             "Content-Length: 1",
@@ -75,7 +100,7 @@ fields = st.lists(
     ),
     max_size=4,
 )
-methods = st.sampled_from(["GET", "GET", "PUT", "PUT", "HEAD", "DELETE", "get"])
+methods = st.sampled_from(["GET", "GET", "PUT", "PUT", "HEAD", "DELETE", "POST", "POST", "get"])
 
 
 @st.composite
@@ -109,6 +134,118 @@ client_inputs = st.lists(
 @given(client_inputs)
 def test_http_fast_path_responses_match_python(chunks: list[tuple[bytes, int, bool]]) -> None:
     assert responses(True, chunks) == responses(False, chunks)
+
+
+class KeyRequest(NamedTuple):
+    """A request that the fast path supports. ``{}`` in ``line`` stands for the key."""
+
+    line: str
+    value: str
+    condition: tuple[str, str | int] | None
+    """A header name, and its value or the index of a version that an earlier response contained."""
+    idempotency: tuple[str, ...]
+    """Header lines, in which ``{}`` stands for a name that is unique to the example."""
+
+
+key_requests = st.builds(
+    KeyRequest,
+    st.sampled_from(
+        [
+            *["GET {}", "PUT {}", "DELETE {}", "POST {}/incr"] * 2,
+            "PUT {}?ttl=2h",
+            "POST {}/incr?ttl=1h",
+            "POST {}/incr?ttl=1h&by=-7",
+            "POST {}/incr?by=9223372036854775807",
+        ]
+    ),
+    st.sampled_from(["5", "", "text", "x" * 5000]),
+    st.none()
+    | st.tuples(st.sampled_from(["If-Match", "If-None-Match"]), st.just("*") | st.integers(0, 2)),
+    st.sampled_from(
+        [
+            (),
+            ("Idempotency-Key: {}",),
+            ('Idempotency-Key: "{}"', "Idempotency-Sequence: 0"),
+            ("Idempotency-Sequence: 1", "Idempotency-Key: {}"),
+            ("idempotency-key: {}", "idempotency-sequence: 999999999999999999"),
+            ("Idempotency-Key: {}-other",),
+        ]
+    ),
+)
+_examples = count()
+_TTL = re.compile(rb'((?<=TTL-Ms: )|(?<="ttl_ms":))\d+')
+_VERSION = re.compile(rb"\d{16}(?!\d)")
+
+
+def observe(native: bool, name: str, steps: list[tuple[KeyRequest, bool]]) -> list[object]:
+    """Send requests for the new key ``name``, and return the responses, state and metrics.
+
+    Each request is paired with whether to keep it off the fast path. Versions are replaced by their
+    order of appearance, and TTLs are rounded to hours.
+    """
+    stage, server = shared_server(native)
+    client, versions, observed = HttpClient(stage, server), list[bytes](), list[object]()
+    machine = stage.node().replicas[stage.slots.group_of(name.encode())].machine
+    counted, sessions = Counter(server.counters.requests), machine.stats.sessions
+
+    def normalize(version: re.Match[bytes]) -> bytes:
+        if version[0] not in versions:
+            versions.append(version[0])
+        return b"version %d" % versions.index(version[0])
+
+    for request, in_python in [*steps, (KeyRequest("GET {}", "", None, ()), True)]:
+        method, target = request.line.format(f"/v1/keys/{name}").split()
+        fields = [each.format(name) for each in request.idempotency if method != "GET"]
+        if request.condition is not None:
+            header, tag = request.condition
+            if isinstance(tag, int):
+                tag = f'"{int(versions[tag]) if tag < len(versions) else 1}"'
+            fields.append(f"{header}: {tag}")
+        fields += ["Sec-Fetch-Site: none"] * in_python
+        client.send(method, target, *fields, body=request.value if method == "PUT" else None)
+        assert client.connection.pending_operations == (native and not in_python)
+        response = re.sub(rb"Date: [^\r]*", b"", client.receive())
+        response = re.sub(_TTL, lambda ms: b"%.0f" % (int(ms[0]) / 3.6e6), response)
+        observed.append(_VERSION.sub(normalize, response))
+    client.close()
+    return [
+        *observed,
+        Counter(server.counters.requests) - counted,
+        machine.stats.sessions - sessions,
+    ]
+
+
+@settings(deadline=None, max_examples=2 * EXAMPLES)
+@given(st.data())
+def test_http_key_requests_match_python_on_either_path(data: st.DataObject) -> None:
+    """The requests come from a small pool, so that many are retries, often on the other path."""
+    pool = data.draw(st.lists(key_requests, min_size=1, max_size=4))
+    in_python = st.sampled_from([False, False, True])
+    steps = data.draw(st.lists(st.tuples(st.sampled_from(pool), in_python), min_size=3, max_size=8))
+    name = f"key-{next(_examples)}"
+    assert observe(True, name, steps) == observe(False, name, steps)
+
+
+def test_http_fast_path_retries_only_idempotent_writes_after_leader_failure() -> None:
+    stage = Stage(groups=1, native=True)
+    server = create_server(stage, native=True, name=stage.followers(0)[0])
+    idempotent, plain = HttpClient(stage, server), HttpClient(stage, server)
+    stage.isolate(stage.leader(0))
+    idempotent.send("POST", "/v1/keys/n/incr", "Idempotency-Key: a")
+    plain.send("POST", "/v1/keys/n/incr")
+    assert idempotent.connection.pending_operations == plain.connection.pending_operations == 1
+    assert b'{"value":1,' in idempotent.receive()
+    assert plain.receive().startswith(b"HTTP/1.1 504")
+
+
+def test_http_pipelined_idempotent_writes_keep_their_order() -> None:
+    client = HttpClient(*shared_server(True))
+    incr = b"POST /v1/keys/ordered/incr HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
+    numbered = b"Idempotency-Key: ordered\r\nIdempotency-Sequence: %d\r\n"
+    fields = [b"", numbered % 1, numbered % 1, numbered % 2, b"", b""]
+    client.call(client.connection.data_received, b"".join(incr % each for each in fields))
+    client.stage.wait(0.1)
+    assert re.findall(rb'"value":(\d)', client.receive()) == b"1 2 2 3 4 5".split()
 
 
 @pytest.mark.parametrize(

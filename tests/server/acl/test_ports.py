@@ -115,6 +115,16 @@ def test_idempotency_key_is_scoped_to_user(env: World) -> None:
     assert [body(each)["results"][0]["value"] for each in replies] == [3, 4, 3, 4]
 
 
+def test_idempotency_key_is_scoped_to_user_on_a_shared_connection(env: World) -> None:
+    """The first request of each user takes the Python path, and the second the fast path."""
+    env.run_as_admin(["DEL", "own:n"])
+    client, values = WorldConnection(env, "http"), []
+    for login in (AS_ADMIN, AS_ADMIN, AS_USER, AS_USER) * 2:
+        incr = request("POST", "/v1/keys/own:n/incr", "", login, "Idempotency-Key: shared")
+        values.append(body(client.exchange(incr))["value"])
+    assert values == [1, 1, 2, 2] * 2
+
+
 def test_key_listing_contains_only_visible_keys(env: World) -> None:
     keys, cursor = [], ""
     while cursor is not None:

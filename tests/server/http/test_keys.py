@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from typing import Any
 
 import pytest
 
@@ -292,6 +294,52 @@ async def test_idempotency_key_replays_original_response(http: RunningServer) ->
 async def test_idempotency_key_may_be_quoted(http: RunningServer) -> None:
     await http.send("PUT", "/v1/keys/k", b"1", Idempotency_Key='"abc"')
     assert http.service.writes[0][0] == Idempotent(b"abc", 0, Set(b"k", b"1"))
+
+
+@pytest.mark.parametrize(
+    ("method", "target"),
+    [("PUT", "k"), ("DELETE", "k"), ("POST", "k/incr"), ("POST", "k/expire?ttl=9")],
+)
+async def test_idempotency_sequence_orders_writes(
+    http: RunningServer, method: str, target: str
+) -> None:
+    async def send(seq: int, path: str = target) -> Any:
+        headers = {"Idempotency_Key": "abc", "Idempotency_Sequence": str(seq)}
+        return await http.send(method, f"/v1/keys/{path}", **headers)
+
+    await http.send("PUT", "/v1/keys/k", b"1")
+    first, retry, different = await send(5), await send(5), await send(5, f"other{target}")
+    assert first.code < 300 and (first.code, first.body) == (retry.code, retry.body)
+    assert (different.code, different.problem) == (422, "idempotency-key-reused")
+    assert (await send(INT64_MAX, f"other{target}")).code in (200, 201, 404)
+    outdated = await send(5)
+    assert (outdated.code, outdated.problem) == (409, "idempotency-sequence-outdated")
+    assert "may have been applied" in outdated.json()["detail"]
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+async def test_idempotency_sequence_covers_batch(http: RunningServer, atomic: bool) -> None:
+    body = json.dumps({"atomic": atomic, "operations": [{"op": "incr", "key": "k"}] * 2}).encode()
+    headers, outcomes = {"Content_Type": "application/json", "Idempotency_Key": "abc"}, []
+    for seq in "1221":
+        response = await http.send("POST", "/v1/batch", body, Idempotency_Sequence=seq, **headers)
+        outcomes += [each.get("value", each["status"]) for each in response.json()["results"]]
+    assert outcomes == [1, 2, 3, 4, 3, 4, "stale_sequence", "stale_sequence"]
+
+
+@pytest.mark.parametrize(
+    "seq",
+    ["", "-1", "+1", "01", "1.0", "1, 1", str(INT64_MAX + 1), "9" * 5000],
+    ids=lambda seq: seq[:20],
+)
+async def test_invalid_idempotency_sequence_is_400(http: RunningServer, seq: str) -> None:
+    response = await http.send("PUT", "/v1/keys/k", Idempotency_Key="a", Idempotency_Sequence=seq)
+    assert (response.code, http.service.writes) == (400, [])
+
+
+async def test_idempotency_sequence_without_key_is_400(http: RunningServer) -> None:
+    response = await http.send("PUT", "/v1/keys/k", Idempotency_Sequence="1")
+    assert (response.code, http.service.writes) == (400, [])
 
 
 async def test_idempotency_key_reuse_is_422(http: RunningServer) -> None:

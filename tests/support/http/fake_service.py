@@ -39,6 +39,7 @@ from raftcache.cluster.service import (
     Overview,
 )
 from raftcache.cluster.topology import Topology
+from raftcache.cluster.txn.coordinator import split_result
 from raftcache.config import Member
 from raftcache.raft.member_list import BootstrapConfig, NodeProfile
 from raftcache.runtime.effects import AsyncioRuntime
@@ -178,7 +179,7 @@ class FakeService:
             first = next((op for op in ops if isinstance(op, Idempotent)), None)
             if first is not None:
                 transaction = Idempotent(first.session, first.seq, Atomic(simple))
-            future.set_result(list(self.apply(transaction).parts))
+            future.set_result([*split_result(self.apply(transaction), len(ops))])
         else:
             future.set_result([self._apply(op) for op in ops])
         return future

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from functools import cache
 from typing import cast
 
@@ -19,13 +20,52 @@ GROUPS = 3
 @cache
 def shared_server(native: bool) -> tuple[Stage, HttpServer]:
     stage = Stage(durable=False, size=1, groups=GROUPS)
-    node = stage.node("n1")
+    return stage, create_server(stage, native)
+
+
+def create_server(stage: Stage, native: bool, name: str = "n1") -> HttpServer:
+    """Create an HTTP server for the node ``name``, with or without the fast path."""
+    node = stage.node(name)
     asyncio._set_running_loop(node.process.loop)
     try:
         context = ServerContext(node, Limits(), native=native)
-        return stage, HttpServer(context, node.metrics.front_end("http"))
+        return HttpServer(context, node.metrics.front_end("http"))
     finally:
         asyncio._set_running_loop(None)
+
+
+class HttpClient:
+    """A connection that has made one request, so that the next ones can take the fast path."""
+
+    def __init__(self, stage: Stage, server: HttpServer) -> None:
+        node = stage.node(server.service.topology.node)
+        self.stage, self._loop = stage, node.process.loop
+        self.connection, self._transport = server.connection(), Transport()
+        self.call(self.connection.connection_made, self._transport)
+        self.send("GET", "/v1/keys/missing")
+        self.receive()
+
+    def call(self, function: Callable[..., object], *arguments: object) -> None:
+        """Call ``function`` as a callback of the node's event loop."""
+        asyncio._set_running_loop(self._loop)
+        try:
+            function(*arguments)
+        finally:
+            asyncio._set_running_loop(None)
+
+    def send(self, method: str, target: str, *fields: str, body: str | None = None) -> None:
+        length = () if body is None else (f"Content-Length: {len(body)}",)
+        lines = [f"{method} {target} HTTP/1.1", "Host: localhost", *fields, *length, "", body or ""]
+        self.call(self.connection.data_received, "\r\n".join(lines).encode())
+
+    def receive(self) -> bytes:
+        """Wait for output, and return everything that has arrived since the last call."""
+        self.stage.until(lambda: bool(self._transport.data) and not self.connection.busy)
+        data, self._transport.data = self._transport.data, b""
+        return data
+
+    def close(self) -> None:
+        self.call(self.connection.connection_lost, None)
 
 
 def responses(native: bool, chunks: list[tuple[bytes, int, bool]]) -> tuple[bytes, bool]:

@@ -94,8 +94,11 @@ _PROBLEMS: Final = {
     "unsupported-media-type": "The body must be `application/json` but is not, or the request has a"
     " `Content-Encoding`. Correct the headers.",
     "expectation-failed": "`Expect` has a value other than `100-continue`. Remove the header.",
-    "idempotency-key-reused": "The `Idempotency-Key` was used for a different operation. Use a new"
-    " key for each operation.",
+    "idempotency-key-reused": "The `Idempotency-Key` was used for a different operation with the"
+    " same sequence number. Use a new key or a higher `Idempotency-Sequence` for each operation.",
+    "idempotency-sequence-outdated": "The `Idempotency-Key` has been used with a higher"
+    " `Idempotency-Sequence`. This attempt changed nothing, but an earlier one may have been"
+    " applied. Do not retry.",
     "aborted": "Another operation in the atomic batch failed. See the result of that operation.",
     "headers-too-large": "The request exceeds the [limits on headers](limits.md#http).",
     "internal-error": "The node encountered an unexpected error. See its log.",
@@ -120,6 +123,7 @@ _PROBLEMS: Final = {
 _APPLIED: Final = {
     "outcome-unknown": _UNKNOWN,
     "internal-error": _UNKNOWN,
+    "idempotency-sequence-outdated": _UNKNOWN,
     "command-failed": "See `detail`",
 }
 _BATCH: Final = """
