@@ -101,7 +101,7 @@ class HttpTester(Tester):
             await self._check_endpoint()
         elif self._rng.random() < 0.05:
             await self._check_listing()
-        elif self._rng.random() < 0.03:
+        elif self._rng.random() < 0.05:
             await self._exercise_prefix_deletion()
         elif self._rng.random() < 0.05:
             await self._exercise_recache()
@@ -234,15 +234,17 @@ class HttpTester(Tester):
 
     async def _exercise_prefix_deletion(self) -> None:
         """Delete keys by prefix, and check that those keys and their refresh leases are gone."""
-        prefix = self._rng.choice((self._keys[0], self._keys[0][:-1], self._keys[0][:-1]))
-        read = ModelRequest("GET", self._keys[0], recache_ms=99_000)
-        await self._send_and_check(read)
+        leased, stored = self._keys[0], self._rng.choice(self._keys[1:])
+        prefix = self._rng.choice((leased, leased[:-1], leased[:-1]))
+        read = ModelRequest("GET", leased, recache_ms=99_000)
+        for request in (ModelRequest("DELETE", leased), ModelRequest("PUT", stored, b"old"), read):
+            await self._send_and_check(request)
         self._sent_at = self._scheduler.now
         # Without a timeout, a deletion that makes progress may outlast the client's own timeout.
         target = f"{LIST_PATH}?prefix={quote(prefix)}&timeout={REQUEST_TIMEOUT_S:g}s"
         actual = await self._send("DELETE", target, b"", [])
         self._compare(ModelRequest("DELETE_PREFIX", prefix), actual, f"DELETE {target}")
-        for request in (read, ModelRequest("GET", self._rng.choice(self._keys[1:]))):
+        for request in (read, ModelRequest("GET", stored)):
             await self._send_and_check(request)
 
     async def _send_and_check(self, request: ModelRequest) -> None:
