@@ -276,7 +276,8 @@ class SimRun:
                 )
             elif kind == "watch":
                 checker = self.invariants.state_checker
-                self.participants.append(watch.WatchWorkload(self.cluster, self.target, checker))
+                workload = watch.WatchWorkload(self.cluster, self.target, checker, self.marks)
+                self.participants.append(workload)
             elif kind == "ttl":
                 self.participants.append(TtlClient(self.cluster, self.target))
             else:

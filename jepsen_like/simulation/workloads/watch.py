@@ -26,6 +26,7 @@ from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import HTTP_PORT, Cluster
 from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
 from jepsen_like.simulation.invariants.state_checker import StateChecker
+from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.self_checking import DRIFT, SelfCheckingClient
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache.databases import database_of
@@ -41,8 +42,8 @@ CONNECTED_S: Final = (0.1, 0.3, 0.3, 1.5, 4.0)
 """Possible times for which a stream stays on one node."""
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
-"""With a large history, one of this many attempts must succeed in resuming from a cursor that is at
-most ``RECENT_CURSOR_S`` old.
+"""With a large history and no injected gaps, one of this many attempts must succeed in resuming
+from a cursor that is at most ``RECENT_CURSOR_S`` old.
 """
 SHORT_WAIT_S: Final = 0.2
 WAKEUP_TIMEOUT_S: Final = 3.0
@@ -94,9 +95,11 @@ class WatchWorkload(SelfCheckingClient):
 
     prefix = "watched"
 
-    def __init__(self, cluster: Cluster, target: SimTarget, checker: StateChecker) -> None:
+    def __init__(
+        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
+    ) -> None:
         super().__init__(cluster, target)
-        self._checker = checker
+        self._checker, self._marks = checker, marks
         self._keys = list(islice(self._names, 4))
         self._list = next(self._names)
         self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(cluster.groups)]
@@ -132,7 +135,8 @@ class WatchWorkload(SelfCheckingClient):
         """Stop the clients, and check that streams were able to resume."""
         super().stop()
         large = self._cluster.settings(self._target.nodes[0]).max_watch_history >= 2**20
-        if large and self._attempts >= MIN_ATTEMPTS and not self._resumed:
+        intact = not self._marks.counts["change not recorded"]
+        if large and intact and self._attempts >= MIN_ATTEMPTS and not self._resumed:
             self._scheduler.violation(
                 "watch never resumed", f"all {self._attempts} recent cursors caused a resync"
             )
@@ -182,7 +186,7 @@ class WatchWorkload(SelfCheckingClient):
         elif event.kind != "resync":
             self._cluster.counts["watch streams resumed"] += 1
             self._resumed += 1
-        self._attempts += bool(recent) and event.reason != "flush"
+        self._attempts += bool(recent) and event.reason not in ("flush", "slow")
         while not self._stopped:
             self._check(stream, event, connection.node)
             event = await connection.reply()

@@ -40,7 +40,7 @@ from raftcache.cluster.watch.history import (
 )
 from raftcache.config import Settings
 from raftcache.raft.log_entries import CONFIGURATION, NO_OP
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.tick import DISPATCH
 
 CONFIRM_INTERVAL_S: Final = 0.25
@@ -280,7 +280,7 @@ class Recorder:
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
         """Record the changes of a log entry, and pass them on to watchers and other nodes."""
         recording = self._recordings[replica.id]
-        if not self._advance(recording, replica, index - 1):
+        if not self._advance(recording, replica, index - 1) or buggify("change not recorded"):
             self._detach(recording)
             return
         if index <= self.history(replica.id).end.index:

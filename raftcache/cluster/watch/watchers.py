@@ -29,7 +29,7 @@ from raftcache.cluster.watch.cursors import context_of, decode_cursor, encode_cu
 from raftcache.cluster.watch.history import Versions, decode_versions
 from raftcache.cluster.watch.recorder import Recorder
 from raftcache.config import Settings
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.counters import WatchCounters
 
@@ -514,6 +514,8 @@ class Watches:
         limit, total = self._settings.max_watch_buffer, self._settings.max_memory_clients // 8
         if self.queued_bytes > total:
             limit = min(limit, total // len(self._topics))
+        if topic.queue and buggify("watch queue overflowed"):
+            limit = 0
         count = 0
         for queued in topic.queue:
             if queued.readers and topic.queued_bytes <= limit:

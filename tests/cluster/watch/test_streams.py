@@ -148,6 +148,20 @@ def test_forced_recovery_invalidates_cursor_of_lost_entry() -> None:
     assert resume(stage, survivor, ALL, before).summary() == expected
 
 
+def test_group_that_restarts_empty_causes_resync() -> None:
+    stage = Stage(durable=False, groups=1, replication=1)
+    holder, other = stage.leader(0), without_replica(stage)[0]
+    stream = watch(stage, other, ALL)
+    before = stream.cursor
+    stage.cluster.crash(holder, power=False)
+    stage.cluster.start(holder)
+    stage.until(stage.ready)
+    assert stream.summary(1.0) == ["too-old"]
+    expected = [change(stage, b"a", other) for _ in range(20)]
+    assert stream.summary() == expected
+    assert resume(stage, holder, ALL, before).summary() in (["invalid-cursor"], ["too-old"])
+
+
 def test_flush_causes_resync_live_and_on_replay() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     stream = watch(stage, "n1", "key=a")
