@@ -103,10 +103,9 @@ class HttpTester(Tester):
             await self._check_listing()
         elif self._rng.random() < 0.05:
             await self._exercise_prefix_deletion()
-        elif self._rng.random() < 0.05:
-            await self._exercise_recache()
-        elif self._rng.random() < 0.05:
-            await self._exercise_lock()
+        elif self._rng.random() < 0.18:
+            exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
+            await self._rng.choice(exercises)()
         elif self._completed and self._rng.random() < 0.1:
             await self._repeat(*self._rng.choice(self._completed))
         elif self._rng.random() < 0.1 and "BATCH" not in request.method:
@@ -176,7 +175,7 @@ class HttpTester(Tester):
         rng, key = self._rng, self._rng.choice(self._keys)
         read, delete = ModelRequest("GET", key, recache_ms=99_000), ModelRequest("DELETE", key)
         put = ModelRequest("PUT", key, b"made", ttl_ms=rng.choice((5, 50_000)))
-        between = rng.choice((delete, put, read, ModelRequest("EXPIRE", key, ttl_ms=1)))
+        between = rng.choice((delete, delete, put, read, ModelRequest("EXPIRE", key, ttl_ms=1)))
         for request in (rng.choice((delete, put)), read, between):
             await self._send_and_check(request)
         state = self._states[0]
@@ -198,14 +197,23 @@ class HttpTester(Tester):
         await self._send_and_check(acquire)
         entry = self._states[0].keys.get(lock.encode())
         held = replace(acquire, fencing_token=entry.fencing_token if entry else 1)
-        guarded = replace(held, method="CHECK"), ModelRequest("PUT", other, b"guarded")
+        parts = replace(held, method="CHECK"), ModelRequest("PUT", other, b"guarded")
+        guarded = ModelRequest("BATCH", parts=parts, atomic=True)
         for request in (
             replace(held, method="EXPIRE"),
             rng.choice((held, held, acquire, replace(acquire, headers={"If-None-Match": "*"}))),
-            ModelRequest("BATCH", parts=guarded, atomic=True),
+            guarded,
             replace(held, method="DELETE"),
+            guarded,
         ):
             await self._send_and_check(request)
+
+    async def _exercise_rate_limit(self) -> None:
+        """Create a counter with a TTL, and increment it with another TTL, which must not apply."""
+        key = self._rng.choice(self._keys)
+        await self._send_and_check(ModelRequest("DELETE", key))
+        for ttl_ms in (self._rng.choice((5, 50_000)), 100_000):
+            await self._send_and_check(ModelRequest("INCR", key, ttl_ms=ttl_ms))
 
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
