@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import random
 import types
+from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final, get_args, get_origin
 
@@ -22,20 +23,29 @@ from jepsen_like.reference.model import RULES, ReferenceModel
 from raftcache.cache.commands import COMMANDS_BY_NAME, COMMANDS_BY_NUMBER, operation_for
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
+    Atomic,
     Call,
+    Check,
     Clear,
+    Condition,
     ConfigOverride,
     Configure,
     Decide,
+    Delete,
     Execute,
+    Expire,
     Forget,
     Idempotent,
     Import,
+    Incr,
     LogCommand,
+    Match,
     Op,
     ReadUnchanged,
     RunScript,
     Scan,
+    Set,
+    TakeRefreshLease,
 )
 from raftcache.cache.types.collection import pack
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
@@ -86,7 +96,29 @@ class EntryGenerator:
         now_ms = model.time_ms + rng.choice(STEPS_MS)
         epoch_ms = model.epoch_ms + rng.choice((0, 0, 0, 50))  # simulate wall-clock jumps
         min_version = rng.choice((0, 0, 0, 1, model.version + 1000))
+        if rng.random() < 0.2:
+            ops[:0] = self._recipe(max(model.version, min_version) + 1)
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
+
+    def _recipe(self, token: int) -> Sequence[Op]:
+        """Generate the steps of a lock, a rate limit or a recomputation, which independent random
+        operations rarely produce.
+
+        Args:
+            token: The version that the group will assign next, which becomes the token of the lock
+                or refresh lease.
+        """
+        rng, key = self._rng, b"recipe%d" % token
+        held = Condition(Match.FENCING_TOKEN, (token,))
+        leased = Condition(Match.REFRESH_LEASE, (token,))
+        overwrite = Set(key, b"1", 5, condition=rng.choice((None, held, Condition(Match.EXISTS))))
+        events = rng.choices((Delete(key), Expire(key, 500), Expire(key, 5), overwrite), k=2)
+        guarded = Atomic((Check(key, held), Incr(b"1")))
+        lock = Set(key, b"1", 500), *events, guarded, Delete(key, held), guarded
+        rate_limit = Incr(key, ttl_ms=5), Incr(key, ttl_ms=500)
+        refresh = TakeRefreshLease(key, 0, 500), events[0], Set(key, b"1", 5, condition=leased)
+        recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh
+        return rng.choice(recipes)
 
     def _one_of(self, kinds: Any) -> Any:
         kind = self._rng.choice(kinds)

@@ -60,6 +60,7 @@ from raftcache.cache.ops import (
     Result,
     Status,
     decode_command,
+    encode_command,
 )
 from raftcache.cluster.batches import key_of
 from raftcache.cluster.control.agreement import SHARED_FIELDS
@@ -508,7 +509,7 @@ class _GroupChecker:
         command = LogCommand(model.time_ms, (), retries)
         for _ in range(RANDOM_ENTRIES):
             machine.cache.table.evicted = []
-            found = effects_of(machine, apply_entry(machine, command))
+            found = effects_of(machine, apply_entry(machine, command, encoded=True))
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
             if problem := effects_difference(found, expected):
@@ -672,12 +673,18 @@ def flatten_op(op: Any, result: Result) -> Iterator[tuple[Any, Result]]:
         yield op, result
 
 
-def apply_entry(machine: Machine, command: LogCommand) -> list[Result]:
+def apply_entry(machine: Machine, command: LogCommand, encoded: bool = False) -> list[Result]:
     """Apply a log entry to ``machine`` and return its complete results.
 
     The state machine defers the encoding of long replies and returns placeholders for them. This
     function replaces the placeholders with the encoded replies.
+
+    Args:
+        encoded: Whether to apply the entry in its encoded form, which uses the fast path.
     """
+    if encoded:
+        (batch,) = machine.apply_payload(encode_command(command), [CommandBatch(command.ops)])
+        return with_long_replies([*batch], machine.long_replies.take())
     return with_long_replies(machine.apply(command), machine.long_replies.take())
 
 
