@@ -541,6 +541,7 @@ class RaftGroup:
             else:
                 self.engine.apply_next(self._pass_over)
                 self.proposals.complete_overwritten(term)
+            assert self.applied_index == index, "the engine must apply exactly the next entry"
             if index == self.state_check.pending_index:
                 self.state_check.begin()
         if self.applied_index < self.commit_index:
