@@ -125,11 +125,17 @@ class LogAckChecker:
     def _check_match_indexes(self, raft: RaftGroup, group: int) -> None:
         """Check the match index that a leader has for each follower.
 
-        The follower must have acknowledged that index in the leader's term, and must have it in its
-        log.
+        The follower must have acknowledged that index in the leader's term and on the current
+        connection, and must have it in its log.
         """
         for name in raft.other_voters:
             term = self._acknowledged.get((name, group), (0,))[0]
+            if raft.followers[name].match and not raft.network.connected(name):
+                self._cluster.scheduler.violation(
+                    "match index of a disconnected follower",
+                    f"group {group}: the leader of term {raft.log.term} has a nonzero match index"
+                    f" for {name}; expected 0, because that follower may return without its data",
+                )
             if raft.followers[name].match and term < raft.log.term:
                 self._cluster.scheduler.violation(
                     "match index from an earlier term",

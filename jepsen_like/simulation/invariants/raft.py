@@ -1,10 +1,13 @@
 """Raft invariants that must hold inside the cluster, regardless of what clients observe.
 
-- Election Safety: each group has at most one leader per term (Raft paper, Figure 3).
+- Election Safety: each group has at most one leader per term (Raft paper, Figure 3), and that
+  leader has received the votes of a majority.
 - State Machine Safety: an entry that any replica considers committed is identical on every replica
   and never changes.
 - Leader Completeness: a leader's log contains every entry previously applied on any node (Raft
   paper, Figure 3).
+- A leader advances its commit index only to an entry of its own term (Raft paper, Figure 8), and
+  never sends a commit index that no leader has reached.
 - Every request completes by its deadline.
 - A write reported as not applied can never be committed. Only idempotent writes are resent when
   their outcome is unknown.
@@ -69,8 +72,12 @@ class InvariantChecker(Observer):
         self._scheduler = cluster.scheduler
         self._leaders: dict[tuple[int, int], str] = {}
         """Name and incarnation (process start ID) of the leader, by (group, term)."""
+        self._votes: dict[tuple[str, int, int], set[str]] = {}
+        """Senders of the votes that each candidate has received, by (candidate, group, term)."""
         self._committed: dict[tuple[int, int], tuple[int, int]] = {}
         """Term and checksum of each committed entry, by (group, index)."""
+        self._highest_commit = [1] * cluster.groups
+        """Highest commit index that any leader has reached, by group."""
         self._compared_up_to: dict[tuple[str, int, int], int] = {}
         """Highest committed log index checked for agreement with the other replicas.
 
@@ -114,6 +121,14 @@ class InvariantChecker(Observer):
         self.budgets.messages += 1
         self._log_acks.on_message(node, sender, message)
         self._rpc_replies.on_message(node, sender, message)
+        if type(message) is wire.Append and message.commit > self._highest_commit[message.group]:
+            self._scheduler.violation(
+                "uncommitted entry announced as committed",
+                f"group {message.group}: {sender} sent commit index {message.commit}, expected at"
+                f" most {self._highest_commit[message.group]}",
+            )
+        if type(message) is wire.Vote:
+            self._votes.setdefault((node.name, message.group, message.term), set()).add(sender)
         if type(message) is wire.LeaderCheck and message.lease_ms:
             self.freshness.on_lease_granted(sender, message.group, message.lease_ms / 1000)
         if self._durability is not None:
@@ -152,6 +167,14 @@ class InvariantChecker(Observer):
 
     def on_commit(self, node: SimNode, group: int, index: int) -> None:
         self.members.on_commit(node, group, index)
+        self._highest_commit[group] = max(self._highest_commit[group], index)
+        log = node.journals[group]
+        if log.term_at(index) != log.term:
+            self._scheduler.violation(
+                "entry from an earlier term committed by counting",
+                f"group {group}: {node.name}, leader of term {log.term}, advanced its commit index"
+                f" to entry {index} of term {log.term_at(index)}",
+            )
 
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         self.members.on_member_list(node, before)
@@ -214,6 +237,7 @@ class InvariantChecker(Observer):
         key = (group, raft.log.term)
         if key not in self._leaders:
             self.elections += 1
+            self._check_votes(node, group)
             if all(term < key[1] for other, term in self._leaders if other == group):
                 self._check_leader_completeness(node, group)
             self.freshness.probe(node, group)
@@ -225,6 +249,17 @@ class InvariantChecker(Observer):
         if first != leader:
             self._scheduler.violation(
                 "two leaders in a term", f"group {group} term {key[1]}: {first} and {leader}"
+            )
+
+    def _check_votes(self, node: SimNode, group: int) -> None:
+        """Check that a majority of the voters has voted for a new leader."""
+        raft = node.hosted[group].raft
+        votes = {node.name, *self._votes.get((node.name, group, raft.log.term), ())}
+        if 2 * len(votes.intersection(raft.voters)) <= len(raft.voters):
+            self._scheduler.violation(
+                "leader elected without a majority",
+                f"group {group} term {raft.log.term}: {node.name} has only the votes of"
+                f" {', '.join(sorted(votes))}; expected a majority of {raft.voters}",
             )
 
     def _check_leader_completeness(self, node: SimNode, group: int) -> None:
