@@ -20,6 +20,13 @@ MAX_FIELDS: Final = 128
 MAX_FIELDS_BYTES: Final = 32_768
 """Maximum total size of the request headers."""
 
+_MAX_LENGTH_DIGITS: Final = 19
+"""Maximum number of digits in ``Content-Length``.
+
+aiohttp's parser takes a length of 2**64 - 1 for a request without a body, and accepts more leading
+zeros than ``int`` does.
+"""
+
 _REQUEST: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+ [/*h]")
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.~!$&'()*+,;=-]*)(?::[0-9]{0,5})?", re.ASCII)
 
@@ -69,6 +76,15 @@ def too_many_fields() -> ProblemError:
     )
 
 
+def too_much_framing() -> ProblemError:
+    """Return the problem for a chunked body with too many consecutive bytes that are not data."""
+    return malformed(
+        f"A chunk extension or the trailer section exceeds {MAX_FIELDS_BYTES} bytes. Nothing was"
+        " applied.",
+        ProblemType.HEADERS_TOO_LARGE,
+    )
+
+
 def check_head(head: RawRequestMessage) -> None:
     """Reject invalid requests that aiohttp's parser accepts."""
     target, version = head.path, head.version
@@ -82,6 +98,8 @@ def check_head(head: RawRequestMessage) -> None:
         raise malformed("The Host header must be a name or an address with an optional port.")
     if host_name(host_of(target)) is None:
         raise malformed("The host in the URL must be a name or an address with an optional port.")
+    if len(head.headers.get("Content-Length", "")) > _MAX_LENGTH_DIGITS:
+        raise malformed(f"Content-Length must have at most {_MAX_LENGTH_DIGITS} digits.")
     codings = [coding.lower() for coding in head.headers.getall("Transfer-Encoding", [])]
     if codings and version == HttpVersion10:
         raise malformed("Transfer-Encoding requires HTTP/1.1.")

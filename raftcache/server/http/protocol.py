@@ -176,6 +176,8 @@ class SingleRequestHandler(web.RequestHandler):
         This is None while the headers or a chunked body are being parsed, because they end with
         ``_END`` instead.
         """
+        self._framing_bytes = 0
+        """Number of bytes of a chunked body that were consumed since it last yielded data."""
         self._output: list[bytes] | None = None
         """The chunks of a response that is not streamed. The connection queues them as one reply.
 
@@ -226,6 +228,7 @@ class SingleRequestHandler(web.RequestHandler):
         # aiohttp queues each parsed head and each error, and handles them in a later event-loop
         # iteration. It would never handle an error in a body for which the endpoint is waiting.
         queued = len(self._messages)
+        received = 0 if self.head is None else self.body.total_bytes
         self.data_received(chunk)
         message, body = self._messages[-1] if len(self._messages) > queued else (None, None)
         if message is not None and not isinstance(message, RawRequestMessage):
@@ -235,6 +238,11 @@ class SingleRequestHandler(web.RequestHandler):
             )
         self.size += len(chunk)
         if self.head is not None:
+            # aiohttp keeps trailers in memory, even while it discards a body.
+            has_data = self.body.total_bytes > received
+            self._framing_bytes = 0 if has_data else self._framing_bytes + len(chunk)
+            if self._framing_bytes > framing.MAX_FIELDS_BYTES:
+                raise framing.too_much_framing()
             return
         if self.size > self.max_line_size + framing.MAX_FIELDS_BYTES:
             raise framing.too_many_fields()
@@ -309,6 +317,10 @@ class SingleRequestHandler(web.RequestHandler):
                 request.writer.send_headers()  # otherwise aiohttp may copy the body to join them
         resp, reset = await super().finish_response(request, resp, start_time)
         self._output, self._finished = None, True
+        if isinstance(resp, web.Response):
+            # aiohttp keeps the response while it waits for more input, and the body would no longer
+            # count toward ``max_memory_clients``.
+            resp.body = None
         if not (reset or self.detached):
             reply = output if shared else b"".join(output)
             self.connection.finish_request(reply, resp.status, keep_alive=bool(resp.keep_alive))

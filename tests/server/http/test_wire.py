@@ -39,6 +39,32 @@ async def test_terabyte_content_length_is_rejected_before_body(http: RunningServ
     wire.close()
 
 
+@pytest.mark.parametrize("length", [str(2**64 - 1), "0" * 5000 + "1"], ids=["maximum", "zeros"])
+async def test_content_length_with_too_many_digits_is_400(http: RunningServer, length: str) -> None:
+    """aiohttp ignores the maximum length, and would take the body for the next request."""
+    http.service.apply(Set(b"a", b"v"))
+    wire = await http.connect()
+    wire.send(request("GET", "/healthz", None, {"Content-Length": length}))
+    wire.send(request("DELETE", "/v1/keys/a", None, {}))
+    assert (await wire.read_response()).problem == "bad-request"
+    assert await wire.wait_closed()
+    assert http.service.stored(b"a") == b"v"
+    wire.close()
+
+
+@pytest.mark.parametrize(("method", "code"), [(b"PUT", 431), (b"GET", 404)])
+async def test_oversized_trailers_close_connection(
+    http: RunningServer, method: bytes, code: int
+) -> None:
+    """The body of the ``GET`` request is discarded after the response."""
+    wire = await http.connect()
+    trailers = b"X: %b\r\n" % (b"x" * 1000) * 70
+    wire.send(CHUNKED.replace(b"PUT", method) + b"1\r\nv\r\n0\r\n" + trailers)
+    assert (await wire.read_response()).code == code
+    assert await wire.wait_closed()
+    wire.close()
+
+
 async def test_chunked_value_is_stored(http: RunningServer) -> None:
     wire = await http.connect()
     wire.send(request("PUT", "/v1/keys/k", None, {"Transfer-Encoding": "chunked"}))

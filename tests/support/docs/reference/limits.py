@@ -67,7 +67,8 @@ _CONSTANTS: Final = {
     },
     "HTTP": {
         "server.http.framing:MAX_FIELDS": "Request headers",
-        "server.http.framing:MAX_FIELDS_BYTES": "Total size of the request headers",
+        "server.http.framing:MAX_FIELDS_BYTES": "Total size of the request headers, or of the"
+        " trailers",
         "server.http.conditions:MAX_TAGS": "ETags in `If-Match` or `If-None-Match`",
         "server.http.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
         "server.http.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
