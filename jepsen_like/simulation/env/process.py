@@ -360,8 +360,14 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     @property
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """All unfinished tasks."""
-        return list(self._tasks)
+        """All unfinished tasks, in a reproducible order.
+
+        This includes tasks that bypass ``create_task``, as aiohttp's do from Python 3.12 on. They
+        come last, ordered by their default names, which are numbered consecutively.
+        """
+        others = asyncio.all_tasks(self).difference(self._tasks)
+        by_age = sorted(others, key=lambda task: (len(task.get_name()), task.get_name()))
+        return [*self._tasks, *by_age]
 
     def _remove_task(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
@@ -372,7 +378,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         Their ``finally`` clauses run now instead of at a nondeterministic garbage collection. They
         have no external effects, because the process is dead.
         """
-        tasks = list(self._tasks)
+        tasks = self.tasks
         self._tasks.clear()
         for task in tasks:
             coroutine = task.get_coro()

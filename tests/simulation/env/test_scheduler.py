@@ -120,6 +120,23 @@ def test_crash_drops_only_own_callbacks_timers_and_tasks(world: World) -> None:
     assert seen == ["a", "b", "a", "b", "b", "b timer", "b"]
 
 
+def test_crash_ends_tasks_that_bypass_create_task(world: World) -> None:
+    process, tasks = world.nodes["a"].process, []
+    ended: list[int] = []
+
+    async def wait(number: int) -> None:
+        try:
+            await asyncio.sleep(10.0)
+        finally:
+            ended.append(number)
+
+    for number in range(12):
+        process.call_soon(lambda n=number: tasks.append(asyncio.Task(wait(n), loop=process.loop)))
+    world.run(1.0)
+    process.crash()
+    assert ended == list(range(12))
+
+
 def test_crash_can_occur_between_callbacks_of_one_instant(world: World) -> None:
     node = world.nodes["a"]
     seen: list[int] = []
