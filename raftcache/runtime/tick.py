@@ -124,17 +124,22 @@ class Tick:
         if self._deadline is None:
             self._begin(self._now())
 
-    async def pause(self) -> None:
+    async def pause(self, cost_s: float = math.inf) -> None:
         """Suspend the calling coroutine until a later event-loop iteration, so that other work can
         run.
+
+        Args:
+            cost_s: Estimated time for which the coroutine runs once it is resumed. This is deducted
+                from the time budget in advance. By default, the time is unknown, and only one
+                coroutine is resumed per iteration.
         """
         resumed: asyncio.Future[None] = self._future()
 
         def resume() -> None:
             if not resumed.done():
                 resumed.set_result(None)
-                # The coroutine runs for an unknown time, so resume only one per tick.
-                self._deadline = -math.inf
+                assert self._deadline is not None
+                self._deadline -= cost_s
 
         self.defer(resume)
         await resumed

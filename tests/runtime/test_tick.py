@@ -141,6 +141,17 @@ def test_failing_deferred_work_does_not_block_the_rest() -> None:
         assert loop.next() == ["b"]
 
 
+async def test_paused_coroutines_of_known_cost_share_a_tick() -> None:
+    loop = Loop()
+    waits = [asyncio.create_task(loop.tick.pause(0.4 * TICK_BUDGET_S)) for _ in range(5)]
+    await asyncio.sleep(0)
+    for resumed in (3, 5):
+        loop.next()
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert sum(each.done() for each in waits) == resumed
+
+
 async def test_paused_coroutines_resume_one_per_tick() -> None:
     loop = Loop()
 

@@ -68,6 +68,11 @@ class HttpConnection(ClientConnection):
 
         It is kept until the request has been fully received and the response has been queued.
         """
+        self._idle_handler: SingleRequestHandler | None = None
+        """The handler of the previous request, which is kept for the next one.
+
+        ``check_timeouts`` releases it, so that an idle connection keeps no task or parser.
+        """
         self._request_started = 0.0
         """Time at which the first byte of the current request arrived, on the monotonic clock."""
         self.on_disconnect: Callable[[], None] | None = None
@@ -122,6 +127,7 @@ class HttpConnection(ClientConnection):
         handler, self._handler, self._input = self._handler, None, b""
         if handler is not None:
             handler.abort()
+        self._release_idle_handler()
 
     def begin(self) -> None:
         if not self._close_after_request:
@@ -138,8 +144,8 @@ class HttpConnection(ClientConnection):
                 self._input = self._input.lstrip(b"\r\n")
                 if not self._input:
                     break
-                handler, self._request_started = SingleRequestHandler(self), self.now()
-                self._handler = handler
+                handler = self._handler = self._take_handler()
+                self._request_started = self.now()
             elif (handler.complete and not handler.upgraded) or (
                 self.busy and not handler.accepts_input
             ):
@@ -167,10 +173,26 @@ class HttpConnection(ClientConnection):
         if incomplete and self.disconnected and not self._close_after_request:
             self._reject(incomplete_request())
 
+    def _take_handler(self) -> SingleRequestHandler:
+        """Return a handler for a new request."""
+        handler, self._idle_handler = self._idle_handler, None
+        if handler is None or handler.detached:
+            return SingleRequestHandler(self)
+        handler.reset()
+        return handler
+
     def _release_handler(self, handler: SingleRequestHandler) -> None:
-        """Let aiohttp end its task, after the request has been fully received and responded to."""
+        """Keep or close ``handler``, after its request has been fully received and responded to."""
         self._handler = None
-        handler.close()
+        if handler.reusable and not self._close_after_request:
+            self._idle_handler = handler
+        else:
+            handler.close()
+
+    def _release_idle_handler(self) -> None:
+        handler, self._idle_handler = self._idle_handler, None
+        if handler is not None:
+            handler.abort()
 
     def continue_parsing(self) -> None:
         """Continue parsing the body, and resume reading if the input buffer has drained."""
@@ -318,6 +340,7 @@ class HttpConnection(ClientConnection):
         return limits.keepalive_timeout if self.has_sent_request else limits.client_header_timeout
 
     def check_timeouts(self) -> None:
+        self._release_idle_handler()
         self.release_input()  # timeouts also apply to a partial request held by the fast path
         handler, timed_out = (
             self._handler,

@@ -96,7 +96,7 @@ def check_head(head: RawRequestMessage) -> None:
         raise malformed("The request line is not valid HTTP/1.1 or HTTP/1.0.")
     if host_name(head.headers.get("Host", "")) is None:
         raise malformed("The Host header must be a name or an address with an optional port.")
-    if host_name(host_of(target)) is None:
+    if target[0] != "/" and host_name(host_of(target)) is None:
         raise malformed("The host in the URL must be a name or an address with an optional port.")
     if len(head.headers.get("Content-Length", "")) > _MAX_LENGTH_DIGITS:
         raise malformed(f"Content-Length must have at most {_MAX_LENGTH_DIGITS} digits.")

@@ -1,12 +1,9 @@
 """The link between a client connection and aiohttp's server.
 
-``HttpConnection`` owns the socket. For each request that the C fast path declines, it creates a
-``SingleRequestHandler`` and feeds it exactly the bytes of that request. aiohttp therefore never
-reads ahead, and the fast path can resume at the next request.
-
-Handlers are not reused, for two reasons. aiohttp's parser treats the last trailer field of a
-request as a header of the next request. And an idle handler keeps its last request and response in
-memory, where they would not count toward ``max_memory_clients``.
+``HttpConnection`` owns the socket. For each request that the C fast path declines, it feeds a
+``SingleRequestHandler`` exactly the bytes of that request. aiohttp therefore never reads ahead, and
+the fast path can resume at the next request. After an ordinary request, the same handler serves the
+connection's next one (see ``SingleRequestHandler.reusable``).
 
 This module uses two private names of aiohttp: ``RequestHandler._messages`` and
 ``Application._handle``. ``tests/server/http/test_application.py`` fails if either changes.
@@ -41,6 +38,8 @@ call parses.
 
 This bounds the time per call, because a body may consist of thousands of tiny chunks.
 """
+SMALL_REQUEST_BYTES: Final = 4096
+"""Maximum size of a request whose body is parsed with its headers, and whose handler is reused."""
 _ROUTED_SEGMENTS: Final = 8
 """Number of leading path segments that the router sees separately. No route has more."""
 _END: Final = b"\r\n\r\n"
@@ -124,14 +123,13 @@ async def on_response_prepare(request: web.Request, response: web.StreamResponse
 
 
 class SingleRequestHandler(web.RequestHandler):
-    """aiohttp's server protocol, restricted to one request of ``connection``."""
+    """aiohttp's server protocol, restricted to one request of ``connection`` at a time."""
 
     def __init__(self, connection: HttpConnection) -> None:
         server = connection.server
         super().__init__(
             server.web_server,
             loop=asyncio.get_running_loop(),
-            keepalive_timeout=0,
             tcp_keepalive=False,
             access_log=None,  # type: ignore[arg-type]
             # Each key byte takes up to 3 characters when percent-encoded; the rest is for the
@@ -144,6 +142,15 @@ class SingleRequestHandler(web.RequestHandler):
             auto_decompress=False,
         )
         self.connection: Final = connection
+        self.upgraded = False
+        """Whether the connection has switched to the WebSocket protocol."""
+        self.detached = False
+        """Whether aiohttp's transport has been closed."""
+        self.reset()
+        self.connection_made(_Transport(self))
+
+    def reset(self) -> None:
+        """Prepare for a new request."""
         self.size = 0
         """Number of bytes of the request that have been consumed."""
         self.head: RawRequestMessage | None = None
@@ -156,20 +163,16 @@ class SingleRequestHandler(web.RequestHandler):
         """Status code of the response, or 0 until its headers have been prepared."""
         self.cancellable = True
         """Whether the endpoint handler is cancelled if the connection is lost."""
-        self.upgraded = False
-        """Whether the connection has switched to the WebSocket protocol."""
         self.accepts_input = False
         """Whether input after the headers may be fed while the request is in flight.
 
-        A body stays in the connection's buffer until the endpoint requests it, because it may never
-        be needed. WebSocket frames stay there while aiohttp's message queue is full.
+        A large body stays in the connection's buffer until the endpoint requests it, because it may
+        never be needed. WebSocket frames stay there while aiohttp's message queue is full.
         """
         self.wait: asyncio.Timeout | None = None
         """The timeout of the ``long_lived`` block that the endpoint handler is in, if any."""
         self.waited_s = 0.0
         """Time spent in ``long_lived`` blocks."""
-        self.detached = False
-        """Whether aiohttp's transport has been closed."""
         self._remaining: int | None = None
         """Number of body bytes still expected, according to ``Content-Length``.
 
@@ -183,8 +186,27 @@ class SingleRequestHandler(web.RequestHandler):
 
         This is None while output is written directly to the socket.
         """
-        self._headers_sent = self._finished = False
-        self.connection_made(_Transport(self))
+        self._headers_sent = self._finished = self._buffered = False
+
+    @property
+    def reusable(self) -> bool:
+        """Whether this handler can serve another request, now that the current one has ended.
+
+        It cannot after any of the following:
+
+        - A large request. aiohttp keeps the last request in memory, where it does not count toward
+          ``max_memory_clients``.
+        - A chunked body. aiohttp's parser would treat the last trailer field as a header of the
+          next request.
+        - An upgrade request or a streamed response. The endpoint may have left tasks behind that
+          still read or write.
+        """
+        assert self.head is not None
+        return (
+            self.size <= SMALL_REQUEST_BYTES
+            and self._buffered
+            and not (self.head.chunked or self.head.upgrade or self.writing_paused)
+        )
 
     # -- input
 
@@ -214,7 +236,7 @@ class SingleRequestHandler(web.RequestHandler):
             self._consume(chunk)
             return data[len(chunk) :]
         part, offset, in_head = data[:CHUNK_BYTES], 0, self.head is None
-        while offset < len(part) and in_head is (self.head is None) and not self.complete:
+        while offset < len(part) and (self.head is None if in_head else not self.complete):
             end = part.find(_END, offset) + len(_END)
             if end < len(_END):  # hold back a possible partial terminator
                 end = len(part) - next(n for n in (3, 2, 1, 0) if part.endswith(_END[:n]))
@@ -222,7 +244,9 @@ class SingleRequestHandler(web.RequestHandler):
                 break
             self._consume(part[offset:end])
             offset = end
-        return data[offset:]
+        rest, length = data[offset:], self._remaining
+        is_small = length and length <= min(len(rest), SMALL_REQUEST_BYTES - self.size)
+        return self.feed(rest) if is_small and self.expectation is None else rest
 
     def _consume(self, chunk: bytes) -> None:
         # aiohttp queues each parsed head and each error, and handles them in a later event-loop
@@ -309,7 +333,7 @@ class SingleRequestHandler(web.RequestHandler):
         output: list[bytes] = []
         shared = False
         if isinstance(resp, web.Response) and isinstance(resp.body, bytes | None):
-            self._output = output
+            self._output, self._buffered = output, True
             shared = len(resp.body or b"") > ZERO_COPY_BYTES and SHARED_BODY in resp
         if shared:
             with contextlib.suppress(ConnectionError):

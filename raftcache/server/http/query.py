@@ -7,6 +7,7 @@ error, so that a typo such as ``?tll=30s`` does not store a key that never expir
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import unquote, unquote_to_bytes
@@ -56,6 +57,8 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
 
     Bytes that are not valid UTF-8 become surrogates, as in ``os.fsdecode``.
     """
+    if not raw and (default := _default_query(kind)) is not None:
+        return default  # type: ignore[no-any-return]
     found: dict[str, str] = {}
     for part in filter(None, () if kind is AnyQuery else raw.split("&")):
         name, _, value = part.partition("=")
@@ -77,6 +80,12 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
         if getattr(query, name) is None:
             raise bad_request(f"The query parameter {name!r} must not be null. Omit it instead.")
     return query
+
+
+@functools.cache
+def _default_query(kind: type[Query]) -> Any:
+    """Return ``kind`` with the default of each parameter, or None if a parameter is required."""
+    return None if any(each.required for each in msgspec.structs.fields(kind)) else kind()
 
 
 def _describe_invalid(found: dict[str, str], kind: type[Query], error: Exception) -> str:

@@ -8,7 +8,7 @@ import re
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 
 from raftcache.cache.ops import INT64_MAX, Get, Result, Status, Write
 from raftcache.server.acl import RequiredPermissions, User
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from raftcache.server.http.connection import HttpConnection
     from raftcache.server.http.server import HttpServer
 
+_RESPONSE_COST_S: Final = 0.0002
+"""Estimated time to build and queue the response to a single operation."""
 _VISIBLE_ASCII: Final = re.compile(r"[\x21-\x7e]+")
 _SEQUENCE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 
@@ -167,7 +169,7 @@ async def execute(request: web.Request, operation: Get | Write, deadline: float)
     connection.pending_finish = None
     # Many clients may get results in one tick; defer some of them to later ticks.
     if service.tick.exhausted:
-        await service.tick.pause()
+        await service.tick.pause(_RESPONSE_COST_S)
     return result
 
 
@@ -176,20 +178,16 @@ async def read_body(
 ) -> bytes:
     """Read and return a body of at most ``limit`` bytes.
 
-    Use this instead of ``request.read()``. The connection passes the body to aiohttp, and sends 100
-    Continue, only when this function requests it.
+    Use this instead of ``request.read()``. The connection passes a large body to aiohttp, and sends
+    100 Continue, only when this function requests it.
 
     Raises:
         ProblemError: The body exceeds the limit (with type ``too_large``), is malformed or
             timed out.
     """
-    size_error = ProblemError(
-        too_large,
-        f"The body exceeds the limit of {limit} bytes. Nothing was applied.",
-        close=True,
-    )
-    if int(request.headers.get("Content-Length", "0")) > limit:
-        raise size_error
+    length = int(request.headers.get("Content-Length", "0"))
+    if length > limit:
+        raise _size_error(too_large, limit)
     expectation, stream = handler_of(request).expectation, request.content
     if expectation is not None and expectation.lower() != "100-continue":
         raise ProblemError(
@@ -199,16 +197,29 @@ async def read_body(
         )
     if not stream.is_eof():
         connection_of(request).request_body(send_continue=expectation is not None)
-    timeout_s, body = timeout_of(request, query), bytearray()
+    timeout_s = timeout_of(request, query)
+    if length and stream.is_eof():
+        body = stream.read_nowait()
+    else:
+        body = await _receive_body(stream, limit, too_large, timeout_s)
+    # again: the permission may have been revoked while the body was in transit
+    authorize(request)
+    return body
+
+
+async def _receive_body(
+    stream: StreamReader, limit: int, too_large: ProblemType, timeout_s: float
+) -> bytes:
+    body = bytearray()
     try:
         async with asyncio.timeout(None if stream.is_eof() else timeout_s):
             async for chunk in stream.iter_any():
                 body += chunk
                 if len(body) > limit:
-                    raise size_error
+                    raise _size_error(too_large, limit)
         if (problem := stream.exception()) is not None:
             raise problem
-        result = bytes(body)
+        return bytes(body)
     except TimeoutError:
         raise ProblemError(
             ProblemType.REQUEST_TIMEOUT,
@@ -218,9 +229,11 @@ async def read_body(
         ) from None
     finally:
         body.clear()  # an error's traceback keeps it alive until the next garbage collection
-    # again: the permission may have been revoked while the body was in transit
-    authorize(request)
-    return result
+
+
+def _size_error(kind: ProblemType, limit: int) -> ProblemError:
+    text = f"The body exceeds the limit of {limit} bytes. Nothing was applied."
+    return ProblemError(kind, text, close=True)
 
 
 def reject_content_codings(request: web.Request) -> None:

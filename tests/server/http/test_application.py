@@ -16,7 +16,12 @@ from aiohttp.streams import StreamReader
 from raftcache.cache.ops import Set
 from raftcache.server.http import HttpServer
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.http.protocol import _ROUTED_SEGMENTS, SingleRequestHandler, _routing_url
+from raftcache.server.http.protocol import (
+    _ROUTED_SEGMENTS,
+    SMALL_REQUEST_BYTES,
+    SingleRequestHandler,
+    _routing_url,
+)
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import RunningServer
 from tests.support.http.wire import request
@@ -117,6 +122,40 @@ async def test_large_value_is_sent_without_copy(server: HttpServer, service: Fak
     connection.connection_lost(None)
 
 
+async def test_response_body_is_freed_while_request_body_is_pending(http: RunningServer) -> None:
+    value = b"value of an incomplete request"
+    http.service.apply(Set(b"a", value))
+    wire = await http.connect()
+    wire.send(request("GET", "/v1/keys/a", b"v", {})[:-1])
+    assert (await wire.read_response()).body == value
+    assert not any(type(each) is web.Response and each.body == value for each in gc.get_objects())
+    wire.close()
+
+
+@pytest.mark.parametrize(
+    ("body", "headers", "reused"),
+    [
+        (b"v", {}, True),
+        (bytes(SMALL_REQUEST_BYTES), {}, False),
+        (b"1\r\nv\r\n0\r\nIf-Match: *\r\n\r\n", CHUNKED, False),
+        (b"v", WEBSOCKET, False),
+    ],
+    ids=["small", "large", "chunked", "upgrade"],
+)
+async def test_handler_is_reused_only_after_ordinary_request(
+    http: RunningServer, server: HttpServer, body: bytes, headers: dict[str, str], reused: bool
+) -> None:
+    wire = await http.connect()
+    wire.send(GET)
+    await wire.read_response()
+    (first,) = server.web_server.connections
+    wire.send(request("PUT", "/v1/keys/a", body, headers) + request("PUT", "/v1/keys/b", b"v", {}))
+    assert [(await wire.read_response()).code for _ in range(2)] == [201, 201]
+    assert (server.web_server.connections[-1] is first) == reused
+    wire.close()
+    await http.until(lambda: not server.web_server.connections)
+
+
 async def test_idle_connection_retains_no_request_or_response(
     http: RunningServer, server: HttpServer
 ) -> None:
@@ -132,6 +171,8 @@ async def test_idle_connection_retains_no_request_or_response(
         before = count_live_objects()
         wire.send(GET + request("PUT", "/v1/keys/a", b"v", {}) + request("GET", "/x", b"v", {}))
         assert [(await wire.read_response()).code for _ in range(3)] == [404, 201, 404]
+        for connection in server.connections:
+            connection.check_timeouts()
         await http.until(lambda: not server.web_server.connections)
         await asyncio.sleep(0)
         assert count_live_objects() <= before
