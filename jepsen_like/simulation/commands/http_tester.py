@@ -106,6 +106,8 @@ class HttpTester(Tester):
         elif self._rng.random() < 0.18:
             exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
             await self._rng.choice(exercises)()
+        elif self._rng.random() < 0.08:
+            await self._exercise_sequence()
         elif self._completed and self._rng.random() < 0.1:
             await self._repeat(*self._rng.choice(self._completed))
         elif self._rng.random() < 0.1 and "BATCH" not in request.method:
@@ -215,6 +217,17 @@ class HttpTester(Tester):
         for ttl_ms in (self._rng.choice((5, 50_000)), 100_000):
             await self._send_and_check(ModelRequest("INCR", key, ttl_ms=ttl_ms))
 
+    async def _exercise_sequence(self) -> None:
+        """Send two writes with sequence numbers, a retry of the first, and a conditional read.
+
+        The fast path supports all of these requests.
+        """
+        key = self._rng.choice(self._keys)
+        for request in (ModelRequest("PUT", key, b"7"), ModelRequest("INCR", key)):
+            await self._send_and_check(request, sequenced=True)
+        await self._repeat_sequenced(0)
+        await self._send_and_check(ModelRequest("GET", key, headers={"If-None-Match": "*"}))
+
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
         paths = [each.path for each in ENDPOINTS if each.method == "GET" and not each.accesses_data]
@@ -255,13 +268,17 @@ class HttpTester(Tester):
         for request in (read, ModelRequest("GET", stored)):
             await self._send_and_check(request)
 
-    async def _send_and_check(self, request: ModelRequest) -> None:
-        """Send a request and check the response against the model."""
+    async def _send_and_check(self, request: ModelRequest, sequenced: bool = False) -> None:
+        """Send a request and check the response against the model.
+
+        Args:
+            sequenced: Whether to send an ``Idempotency-Sequence``. Otherwise the choice is random.
+        """
         method, target, body, lines = _encode(request)
-        idempotent = method not in ("GET", "HEAD") and self._rng.random() < 0.4
+        idempotent = sequenced or (method not in ("GET", "HEAD") and self._rng.random() < 0.4)
         # Only writes are deduplicated. The reads of a retried batch return current values.
         repeatable = idempotent and not any(part.method == "GET" for part in request.parts)
-        sequenced = idempotent and request.method != "BATCH" and self._rng.random() < 0.6
+        sequenced |= idempotent and request.method != "BATCH" and self._rng.random() < 0.3
         if sequenced:
             lines.append(f"Idempotency-Key: {self._session}")
             lines.append(f"Idempotency-Sequence: {next(self._serial)}")
@@ -280,8 +297,8 @@ class HttpTester(Tester):
         self._compare(request, actual, f"{method} {target} {lines} {body[:200]!r}")
         if sequenced:
             self._sequenced.append(((method, target, body, lines), actual))
-            if self._rng.random() < 0.6:
-                await self._repeat_sequenced()
+            if self._rng.random() < 0.3:
+                await self._repeat_sequenced(self._rng.randrange(len(self._sequenced)))
         elif repeatable:
             self._completed.append(((method, target, body, lines), actual))
             if self._rng.random() < 0.5:
@@ -329,9 +346,8 @@ class HttpTester(Tester):
                 "idempotent request applied twice", f"{request}: got {replayed}, expected {actual}"
             )
 
-    async def _repeat_sequenced(self) -> None:
-        """Resend the last request with a sequence number, or the outdated one before it."""
-        index = self._rng.randrange(len(self._sequenced))
+    async def _repeat_sequenced(self, index: int) -> None:
+        """Resend the request at ``index`` of ``_sequenced``. All but the last one are outdated."""
         request, actual = self._sequenced[index]
         if index == len(self._sequenced) - 1:
             await self._repeat(request, actual)
