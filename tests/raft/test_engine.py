@@ -14,6 +14,7 @@ import inspect
 import math
 import pickle
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from hypothesis import strategies as st
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
+from jepsen_like.guards.catalog import DEFECTS
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND, NO_OP, Entry
 from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
@@ -185,6 +187,14 @@ def test_configured_options_exist_in_pysyncobj() -> None:
     assert {keyword.arg for keyword in call.keywords} <= set(vars(pysyncobj.SyncObjConf()))
 
 
+def test_every_corrected_defect_has_a_test() -> None:
+    source = inspect.getsource(engine_module) + inspect.getsource(Journal)
+    defects = set(re.findall(r"``([a-z]+(?:-[a-z]+)+)``", source))
+    tests = " ".join(name for name in globals() if name.startswith("test_defect_"))
+    assert len(defects) > 20 and defects <= set(DEFECTS)
+    assert [name for name in defects if name.replace("-", "_") not in tests] == []
+
+
 def test_journal_signatures_match_base_class() -> None:
     for name, override in vars(Journal).items():
         if callable(override) and name != "__init__":
@@ -338,6 +348,51 @@ def test_defect_false_failures() -> None:
         host.engine.append(X)
 
 
+def test_defect_reused_request_ids() -> None:
+    """After a restart, the reply to an earlier forwarded command completes a different command."""
+    request_ids, errors = [], list[int]()
+    for command in (X, Y):
+        stock = Stock()
+        stock.on_append(0, [])
+        stock.core._applyCommand(command, lambda _result, error: errors.append(error))
+        stock.core.doTick()
+        request_ids.append(stock.sent[-1][1]["request_id"])
+    position = {"log_idx": 2, "log_term": 2}
+    stock.deliver("b", type="apply_command_response", request_id=request_ids[0], **position)
+    stock.on_append(2, [(X, 2, 2)])
+    stock.core.doTick()
+    assert errors == [pysyncobj.FAIL_REASON.SUCCESS], "Y is reported as applied, but only X is"
+    host = Host()
+    host.engine.follow("b", 2)
+    with pytest.raises(RuntimeError, match="leader"):
+        host.engine.append(Y)
+
+
+def test_defect_members_after_restart(tmp_path: Path) -> None:
+    """An uncommitted configuration is in effect, but PySyncObj ignores it after a restart."""
+    options: dict[str, Any] = {
+        "journalFile": str(tmp_path / "log"),
+        "dynamicMembershipChange": True,
+    }
+    stock = Stock(**options)
+    stock.on_append(0, [(b"\x02" + pickle.dumps(["add", "d", Node("d")]), 2, 2)])
+    assert Node("d") in stock.core.otherNodes
+    stock.core.destroy()
+    stock = Stock(**options)
+    stock.core.doTick()
+    assert len(stock.log) == 2 and Node("d") not in stock.core.otherNodes
+    stock.core.destroy()
+    c = RaftCluster("abcd", voters="abc", durable=True)
+    leader = c.elect("a")
+    c.set_target_voters("abcd")
+    c.until(lambda: leader.voters == "abcd")
+    c.isolate("a")
+    c.run_for(0.1)
+    c.crash("a")
+    group = c.start("a", connect=False).group
+    assert "d" not in group.log.configurations.committed.voters and "d" in group.engine.otherNodes
+
+
 def test_defect_overlapping_changes() -> None:
     """PySyncObj changes the voters twice without a commit. The engine has only the given voters."""
     stock = Stock(dynamicMembershipChange=True).lead()
@@ -449,6 +504,32 @@ def test_defect_callback_exceptions() -> None:
         host.engine.apply_next(host.execute)
     host.engine.apply_next(host.execute)
     assert host.executed == [NO_OP, X]
+
+
+def test_defect_in_place_compaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A crash during compaction loses the entries that PySyncObj has not yet written back."""
+
+    def crash(*_args: Any) -> None:
+        raise InterruptedError
+
+    path = str(tmp_path / "journal")
+    stock, host = Stock(journalFile=path).lead(X, X, X), Host().lead(X, X, X)
+    stock.commit("b", 4)
+    for _ in range(host.ack("b", 4) - 1):
+        host.engine.apply_next(host.execute)
+    monkeypatch.setattr(stock.log, "add", crash)
+    # The ``__getEntries`` override also prevents compaction, so fail at its very first step.
+    monkeypatch.setattr(host.engine._SyncObj__serializer, "checkSerializing", crash)
+    for core in (stock.core, host.engine):
+        core.forceLogCompaction()
+        core.doTick()
+    with pytest.raises(InterruptedError):
+        stock.core.doTick()
+    host.engine.doTick()
+    stock.core.destroy()
+    reopened = pysyncobj.journal.createJournal(path)
+    assert (len(reopened), len(host.log.entries)) == (0, 5)
+    reopened._destroy()
 
 
 def test_defect_compaction_to_memory() -> None:
