@@ -24,6 +24,7 @@ async def test_restore_target_is_unavailable_without_membership_list(
 ) -> None:
     """An oversized restore must not start while the memory budgets are still unknown."""
     monkeypatch.setattr(served.node.topology, "member_list", MemberList())
+    monkeypatch.setattr(served.node.topology, "set_member_list", lambda _: None)
     server = HttpServer(served.server.context, served.node.metrics.front_end("http"))
     url = f"http://127.0.0.1:{await server.start('127.0.0.1', 0)}/v1/restore"
     try:
