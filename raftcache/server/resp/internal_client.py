@@ -51,6 +51,7 @@ class InternalClient(asyncio.Transport):
         address = client.transport and client.transport.get_extra_info("peername")
         super().__init__({"peername": address, "front_end": client.front_end})
         self._allowance = ReplyAllowance(server.context.limits.max_response_bytes + 1024 * 1024)
+        self._client = client
         self._replies: list[bytes] = []
         self._memory = server.context.service.client_memory
         self._closed = asyncio.get_running_loop().create_future()
@@ -67,6 +68,8 @@ class InternalClient(asyncio.Transport):
         """
         try:
             self._connection.receive(requests + _QUIT)
+            if self._client.disconnected:
+                self.half_close()
             await asyncio.shield(self._closed)
         finally:
             self.close()

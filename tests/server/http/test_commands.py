@@ -6,22 +6,26 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import aiohttp
 import pytest
 
 from raftcache.server.http import HttpServer
 from raftcache.server.http.commands import ReplyConverter
+from tests.support.http import wire
 from tests.support.http.openapi import fuzz
 from tests.support.resp.server import Served, served
+from tests.support.server.transport import Transport
 
 __all__ = ["served"]
 
 
 class CommandsClient:
-    def __init__(self, session: aiohttp.ClientSession, node: Served, port: int) -> None:
-        self.session, self.node, self.port = session, node, port
+    def __init__(
+        self, session: aiohttp.ClientSession, node: Served, server: HttpServer, port: int
+    ) -> None:
+        self.session, self.node, self.server, self.port = session, node, server, port
 
     async def post(self, body: Any, **headers: str) -> tuple[int, Any]:
         async with self.session.post("/v1/commands", json=body, headers=headers) as response:
@@ -39,7 +43,7 @@ async def http(served: Served) -> AsyncIterator[CommandsClient]:
     server = HttpServer(served.server.context, counters, redis=served.server)
     port = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session:
-        yield CommandsClient(session, served, port)
+        yield CommandsClient(session, served, server, port)
     server.close()
 
 
@@ -106,6 +110,23 @@ async def test_commands_blocking_pop_is_canceled_on_disconnect(http: CommandsCli
             writer.close()
     assert await http.result("RPUSH", "jobs", "a") == 1
     assert await http.result("BLPOP", "jobs", 1) == ["jobs", "a"]
+
+
+async def test_commands_do_not_block_after_earlier_half_close(http: CommandsClient) -> None:
+    """The client closes its side before the handler has started."""
+    connection, client = http.server.connection(), Transport()
+    connection.connection_made(cast(Any, client))
+    body = b'[["SET","k","v"],["BLPOP","jobs",0]]'
+    headers = {"Content-Type": "application/json"}
+    connection.data_received(wire.request("POST", "/v1/commands", body, headers))
+    connection.eof_received()
+    async with asyncio.timeout(10):
+        while not client.closed:
+            await asyncio.sleep(0.001)
+    connection.connection_lost(None)
+    assert await http.result("GET", "k") == "v"
+    assert await http.result("RPUSH", "jobs", "a") == 1
+    assert await http.result("LLEN", "jobs") == 1
 
 
 @pytest.mark.integration
