@@ -504,14 +504,19 @@ class Changes(msgspec.Struct, array_like=True, gc=False, tag=25):
 
 
 class LogPosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The index and term of a committed log entry (see ``watch.history``)."""
+    """The identity of a committed log entry (see ``watch.history``).
+
+    Attributes:
+        last_version: The group's key version counter after the entry.
+    """
 
     index: int
     term: int
+    last_version: int
 
 
 class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The key changes of the log entry with this ``index`` and ``term``.
+    """The key changes of a log entry. The first three fields are its ``LogPosition``.
 
     Attributes:
         versions: The encoded ``watch.history.Versions``, or empty if no key changed.
@@ -520,8 +525,14 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     index: int
     term: int
+    last_version: int
     versions: bytes = b""
     cleared: bool = False
+
+    @property
+    def position(self) -> LogPosition:
+        """The position of the entry."""
+        return LogPosition(self.index, self.term, self.last_version)
 
 
 class WatchedGroups(msgspec.Struct, array_like=True, gc=False, tag=26):

@@ -3,8 +3,8 @@
 A cursor is the unpadded base64url encoding of three parts:
 
 1. A checksum of the other parts and of the cursor's *context*: the cluster ID and what is watched.
-2. A digest of the Raft terms of the positions. A term takes 8 bytes, so listing the terms of 1,024
-   groups would exceed the size limit of an HTTP header. A node looks them up in its histories.
+2. A digest of the positions. Listing the complete positions of 1,024 groups would exceed the size
+   limit of an HTTP header. A node looks them up in its histories.
 3. The log indexes of the positions, as a MessagePack array.
 
 The checksum detects accidents, not attacks. A client gains nothing from forging a cursor, because
@@ -35,12 +35,12 @@ class MalformedCursorError(ValueError):
 class Cursor(NamedTuple):
     """A decoded cursor."""
 
-    terms_digest: bytes
+    digest: bytes
     indexes: list[int]
 
-    def has_terms(self, terms: Sequence[int]) -> bool:
-        """Return whether the entries at ``indexes`` had ``terms`` when the cursor was issued."""
-        return _digest(_encode(terms)) == self.terms_digest
+    def matches(self, positions: Sequence[LogPosition]) -> bool:
+        """Return whether the cursor was issued for ``positions``."""
+        return _digest(_encode(positions)) == self.digest
 
 
 def _digest(data: bytes) -> bytes:
@@ -52,10 +52,13 @@ def context_of(cluster_id: str, *scope: object) -> bytes:
     return _digest(_encode((cluster_id, *scope)))
 
 
-def encode_cursor(context: bytes, positions: Sequence[LogPosition]) -> str:
-    """Return the cursor for ``positions``, one for each watched group."""
-    terms, indexes = [each.term for each in positions], [each.index for each in positions]
-    body = _digest(_encode(terms)) + _encode(indexes)
+def encode_positions(positions: Sequence[LogPosition]) -> bytes:
+    """Return the body of a cursor for ``positions``, one for each watched group."""
+    return _digest(_encode(positions)) + _encode([each.index for each in positions])
+
+
+def encode_cursor(context: bytes, body: bytes) -> str:
+    """Return the cursor for a ``body`` from ``encode_positions``."""
     return urlsafe_b64encode(_digest(context + body) + body).rstrip(b"=").decode()
 
 

@@ -1,9 +1,11 @@
 """The recent key changes of one Raft group, in log order.
 
-A place in the history is a ``LogPosition``: the index and term of a log entry. Two logs that
-contain the same position are identical up to it (Raft paper, Figure 3). An index alone would be
-ambiguous, because a group reuses indexes after a forced recovery or a restart without data. It
-never reuses a term (see ``raft.recovery``).
+A place in the history is a ``LogPosition``. Two logs that contain an entry with the same index and
+term are identical up to it (Raft paper, Figure 3). An index alone would be ambiguous, because a
+group reuses indexes after a forced recovery or a restart without data.
+
+A group also reuses terms if all its disks are restored from older copies. A position therefore
+includes the key version counter, which each leader raises to the current time.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import msgspec
 
 from raftcache.cluster.messages import ChangeRecord, LogPosition
 
-RECORD_BYTES: Final = 144
+RECORD_BYTES: Final = 184
 """Memory overhead of a ``ChangeRecord``, in addition to its encoded keys and versions."""
 
 Versions = dict[bytes, int]
@@ -30,7 +32,8 @@ _INDEX: Final = attrgetter("index")
 class ChangeHistory:
     """The changes of all log entries after ``start``, up to and including ``end``.
 
-    An entry has a record only if it changed keys or is the first of its term.
+    An entry has a record only if it changed keys or the version counter, or is the first of its
+    term.
     """
 
     def __init__(self, start: LogPosition) -> None:
@@ -39,26 +42,28 @@ class ChangeHistory:
         """Memory used by the records."""
         self._records: list[ChangeRecord] = []
 
-    def term_at(self, index: int) -> int | None:
-        """Return the term of the log entry at ``index``, or None if it is outside the history."""
+    def position_at(self, index: int) -> LogPosition | None:
+        """Return the position of the entry at ``index``, or None if it is outside the history."""
         if not self.start.index <= index <= self.end.index:
             return None
         count = bisect_right(self._records, index, key=_INDEX)
-        return self._records[count - 1].term if count else self.start.term
+        last = self._records[count - 1] if count else self.start
+        return LogPosition(index, last.term, last.last_version)
 
     def __contains__(self, position: LogPosition) -> bool:
-        return self.term_at(position.index) == position.term
+        return self.position_at(position.index) == position
 
     def append(self, record: ChangeRecord) -> None:
         """Extend the history to ``record``.
 
         Any entries between ``end`` and ``record`` must be of the term of ``end``, and must not have
-        changed any key.
+        changed any key or the version counter.
         """
-        if record.versions or record.cleared or record.term != self.end.term:
+        is_new = record.term != self.end.term or record.last_version != self.end.last_version
+        if record.versions or record.cleared or is_new:
             self._records.append(record)
             self.bytes += RECORD_BYTES + len(record.versions)
-        self.end = LogPosition(record.index, record.term)
+        self.end = record.position
 
     def page(self, after: int, max_bytes: int) -> list[ChangeRecord]:
         """Return the records that follow the log index ``after``, which must be in the history.
@@ -73,7 +78,7 @@ class ChangeHistory:
             stop += 1
         page = records[first:stop]
         if stop == len(records) and (page[-1].index if page else after) < end.index:
-            page.append(ChangeRecord(end.index, end.term))
+            page.append(ChangeRecord(end.index, end.term, end.last_version))
         return page
 
     def trim(self, max_bytes: int) -> None:
@@ -85,6 +90,5 @@ class ChangeHistory:
         while self.bytes > max_bytes - max_bytes // 64:
             self.bytes -= RECORD_BYTES + len(self._records[count].versions)
             count += 1
-        last = self._records[count - 1]
-        self.start = LogPosition(last.index, last.term)
+        self.start = self._records[count - 1].position
         del self._records[:count]

@@ -10,6 +10,9 @@ because the replica is new or has installed a snapshot. Each request names the p
 the copy ends, so any replica can serve the next one. If no replica has the changes that follow that
 position, the history is *restarted*, and its watchers must resynchronize.
 
+A history is also restarted at a forced recovery and at the bootstrap of a group, even if it ends
+before the entries that the group has lost. Its watchers may have read the values of those entries.
+
 The feeds in ``pubsub.changefeed`` differ in that they keep no history and always cover all groups.
 """
 
@@ -40,6 +43,7 @@ from raftcache.cluster.watch.history import (
 )
 from raftcache.config import Settings
 from raftcache.raft.log_entries import CONFIGURATION, NO_OP
+from raftcache.raft.recovery import SKIPPED_TERMS
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.tick import DISPATCH
 
@@ -261,7 +265,8 @@ class Recorder:
         """Extend a history over the applied entries up to ``index`` that cannot change keys.
 
         Returns:
-            False if the history cannot reach ``index`` in this way, or belongs to a different log.
+            False if the history cannot reach ``index`` in this way, belongs to a different log, or
+            would cross a forced recovery or the bootstrap of the group.
         """
         history, log = recording.history, replica.raft.log
         if history is None:
@@ -274,7 +279,9 @@ class Recorder:
             entry = log.entry_at(history.end.index + 1)
             if entry is None or entry[0][:1] not in (NO_OP, CONFIGURATION):
                 return False
-            history.append(ChangeRecord(entry[1], entry[2]))
+            if entry[2] - history.end.term >= SKIPPED_TERMS:
+                return False
+            history.append(ChangeRecord(entry[1], entry[2], history.end.last_version))
         return True
 
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
@@ -288,7 +295,8 @@ class Recorder:
         find = replica.machine.cache.table.find
         versions = {key: 0 if (entry := find(key)) is None else entry.version for key in keys}
         encoded = encode_versions(versions) if versions else b""
-        record = ChangeRecord(index, _position(replica, index).term, encoded, cleared)
+        position = _position(replica, index)
+        record = ChangeRecord(index, position.term, position.last_version, encoded, cleared)
         self._append(recording, record, versions)
         if versions or cleared:
             for node in recording.readers:
@@ -460,4 +468,4 @@ def _position(replica: Replica, index: int) -> LogPosition:
     """Return the position of the last applied entry, ``index``, which the log always contains."""
     term = replica.raft.log.term_at(index)
     assert term is not None
-    return LogPosition(index, term)
+    return LogPosition(index, term, replica.machine.cache.table.version)

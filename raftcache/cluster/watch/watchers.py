@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import math
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
@@ -25,7 +26,13 @@ from raftcache.cache.ops import Result
 from raftcache.cluster.messages import LogPosition
 from raftcache.cluster.pubsub.prefixes import PrefixIndex
 from raftcache.cluster.replica.manager import ReplicaOwner
-from raftcache.cluster.watch.cursors import context_of, decode_cursor, encode_cursor, parse_cursor
+from raftcache.cluster.watch.cursors import (
+    context_of,
+    decode_cursor,
+    encode_cursor,
+    encode_positions,
+    parse_cursor,
+)
 from raftcache.cluster.watch.history import Versions, decode_versions
 from raftcache.cluster.watch.recorder import Recorder
 from raftcache.config import Settings
@@ -45,6 +52,12 @@ TAKE_BYTES: Final = 64 * 1024
 EVENT_BYTES: Final = 200
 CHANGE_BYTES: Final = 120
 """Memory overhead of a queued event and of each of its changes, excluding the cursor and keys."""
+MAX_EXTRA_MATCHES: Final = 16_384
+"""Maximum number of matches between a log entry's keys and prefix topics, beyond one per key.
+
+If an entry has more, the topics that it affects get a ``resync`` instead of its changes. Without
+the limit, many nested prefixes would block the event loop for seconds.
+"""
 WAKEUPS_PER_TICK: Final = 64
 WAKEUP_BUDGET_S: Final = 0.002
 """Limits on the watchers that run in one event-loop iteration: their number and their total time.
@@ -65,7 +78,7 @@ class ResyncReason(enum.StrEnum):
     FLUSH = "flush"
     """All keys of a group were deleted."""
     SLOW = "slow"
-    """The watcher's unsent events exceeded ``max_watch_buffer``."""
+    """The watcher's unsent events exceeded ``max_watch_buffer``, or see ``MAX_EXTRA_MATCHES``."""
 
 
 class WatchEvent(NamedTuple):
@@ -119,11 +132,19 @@ class _Topic:
     first: int = 0
     """Sequence number of the first event in ``queue``."""
     queued_bytes: int = 0
+    gap: ResyncReason = ResyncReason.SLOW
+    """The reason for the ``resync`` of a watcher that has not taken all events before ``first``."""
 
     @property
     def end(self) -> int:
         """Sequence number of the next event to be queued."""
         return self.first + len(self.queue)
+
+
+def _size_of(event: WatchEvent) -> int:
+    """Return the memory that ``event`` uses."""
+    changes = sum(CHANGE_BYTES + len(key) for key, _ in event.changes)
+    return EVENT_BYTES + len(event.cursor) + changes
 
 
 def _includes(topic: _Topic, key: bytes) -> bool:
@@ -188,12 +209,12 @@ class Watcher:
             history = self._owner.recorder.history(group)
             if index > history.end.index:  # the history has every committed entry
                 return ResyncReason.INVALID_CURSOR
-            if (term := history.term_at(index)) is None:
+            if (position := history.position_at(index)) is None:
                 return ResyncReason.TOO_OLD
-            positions.append(LogPosition(index, term))
+            positions.append(position)
             if index < history.end.index:
                 replay.append((group, history.end))
-        if not cursor.has_terms([position.term for position in positions]):
+        if not cursor.matches(positions):
             return ResyncReason.INVALID_CURSOR
         self._positions, self._replay, self._progress_due = positions, replay, True
         self._owner.counters.resumptions += 1
@@ -246,7 +267,8 @@ class Watcher:
             fresh_at = min(map(owner.recorder.fresh_at, self.groups))
             stale_s = owner.now() - max(fresh_at, self.opened_at)
             self._progress_due = self.is_stream and self.started and stale_s <= PROGRESS_INTERVAL_S
-            if stale_s > owner.max_stale_s:
+            # The caller decides how long to wait for the start of a stream.
+            if stale_s > owner.max_stale_s and (self.started or not self.is_stream):
                 mark("stale watch stream ended")
                 self.ended = True
         if self._wakeup is None:
@@ -284,21 +306,25 @@ class Watcher:
         if positions[offset] not in history or last not in history:
             self._resync = ResyncReason.TOO_OLD
             return events
+        size = 0
         for record in history.page(positions[offset].index, TAKE_BYTES):
+            if size >= TAKE_BYTES:
+                break
             if record.index > last.index:
                 positions[offset] = last
                 break
             if record.cleared:
                 self._resync = ResyncReason.FLUSH
                 break
-            positions[offset] = LogPosition(record.index, record.term)
+            positions[offset] = record.position
             # Most records do not contain the name at all, and need not be decoded.
             if record.versions and self.scope.name in record.versions:
                 versions = decode_versions(record.versions).items()
                 if changes := [each for each in versions if _includes(topic, each[0])]:
                     mark("watcher replayed a change")
-                    cursor = encode_cursor(topic.context, positions)
+                    cursor = encode_cursor(topic.context, encode_positions(positions))
                     events.append(WatchEvent("change", cursor, changes))
+                    size += _size_of(events[-1])
         if positions[offset] == last:
             self._replay.pop()
         return events
@@ -306,8 +332,7 @@ class Watcher:
     def _take_queued(self, topic: _Topic) -> list[WatchEvent]:
         events, size = list[WatchEvent](), 0
         if self._next < topic.first:
-            mark("slow watcher lost events")
-            self._resync = ResyncReason.SLOW
+            self._resync = topic.gap
             return events
         while self._next < topic.end and size < TAKE_BYTES:
             queued = topic.queue[self._next - topic.first]
@@ -462,19 +487,41 @@ class Watches:
         if cleared:
             self._resync_all(group, ResyncReason.FLUSH)
             return
-        topics, prefixes = self._topics, self._prefixes
-        has_prefixes = len(prefixes) > 0
-        matched: dict[_Topic, list[tuple[bytes, int]]] = {}
+        topics = self._topics
+        matched = self._match_prefixes(versions) if self._prefixes else {}
         for key, version in versions.items():
             # A plain tuple equals the ``Scope`` of the key, and is much faster to create.
             if (topic := topics.get((key, False, b""))) is not None:
                 matched[topic] = [(key, version)]
-            for prefix in prefixes.prefixes_of(key) if has_prefixes else ():
+        bodies: dict[range, bytes] = {}
+        for topic, changes in matched.items():
+            if topic.groups not in bodies:
+                bodies[topic.groups] = self._cursor_body(topic.groups)
+            cursor = encode_cursor(topic.context, bodies[topic.groups])
+            self._queue(topic, WatchEvent("change", cursor, changes))
+
+    def _match_prefixes(self, versions: Versions) -> dict[_Topic, list[tuple[bytes, int]]]:
+        """Return the changes for each prefix topic, or make the affected topics resynchronize if
+        there are too many (see ``MAX_EXTRA_MATCHES``).
+        """
+        prefixes, remaining = self._prefixes, len(versions) + MAX_EXTRA_MATCHES
+        matched: dict[_Topic, list[tuple[bytes, int]]] = {}
+        for key, version in versions.items():
+            for prefix in prefixes.prefixes_of(key):
                 for topic in prefixes[prefix]:
+                    remaining -= 1
                     if _includes(topic, key):
                         matched.setdefault(topic, []).append((key, version))
-        for topic, changes in matched.items():
-            self._queue(topic, WatchEvent("change", self.cursor_of(topic), changes))
+            if remaining < 0:
+                self._resync_prefixes(sorted(versions))
+                return {}
+        return matched
+
+    def _resync_prefixes(self, sorted_keys: list[bytes]) -> None:
+        for (name, is_prefix, _), topic in self._topics.items():
+            first = bisect_left(sorted_keys, name)
+            if is_prefix and first < len(sorted_keys) and sorted_keys[first].startswith(name):
+                self._resync(topic, ResyncReason.SLOW)
 
     def on_restart(self, group: int) -> None:
         """Make the watchers of ``group`` resynchronize."""
@@ -483,22 +530,37 @@ class Watches:
     def _resync_all(self, group: int, reason: ResyncReason) -> None:
         for topic in self._topics.values():
             if group in topic.groups:
-                self._queue(topic, WatchEvent("resync", self.cursor_of(topic), reason=reason))
+                self._resync(topic, reason)
+
+    def _resync(self, topic: _Topic, reason: ResyncReason) -> None:
+        """Replace the events of ``topic`` with a gap, at which each watcher resynchronizes.
+
+        Queuing a ``resync`` event instead would take one cursor per topic and group for a flush.
+        """
+        self.queued_bytes -= topic.queued_bytes
+        topic.first, topic.queued_bytes, topic.gap = topic.end + 1, 0, reason
+        topic.queue.clear()
+        self._wake(topic)
 
     def cursor_of(self, topic: _Topic) -> str:
         """Return the cursor that follows all events that have been queued for ``topic``."""
+        return encode_cursor(topic.context, self._cursor_body(topic.groups))
+
+    def _cursor_body(self, groups: range) -> bytes:
         history = self.recorder.history
-        return encode_cursor(topic.context, [history(group).end for group in topic.groups])
+        return encode_positions([history(group).end for group in groups])
 
     # -- queues
 
     def _queue(self, topic: _Topic, event: WatchEvent) -> None:
-        size = EVENT_BYTES + len(event.cursor)
-        size += sum(CHANGE_BYTES + len(key) for key, _ in event.changes)
+        size = _size_of(event)
         topic.queue.append(_Queued(event, size, topic.watchers))
         topic.queued_bytes += size
         self.queued_bytes += size
         self.trim(topic)
+        self._wake(topic)
+
+    def _wake(self, topic: _Topic) -> None:
         if topic.idle:
             self._scheduled.update(topic.idle)
             topic.idle.clear()
@@ -520,6 +582,9 @@ class Watches:
         for queued in topic.queue:
             if queued.readers and topic.queued_bytes <= limit:
                 break
+            if queued.readers:
+                mark("slow watcher lost events")
+                topic.gap = ResyncReason.SLOW
             topic.queued_bytes -= queued.size
             self.queued_bytes -= queued.size
             count += 1

@@ -101,7 +101,7 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
     timeout_s = deadline_of(request, query) - connection.now()
     with contextlib.closing(_open(request, query)) as watcher:
         async with long_lived(request, timeout_s):
-            while not (watcher.started or watcher.ended):
+            while not watcher.started:
                 await watcher.wait()
         if not watcher.started:
             raise problem_for_result(Result(Status.UNAVAILABLE))

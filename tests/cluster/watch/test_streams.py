@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from raftcache.cache.ops import Clear, Set
-from raftcache.cluster.messages import LogPosition, RemoveRequest
-from raftcache.cluster.watch.cursors import context_of, encode_cursor
+from raftcache.cluster.messages import RemoveRequest
+from raftcache.cluster.watch import watchers
+from raftcache.cluster.watch.cursors import context_of, encode_cursor, encode_positions
 from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests, resume, watch  # noqa: F401
 from tests.support.resp.simulated_client import Client
@@ -110,7 +112,7 @@ def test_stream_ends_on_cut_off_node() -> None:
     stage.isolate(leader)
     stream.events(1.0)
     assert (stream.events(2.5), stream.ended) == ([], True)
-    assert PendingRequest(stage, leader, "/v1/watch?key=a").status() == 503
+    assert PendingRequest(stage, leader, "/v1/watch?key=a&timeout=1s").status() == 503
 
 
 def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
@@ -118,9 +120,12 @@ def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
     cursor, node = watch(stage, "n1", "key=a").cursor, stage.node()
     context = context_of(node.peers.membership.cluster_id, b"a", False, b"")
     end = node.watches.recorder.history(0).end
-    assert resume(stage, "n1", "key=a", encode_cursor(context, [end])).summary() == []
-    future = encode_cursor(context, [LogPosition(end.index + 10**6, end.term)])
-    other_term = encode_cursor(context, [LogPosition(end.index, end.term + 1)])
+    assert (
+        resume(stage, "n1", "key=a", encode_cursor(context, encode_positions([end]))).summary()
+        == []
+    )
+    future = encode_cursor(context, encode_positions([replace(end, index=end.index + 10**6)]))
+    other_term = encode_cursor(context, encode_positions([replace(end, term=end.term + 1)]))
     for query, text in (
         ("key=b", cursor),
         ("prefix=a", cursor),
@@ -130,7 +135,8 @@ def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
         assert resume(stage, "n1", query, text).summary() == ["invalid-cursor"]
 
 
-def test_forced_recovery_invalidates_cursor_of_lost_entry() -> None:
+def test_forced_recovery_invalidates_all_earlier_cursors() -> None:
+    """A client whose cursor precedes the lost entries may still have read their values."""
     stage = Stage(durable=False, groups=1)
     leader, (survivor, other) = stage.leader(0), stage.followers(0)
     stream = watch(stage, leader, ALL)
@@ -143,9 +149,34 @@ def test_forced_recovery_invalidates_cursor_of_lost_entry() -> None:
     stage.wait(2.5)
     assert stage.node(survivor).force_recovery([leader, other]) == [0]
     stage.wait(1.0)
-    expected = [change(stage, b"new", survivor) for _ in range(10)]
-    assert resume(stage, survivor, ALL, stream.cursor).summary() == ["invalid-cursor"]
-    assert resume(stage, survivor, ALL, before).summary() == expected
+    for _ in range(10):
+        change(stage, b"new", survivor)
+    for cursor in (stream.cursor, before):
+        assert resume(stage, survivor, ALL, cursor).summary() in (["invalid-cursor"], ["too-old"])
+
+
+def test_restored_disk_invalidates_cursor_with_reused_term() -> None:
+    stage = Stage(size=1, groups=1)
+    stage.cluster.crash("n1", power=True)
+    copy, streams = stage.cluster.disks["n1"].contents(), list[PendingRequest]()
+    for key in (b"lost", b"new"):
+        if streams:
+            stage.cluster.restore("n1", copy)
+        stage.cluster.start("n1")
+        stage.until(stage.ready)
+        streams.append(watch(stage, "n1", ALL))
+        expected = [change(stage, key) for _ in range(5)]
+        assert streams[-1].summary() == expected
+    assert resume(stage, "n1", ALL, streams[0].cursor).summary() == ["invalid-cursor"]
+
+
+def test_new_stream_waits_for_leader_until_its_timeout() -> None:
+    stage = Stage(durable=False, groups=1)
+    stage.isolate("n1")
+    stream = PendingRequest(stage, "n1", "/v1/watch?key=a&timeout=30s")
+    stage.wait(6.0)
+    stage.cluster.network.heal()
+    assert stream.summary() == ["start"]
 
 
 def test_group_that_restarts_empty_causes_resync() -> None:
@@ -170,6 +201,43 @@ def test_flush_causes_resync_live_and_on_replay() -> None:
     after = change(stage, b"a")
     assert stream.summary() == ["flush", after]
     assert resume(stage, "n1", "key=a", before).summary() == ["flush"]
+
+
+def test_flush_queues_no_events() -> None:
+    """An event for each prefix and group would block the event loop for seconds."""
+    stage = Stage(durable=False, size=1)
+    stalled = watch(stage, "n1", ALL)
+    stalled.set_reading(False)
+    for _ in range(10):
+        stage.batch([Set(b"%01000d" % number, b"v") for number in range(20)])
+    Client(stage, "n1").pipeline(("FLUSHALL",))
+    assert stage.node().watches.queued_bytes == 0
+    stalled.set_reading(True)
+    assert [each for each in stalled.summary() if isinstance(each, str)] == ["flush"]
+
+
+def test_entry_with_too_many_matches_resyncs_only_matching_prefixes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watchers, "MAX_EXTRA_MATCHES", 5)
+    stage = Stage(durable=False, size=1, groups=1)
+    queries = ("prefix=a", "prefix=aa", "prefix=aaa", "prefix=b", "prefix=ab", "key=b")
+    streams = [watch(stage, "n1", query) for query in queries]
+    keys = [b"aaa%d" % number for number in range(5)]
+    last = stage.batch([Set(key, b"v") for key in (*keys, b"b")])[-1]
+    expected = [["slow"]] * 4 + [[], [{b"b": last.version}]]
+    assert [each.summary() for each in streams] == expected
+
+
+def test_replay_is_written_in_bounded_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many groups, an event is much larger than its record, because of the cursor."""
+    monkeypatch.setattr(watchers, "TAKE_BYTES", 2000)
+    stage = Stage(durable=False, size=1, groups=1)
+    cursor = watch(stage, "n1", ALL).cursor
+    expected = [change(stage, b"a") for _ in range(20)]
+    stream = resume(stage, "n1", ALL, cursor)
+    assert stream.summary() == expected
+    assert max(chunk.count(b"event: change") for chunk in stream.data.split(b"\r\n")) < 8
 
 
 def test_history_is_bounded_and_old_cursor_causes_resync() -> None:
