@@ -10,6 +10,7 @@ guarantees that still apply:
 - Only groups that lost a majority lose writes. Cross-group reads are atomic again after the next
   write.
 - A revoked ACL permission stays revoked as long as any node has the newer user table.
+- A watch stream reports a ``resync`` after a group has lost writes.
 - The documented recovery procedure makes every node ready.
 
 Modules:
@@ -18,4 +19,5 @@ Modules:
 - ``scenarios``: the disaster scenarios.
 - ``operator``: a simulated operator that wipes nodes and performs the recovery procedure.
 - ``clients``: the workloads, and the invariants on their replies.
+- ``watch``: a watch stream, and the check for gaps in it.
 """

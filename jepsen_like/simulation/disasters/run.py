@@ -14,6 +14,7 @@ from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
 from jepsen_like.simulation.disasters.clients import DisasterWorkloads
 from jepsen_like.simulation.disasters.operator import Operator
 from jepsen_like.simulation.disasters.scenarios import SCENARIOS, SHAPES
+from jepsen_like.simulation.disasters.watch import DisasterWatcher
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import Options
@@ -93,6 +94,7 @@ class DisasterRun:
         self._target = target = SimTarget(cluster)
         self._workloads = DisasterWorkloads(cluster, target)
         self._users = AclWorkload(cluster, target, restrict_default=True)
+        self._watcher = DisasterWatcher(cluster, target)
         self._operator = Operator(cluster, target, self._workloads, self._users, self.marks, rng)
         cluster.observer = SafetyObserver(scheduler, self._operator)
 
@@ -112,6 +114,7 @@ class DisasterRun:
         await operator.grow(self._shape.nodes)
         self._workloads.start()
         self._users.start()
+        self._watcher.start()
         await asyncio.sleep(rng.uniform(1.0, 3.0))
         disasters = [self._first_disaster]
         if rng.random() < SECOND_DISASTER_PROBABILITY:
@@ -125,6 +128,7 @@ class DisasterRun:
             await asyncio.sleep(rng.uniform(1.0, 2.0))
         self._workloads.stop()
         self._users.stop()
+        self._watcher.stop()
         await operator.wait_until(lambda: self._target.running == 1, 2 * PROBE_TIMEOUT_S)
         await operator.recover()
         self.marks.suspended = True
@@ -133,6 +137,11 @@ class DisasterRun:
         if not await operator.wait_until(lambda: not self._divergent_groups(), CONVERGENCE_S):
             details = f"groups {self._divergent_groups()}"
             self.scheduler.violation("replicas did not converge", details)
+        elif not await operator.wait_until(
+            lambda: not self._watcher.differences(), 2 * CONVERGENCE_S
+        ):
+            details = f"reported and stored versions: {self._watcher.differences()}"
+            self.scheduler.violation("watch stream has a gap without a resync", details)
 
     def _all_unlocked(self) -> bool:
         nodes = self.cluster.nodes.values()
