@@ -440,6 +440,9 @@ class JobQueue:
         without these locks.
         """
         ops = tuple(map(Export, keys))
+        # A read in a transaction does not report since when a key has been missing, so the groups
+        # must verify that no watched key was created and removed again (see ``watch_token``).
+        missing = tuple(each for job in self._round for each in job.watched or () if each[1] < 0)
 
         def on_read(results: Sequence[Result]) -> None:
             if results[0].status is Status.OK:
@@ -450,7 +453,7 @@ class JobQueue:
                 self._hold_and_read(keys)
 
         self._unlock = self._backend.service.read_locked(
-            Atomic(ops, max_reply_bytes=ROUND_BYTES), self._deadline(), on_read
+            Atomic(ops, watched=missing, max_reply_bytes=ROUND_BYTES), self._deadline(), on_read
         )
 
     def _on_keys_read(
