@@ -228,7 +228,9 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
     Status.PRECONDITION_FAILED: (
         ProblemType.PRECONDITION_FAILED,
         "The key's current state does not satisfy the condition, so nothing was applied. With"
-        " If-None-Match: *, the key already exists. With If-Match, it was changed or deleted.",
+        " If-None-Match: *, the key already exists. With If-Match, it was changed or deleted."
+        " A change of the TTL also changes the ETag, so renew and release a lock with the"
+        " fencing_token parameter instead of If-Match.",
     ),
     Status.NOT_AN_INTEGER: (
         ProblemType.NOT_AN_INTEGER,

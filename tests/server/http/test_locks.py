@@ -44,6 +44,15 @@ async def test_lock_is_released_with_original_token_after_renewals(http: Running
     assert await acquire(http) > token
 
 
+async def test_release_with_etag_from_before_renewal_names_fencing_token(
+    http: RunningServer,
+) -> None:
+    etag = f'"{await acquire(http)}"'
+    assert (await http.send("POST", f"{LOCK}/expire?ttl=30s", If_Match=etag)).code == 200
+    rejected = await http.send("DELETE", LOCK, If_Match=etag)
+    assert (rejected.code, b"fencing_token" in rejected.body) == (412, True)
+
+
 @pytest.mark.parametrize(
     ("method", "suffix", "code_if_missing"),
     [("PUT", "?", 412), ("DELETE", "?", 404), ("POST", "/expire?ttl=1s&", 404)],
