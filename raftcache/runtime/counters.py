@@ -17,6 +17,9 @@ SECONDS: Final = [base * 10**power for power in range(-4, 1) for base in (1.0, 2
 OPERATIONS: Final = [float(2**power) for power in range(14)]
 """Bucket bounds of batch size histograms: 1 to 8192 operations."""
 
+RECACHE_OUTCOMES: Final = ("granted", "pending", "unrecorded", "stored", "rejected")
+"""Outcomes of a read that requests a refresh lease, and of a write that is conditional on one."""
+
 MAX_ERROR_CODES: Final = 64
 """Maximum number of distinct error codes, since scripts can return arbitrary ones. Further codes
 count as ``OTHER``.
@@ -137,6 +140,8 @@ class FrontEndCounters:
         self.name = name
         self.requests: dict[tuple[str, int], int] = {}
         self.seconds: dict[str, Histogram] = {}
+        self.recaches = dict.fromkeys(RECACHE_OUTCOMES, 0)
+        """Number of HTTP requests that take or use a refresh lease, by outcome."""
         self.render = render
         """Function that returns the body and the content type of the ``/metrics`` response."""
 

@@ -29,6 +29,7 @@ from prometheus_client.registry import Collector
 from raftcache.cluster.service import ClusterStatus, GroupStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
+    RECACHE_OUTCOMES,
     SECONDS,
     FrontEndCounters,
     GroupMetrics,
@@ -466,6 +467,16 @@ def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]
             seconds.add_metric([front_end.name, operation], values.buckets(), values.total)
     yield requests
     yield seconds
+    recaches = _Counter(
+        "raftcache_recache_requests",
+        "Total number of HTTP requests for cache stampede protection, by outcome. A read that"
+        " requests a refresh lease is granted, pending, or unrecorded (granted without a token). A"
+        " write with `recache_token` is stored, or rejected because the lease has ended.",
+        labels=["outcome"],
+    )
+    for outcome in RECACHE_OUTCOMES:
+        recaches.add_metric([outcome], sum(each.recaches[outcome] for each in front_ends))
+    yield recaches
 
 
 def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:

@@ -213,3 +213,11 @@ def test_histogram_bounds_have_no_rounding_noise() -> None:
         "0.0005",
         "0.001",
     ]
+
+
+def test_recache_requests_are_counted_by_outcome() -> None:
+    metrics = Metrics(cluster_status, {})
+    metrics.front_end("http").recaches["rejected"] += 1
+    families = scrape(metrics)
+    assert value(families, "raftcache_recache_requests_total", outcome="rejected") == 1
+    assert value(families, "raftcache_recache_requests_total", outcome="stored") == 0

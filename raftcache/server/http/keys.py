@@ -335,6 +335,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         headers[RECACHE] = "pending" if another else "granted"
         if lease.status is Status.CREATED:
             headers[RECACHE_TOKEN] = str(lease.number)
+        outcome = headers[RECACHE] if another or RECACHE_TOKEN in headers else "unrecorded"
+        server_of(request).counters.recaches[outcome] += 1
     if result.status is not Status.OK:
         raise problem_for_result(result, headers)
     status = read_status(request.headers, result.version)
@@ -482,7 +484,11 @@ async def _write(
         operation if session is None else Idempotent(session, sequence_of(request), operation),
         deadline_of(request, query),
     )
-    if result.status in (Status.OK, Status.CREATED):
+    applied = result.status in (Status.OK, Status.CREATED)
+    leased = operation.condition is not None and operation.condition.match is Match.REFRESH_LEASE
+    if leased and (applied or result.status is Status.PRECONDITION_FAILED):
+        server_of(request).counters.recaches["stored" if applied else "rejected"] += 1
+    if applied:
         return result
     if result.status is not Status.PRECONDITION_FAILED:
         raise problem_for_result(result)

@@ -95,3 +95,4 @@ async def test_recache_token_is_rejected_after_invalidation(http: RunningServer)
     rejected = await http.send("PUT", f"/v1/keys/k?recache_token={outdated}", b"outdated")
     assert (rejected.code, b"refresh lease" in rejected.body) == (412, True)
     assert (await http.send("PUT", f"/v1/keys/k?recache_token={current}", b"new")).code == 201
+    assert http.observed.recaches == {"granted": 2, "pending": 1, "rejected": 1, "stored": 1}

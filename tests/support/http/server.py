@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -21,6 +22,7 @@ class RecordedMetrics:
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, int]] = []
+        self.recaches = Counter[str]()
 
     def observe(self, operation: str, code: int, seconds: float) -> None:
         assert seconds >= 0

@@ -27,7 +27,7 @@ client library.
 """
 _SECTIONS: Final = {
     "Node and cluster": "node|ready|member|cluster",
-    "Requests": "request|resp",
+    "Requests": "request|recache|resp",
     "Watches": "watch",
     "Raft groups": "group",
     "Security": "auth|certificate|logins|administrative|acl",
