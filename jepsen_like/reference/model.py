@@ -1052,6 +1052,7 @@ class ReferenceModel:
         for key, value, keeps_expiry in changes:
             old = self.entries.get(key)
             if value is None and old is None:
+                self._invalidated.add(key)
                 continue
             self.version = version
             if value is None:

@@ -55,7 +55,9 @@ def delex(value: bytes | None, args: Args) -> Reply | StringUpdate:
         raise RedisError("ERR IFDEQ and IFDNE are not supported; use IFEQ or IFNE")
     if option not in (b"", b"IFEQ", b"IFNE"):
         raise RedisError("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
-    matches = not option or (value == args[1]) is (option == b"IFEQ")
+    if not option:  # like ``DEL``, this ends the refresh lease on a missing key
+        return StringUpdate(int(value is not None), None)
+    matches = (value == args[1]) is (option == b"IFEQ")
     return StringUpdate(1, None) if value is not None and matches else 0
 
 

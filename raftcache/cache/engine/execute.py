@@ -300,6 +300,8 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
         if value is None:
             if old is not None:
                 entries[key] = None
+            else:
+                transaction.record_miss(key)
         elif _fits(cache, key, value):
             entries[key] = _entry(value, transaction.next_version, old if keeps_expiry else None)
         else:

@@ -118,6 +118,10 @@ class Transaction:
         """Record that ``keys`` were read, so that the commit can update their eviction order."""
         self._read.update(dict.fromkeys(keys))
 
+    def record_miss(self, key: bytes) -> None:
+        """Record the deletion of a missing key, so that the commit ends its refresh lease."""
+        self._missed[key] = None
+
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
         """Return whether all keys in ``watched`` are unchanged (see ``Atomic.watched``)."""
         for key, token in watched:
@@ -167,7 +171,7 @@ class Transaction:
             if not self._edit(key, effect):
                 return Result(Status.TOO_LARGE)
         elif effect is Effect.MISS:
-            self._missed[key] = None
+            self.record_miss(key)
         elif effect is not Effect.NONE:
             changed = None if isinstance(effect, Effect) else effect
             same_value = key not in self._changed or self._ttl_changes.get(key) == before

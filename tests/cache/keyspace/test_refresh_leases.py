@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache import Machine
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.keyspace.table import REMOVAL_BUCKETS
 from raftcache.cache.ops import (
     Append,
@@ -93,6 +94,8 @@ def is_stored_after(exists: bool, *ops: Op, now_ms: int = 0) -> bool:
         Atomic((Delete(b"k"),)),
         Atomic((Set(b"k", b"1"), Expire(b"k", 100), Expire(b"k", 100))),
         Move(b"other", b"k"),
+        operation_for(COMMANDS_BY_NAME["delex"], (b"k",), 0, False),
+        operation_for(COMMANDS_BY_NAME["sunionstore"], (b"k", b"empty"), 0, False),
         Clear(),
     ],
     ids=lambda op: type(op).__name__,
