@@ -282,10 +282,12 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
         /* The commands of a transaction are independent, and no keys are watched. ``number`` is ``max_reply_bytes``. */
         ok = ok && (op->code != ATOMIC || (put_bytes(out, "\xc3\x90", 2) && pack_uint(out, (uint64_t)op->number)));
     }
+    if (!ok)
+        return 0;
     record->bytes = (uint32_t)(out->used - record->offset);
     batch->writes += !reads_keys(op->code);
     batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
-    return ok;
+    return 1;
 }
 
 /* Append the record of an ``Idempotent`` that wraps the single-key write ``op``. Returns false if out of memory. */

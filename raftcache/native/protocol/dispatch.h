@@ -87,6 +87,32 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
     return result != NULL;
 }
 
+/* Add an operation of ``pipeline`` and its caller to an open batch, which is created if necessary. If out of memory,
+ * returns false and leaves the batch unchanged, because it may hold the operations of other clients. */
+static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
+                             const Operation *op)
+{
+    CommandBatch **batch = &fastpath->open_batches[batch_index].batch;
+    Callers **callers = &fastpath->open_batches[batch_index].callers;
+    if (*batch == NULL && (*batch = new_batch()) != NULL)
+        *callers = (Callers *)CallersType.tp_alloc(&CallersType, 0);
+    if (*callers != NULL && ENSURE_CAPACITY((*callers)->callers, (*callers)->count, (*callers)->capacity)) {
+        uint32_t count = (*batch)->count;
+        size_t used = (*batch)->data.used;
+        int added = op->object != NULL         ? batch_add_object(*batch, op->object, op->value.length)
+            : pipeline->session.key.length > 0 ? batch_add_idempotent(*batch, &pipeline->session, op)
+                                               : batch_add_operation(*batch, op);
+        if (added)
+            return add_caller(*callers, client, (uint32_t)(op - pipeline->operations));
+        (*batch)->count = count, (*batch)->data.used = used;
+    }
+    if (*batch != NULL && (*batch)->count == 0) {
+        Py_CLEAR(*batch);
+        Py_CLEAR(*callers);
+    }
+    return 0;
+}
+
 /* Add the operations of a pipeline to the batches of their groups. Returns false on a Python error. */
 static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *pipeline)
 {
@@ -106,23 +132,10 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
         int batch_full = batch != NULL
             && (batch_bytes(batch) > knobs.max_batch_bytes || batch->count > knobs.max_operations
                 || batch->changes > knobs.max_operations);
-        if (batch_full && !seen[op->group]) {
-            if (!submit_batch(fastpath, batch_index))
-                return 0;
-            batch = NULL;
-        }
+        if (batch_full && !seen[op->group] && !submit_batch(fastpath, batch_index))
+            return 0;
         seen[op->group] = 1;
-        if (batch == NULL) {
-            batch = fastpath->open_batches[batch_index].batch = new_batch();
-            fastpath->open_batches[batch_index].callers = (Callers *)CallersType.tp_alloc(&CallersType, 0);
-            if (batch == NULL || fastpath->open_batches[batch_index].callers == NULL)
-                return 0;
-        }
-        int added = op->object != NULL ? batch_add_object(batch, op->object, op->value.length)
-            : idempotent               ? batch_add_idempotent(batch, &pipeline->session, op)
-                                       : batch_add_operation(batch, op);
-        if (!added
-            || !add_caller(fastpath->open_batches[batch_index].callers, client, (uint32_t)(op - pipeline->operations)))
+        if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
             return PyErr_NoMemory() != NULL;
     }
     return 1;
@@ -402,8 +415,8 @@ static int put_error(const FastPath *fastpath, const Command *command, const Res
 /* Send the replies to a client's pipeline after all of its results have arrived.
  *
  * This also updates the statistics in ``counters``. That array holds one counter per command
- * kind, followed by counters per result status, except for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python error or if out of
- * memory. */
+ * kind, followed by counters per result status, except for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python
+ * error or if out of memory. */
 static int send_replies(FastPath *fastpath, Client *client, int may_retry, int late, uint32_t *counters)
 {
     Output output = {0};

@@ -21,8 +21,10 @@ static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = 
 /* Header fields that change the meaning of a request, so that it must be handled in Python
  * instead of C. Unknown fields are ignored. */
 static const char *const FALLBACK_FIELDS[] = {
-    "transfer-encoding", "expect", "content-encoding", "content-range", "origin", "sec-fetch-site", "upgrade",
-    "content-location",  "etag",   "max-forwards",     "server",
+    "transfer-encoding", "expect",           "content-encoding",
+    "content-range",     "origin",           "sec-fetch-site",
+    "upgrade",           "content-location", "etag",
+    "max-forwards",      "server",           "sec-websocket-key1",
 };
 
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */
@@ -212,7 +214,7 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
         } else if (fastpath->traces && equals_ignore_case(name, "traceparent")) {
             if (value.length != 55 || hex_digit(value.data[54]) & 1) /* sampled, or a later version */
                 return 0;
-        } else if (equals_ignore_case(name, "connection")) {
+        } else if (equals_ignore_case(name, "connection") || equals_ignore_case(name, "proxy-connection")) {
             if (!equals_ignore_case(value, "keep-alive"))
                 return 0;
         } else if (equals_ignore_case(name, "authorization")) {

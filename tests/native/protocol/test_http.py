@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import NamedTuple, cast
 
@@ -333,3 +334,54 @@ def test_http_large_values_respect_backpressure() -> None:
     assert client.data.count(b"HTTP/1.1 200 OK") == 21
     assert client.data.count(b"x" * 1_000_000) == 21
     call_in_loop(connection.connection_lost, None)
+
+
+@pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.parametrize("earlier_writes", [0, 1])
+def test_http_allocation_failure_leaves_other_writes_of_the_batch_intact(
+    idempotent: bool, earlier_writes: int
+) -> None:
+    """Each allocation in the handling of one request fails in turn."""
+    hooks = pytest.importorskip("_testcapi")
+    stage = Stage(durable=False, size=1, groups=1)
+    server, names = create_server(stage, native=True), map(str, count())
+    reader = HttpClient(stage, server)
+    others = [HttpClient(stage, server) for _ in range(earlier_writes + 1)]
+
+    def put(client: HttpClient, value: str) -> None:
+        fields = [f"Idempotency-Key: {next(names)}"] * idempotent
+        client.send("PUT", f"/v1/keys/{next(names)}", *fields, body=value)
+
+    def fail_allocation(receive: Callable[[bytes], None], number: int, data: bytes) -> None:
+        hooks.set_nomemory(number, number + 1)
+        try:
+            receive(data)
+        finally:
+            hooks.remove_mem_hooks()
+
+    failures = 0
+    for number in range(15):
+        victim = HttpClient(stage, server)
+        receive = partial(fail_allocation, victim.connection.data_received, number)
+        victim.connection.data_received = receive  # type: ignore[method-assign,assignment]
+        reader.send("GET", "/v1/keys/missing")  # schedules the end of the tick beforehand
+        for client in others[:-1]:
+            put(client, "before")
+        try:
+            put(victim, "x" * 1000)
+        except MemoryError:
+            failures += 1
+        victim.close()
+        put(others[-1], "after")
+        assert all(client.receive().startswith(b"HTTP/1.1 201") for client in others)
+        assert reader.receive().startswith(b"HTTP/1.1 404")
+    assert failures
+
+
+@pytest.mark.parametrize("field", ["Proxy-Connection: close", "Sec-WebSocket-Key1: x"])
+def test_http_fields_that_end_the_connection_take_the_python_path(field: str) -> None:
+    client = HttpClient(*shared_server(True))
+    client.send("DELETE", "/v1/keys/missing", field)
+    assert not client.connection.pending_operations
+    client.receive()
+    client.close()
