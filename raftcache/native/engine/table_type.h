@@ -17,6 +17,21 @@ static int as_policy(PyObject *name)
     return -1;
 }
 
+/* Fill ``seed`` from ``os.urandom``, which has no public C equivalent. Returns false on a Python error. */
+static int randomize_seed(Seed *seed)
+{
+    PyObject *os = PyImport_ImportModule("os");
+    PyObject *bytes = os == NULL ? NULL : PyObject_CallMethod(os, "urandom", "n", (Py_ssize_t)sizeof *seed);
+    const char *data;
+    Py_ssize_t length;
+    int ok = bytes != NULL && PyArg_Parse(bytes, "y#", &data, &length);
+    if (ok)
+        memcpy(seed, data, Py_MIN((size_t)length, sizeof *seed));
+    Py_XDECREF(bytes);
+    Py_XDECREF(os);
+    return ok;
+}
+
 static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
     static char *names[] = {"policy", "ghosts", NULL};
@@ -33,7 +48,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->created = Py_NewRef(Py_None), table->evicted = Py_NewRef(Py_None);
     table->changed = Py_NewRef(Py_None), table->events = Py_NewRef(Py_None);
     Seed seed = {0, 0};
-    if ((knobs.random_hash_seed && _PyOS_URandomNonblock(&seed, sizeof seed) < 0) || !index_init(&table->index, seed)) {
+    if ((knobs.random_hash_seed && !randomize_seed(&seed)) || !index_init(&table->index, seed)) {
         if (!PyErr_Occurred())
             PyErr_NoMemory();
         Py_DECREF(table);
