@@ -58,6 +58,7 @@ from raftcache.cache.ops import (
     Count,
     Decide,
     Delete,
+    DeleteMany,
     Execute,
     Expire,
     Export,
@@ -957,7 +958,7 @@ class ReferenceModel:
 
     def _apply_single(self, op: Any) -> Result:
         """Apply a single key operation."""
-        old = self.entries.get(op.key) if type(op) is not SetMany else None
+        old = self.entries.get(op.key) if type(op) not in (SetMany, DeleteMany) else None
         if type(op) in (Delete, Expire, *_EDITS) and _wrong_type(op, old):
             return Result(Status.WRONG_TYPE)
         match op:
@@ -1009,6 +1010,8 @@ class ReferenceModel:
                 return self._move(op, old)
             case SetMany():
                 return self._set_many(op)
+            case DeleteMany():
+                return self._delete_many(op)
             case Call():
                 return self._call(op, old)
         return Result(Status.INVALID)
@@ -1198,6 +1201,14 @@ class ReferenceModel:
         self.version = version + 1
         return Result(Status.OK, self.version)
 
+    def _delete_many(self, op: DeleteMany) -> Result:
+        version, size = self.version, len(self.entries)
+        for key in op.keys:
+            if key in self.entries:
+                self.version = version  # all removals share one version
+                self._remove(key)
+        return Result(Status.OK, number=size - len(self.entries))
+
 
 def _write_of(key: bytes, old: ReferenceEntry | None, changed: StringUpdate) -> Set | Delete:
     """Convert a command handler's ``StringUpdate`` to the equivalent ``Set`` or ``Delete``."""
@@ -1244,6 +1255,8 @@ def keys_of(op: Any) -> list[bytes]:
             return [key for part in op.ops for key in keys_of(part)]
         case SetMany():
             return [key for key, _ in op.items]
+        case DeleteMany():
+            return [*op.keys]
         case Move():
             return [op.key, op.to]
         case Call():

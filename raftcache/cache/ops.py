@@ -455,6 +455,21 @@ class SetMany(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
         return self.items[0][0]
 
 
+class DeleteMany(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
+    """Atomically delete keys of one group. The result's ``number`` is how many of them existed.
+
+    It costs much less than an ``Atomic`` of ``Delete`` operations, and its result has a fixed size.
+    Unlike ``Delete``, it does not revoke the refresh lease on a missing key.
+    """
+
+    keys: tuple[bytes, ...]
+
+    @property
+    def key(self) -> bytes:
+        """The first key, by which the operation is routed to a group."""
+        return self.keys[0]
+
+
 class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """An invocation of a command declared in ``cache.commands``, with the client's arguments.
 
@@ -616,6 +631,7 @@ Simple = (
     | BitField
     | Move
     | SetMany
+    | DeleteMany
     | Execute
     | ExecuteMany
     | Query

@@ -17,6 +17,7 @@ from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import (
     Atomic,
     Call,
+    DeleteMany,
     Get,
     Idempotent,
     Move,
@@ -373,7 +374,7 @@ def size_of(op: Op) -> int:
         return sum(map(size_of, op.ops)) + sum(len(key) for key, _ in op.watched)
     if isinstance(op, Prepare):
         return size_of(op.part)
-    if isinstance(op, ReadUnchanged):
+    if isinstance(op, ReadUnchanged | DeleteMany):
         return sum(map(len, op.keys))
     if isinstance(op, Call):
         return len(op.key) + sum(map(len, op.args))

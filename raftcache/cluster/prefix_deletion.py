@@ -25,8 +25,7 @@ from typing import Final
 from raftcache.cache.keyspace.glob import prefix_pattern
 from raftcache.cache.ops import (
     NOT_APPLIED,
-    Atomic,
-    Delete,
+    DeleteMany,
     Result,
     RevokeRefreshLeases,
     Scan,
@@ -99,11 +98,11 @@ class PrefixDeletion:
             if page.status is not Status.OK:
                 return page.status
             for chunk in _chunks(decode_keys(page.value)):
-                result = await self._write_once(Atomic(tuple(map(Delete, chunk))))
+                result = await self._write_once(DeleteMany(tuple(chunk)))
                 if result.status is not Status.OK:
                     mark("prefix deletion interrupted")
                     return result.status
-                self.deleted += sum(part.status is Status.OK for part in result.parts)
+                self.deleted += result.number
             if not (cursor := page.number):
                 return Status.OK
 
@@ -115,7 +114,7 @@ class PrefixDeletion:
         submit_to_groups(self._service, op, groups, deadline, finish)
         return future
 
-    async def _write_once(self, op: Atomic) -> Result:
+    async def _write_once(self, op: DeleteMany) -> Result:
         """Apply ``op`` at most once. The result is ``UNKNOWN`` if the step's deadline passes."""
         service = self._service
         remaining_s = await self._next_deadline() - service.now()

@@ -24,6 +24,7 @@ from raftcache.cache.keyspace.table import Edit, Entry, overwrite, size_of
 from raftcache.cache.ops import (
     LIMITS,
     Atomic,
+    DeleteMany,
     Expire,
     Move,
     Result,
@@ -226,6 +227,21 @@ class Transaction:
         if self.cache.notifies:
             self.events += with_implicit_events([("set", key) for key, _ in op.items], new, ())
         return Result(Status.OK, version)
+
+    @operation(
+        DeleteMany,
+        multi_key=True,
+        keys=lambda op: op.keys,
+        work=lambda op, _: ENTRY_WORK * len(op.keys),
+    )
+    def _delete_many(self, op: DeleteMany) -> Result:
+        removed: dict[bytes, Entry | None]
+        removed = {key: None for key in op.keys if self.live(key) is not None}
+        if removed:
+            self.change(removed)
+        if self.cache.notifies:
+            self.events += [("del", key) for key in removed]
+        return Result(Status.OK, number=len(removed))
 
     def change(self, entries: dict[bytes, Entry | None]) -> bool:
         """Buffer the changes of one operation under a new version.

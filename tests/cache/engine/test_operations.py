@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Configure,
     Count,
     Delete,
+    DeleteMany,
     Expire,
     Get,
     Incr,
@@ -235,6 +236,8 @@ class Model:
             return Result(Status.OK, number=len([k for k in live if not k.startswith(b"\0db1:")]))
         if type(op) is SetMany:
             return self.set_many(op)
+        if type(op) is DeleteMany:
+            return self.delete_many(op)
         entry = self.entry(op.key)
         if type(op) is Move:
             return self.move(op, entry)
@@ -280,6 +283,11 @@ class Model:
         for key, value in op.items:
             self.entries[key] = (value, self.version, 0, 0)
         return Result(Status.OK, self.version)
+
+    def delete_many(self, op: DeleteMany) -> Result:
+        removed = [self.entries.pop(key) for key in op.keys if self.entry(key)]
+        self.version += bool(removed)
+        return Result(Status.OK, number=len(removed))
 
     def move(self, op: Move, entry: Any) -> Result:
         target = self.entry(op.to)

@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
     Configure,
     Count,
     Delete,
+    DeleteMany,
     Execute,
     Expire,
     Get,
@@ -115,7 +116,9 @@ executes = st.builds(
 )
 moves = st.builds(Move, keys, keys, st.booleans(), st.booleans())
 pairs = st.lists(st.tuples(keys, values), min_size=1, max_size=3).map(tuple)
-many = st.builds(SetMany, pairs, st.booleans())
+many = st.builds(SetMany, pairs, st.booleans()) | st.builds(
+    DeleteMany, st.lists(keys, min_size=1, max_size=3).map(tuple)
+)
 strings = st.one_of(appends, ranges, moves, many)
 simple = st.one_of(gets, sets, deletes, incrs, expires, strings, st.builds(Clear), st.builds(Count))
 writes = st.one_of(sets, deletes, incrs, expires)
@@ -250,6 +253,7 @@ wild_writes = st.one_of(
         st.integers(-5, 1000),
     ),
     st.builds(Move, keys, keys, st.booleans(), st.booleans()),
+    st.builds(DeleteMany, st.lists(keys, max_size=3).map(tuple)),
     st.builds(Execute, wild_integers, keys, st.lists(wild_values, max_size=4).map(tuple)),
     st.builds(
         Execute, st.sampled_from([*COMMANDS_BY_NUMBER]), keys, st.lists(wild_values).map(tuple)
