@@ -33,7 +33,7 @@ operations.
 """
 TESTERS: Final = {
     "redis": 0.25,
-    "http": 0.2,
+    "http": 0.35,
     "memcached": 0.2,
     "contention": 0.2,
     "scan": 0.2,
