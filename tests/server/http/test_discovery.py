@@ -35,6 +35,11 @@ async def test_docs_page_uses_only_local_files_that_its_policy_allows(http: Runn
         assert f"'sha256-{base64.b64encode(hashlib.sha256(script).digest()).decode()}'" in policy
 
 
+@pytest.mark.parametrize("name", ["swagger-ui.js", "../__init__.py", "swagger-ui.css/..%2FLICENSE"])
+async def test_docs_serves_no_other_files(http: RunningServer, name: str) -> None:
+    assert (await http.send("GET", f"/docs/{name}")).code == 404
+
+
 @pytest.mark.parametrize(
     ("request_line", "message"),
     [
