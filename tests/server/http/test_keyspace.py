@@ -152,7 +152,7 @@ async def test_list_with_values_omits_key_deleted_after_scan(
     assert page["keys"] == [entry["key"] for entry in page["entries"]] == ["kept"]
 
 
-@pytest.mark.parametrize("prefix", [b"a*", b"a?[b]\\", b"\xff", b"\0"])
+@pytest.mark.parametrize("prefix", [b"a*", b"a?[b]\\", b"\xff", b"\0", b"a +"])
 async def test_prefix_deletion_treats_prefix_literally(http: RunningServer, prefix: bytes) -> None:
     others = (b"axb", b"a", b"x" + prefix, b"\0db1:" + prefix)
     fill(http, *others, prefix, prefix + b"\xfe")
@@ -166,7 +166,7 @@ async def test_prefix_deletion_treats_prefix_literally(http: RunningServer, pref
     ("query", "headers"),
     [
         *((x, {}) for x in ("", "prefix=", "prefix=%00db1:", "prefix=a&limit=1")),
-        ("prefix=" + 256 * "a", {}),
+        *((x, {}) for x in ("prefix=a+b", "prefix=a&prefix=b", "prefix=" + 256 * "a")),
         *(("prefix=a", {x: "*"}) for x in ("If_Match", "If_None_Match", "Idempotency_Key")),
     ],
 )
@@ -174,6 +174,14 @@ async def test_prefix_deletion_rejects_unsupported_request(
     http: RunningServer, query: str, headers: dict[str, str]
 ) -> None:
     response = await http.send("DELETE", f"/v1/keys?{query}", None, **headers)
+    assert (response.problem, http.service.writes) == ("bad-request", [])
+
+
+@pytest.mark.parametrize("target", ["/v1/keys/", "/v1/keys/?prefix=a", "/v1/keys/a?prefix=a"])
+async def test_deletion_of_one_key_never_deletes_by_prefix(
+    http: RunningServer, target: str
+) -> None:
+    response = await http.send("DELETE", target)
     assert (response.problem, http.service.writes) == ("bad-request", [])
 
 
