@@ -27,3 +27,4 @@ with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
     urllib.request.urlopen(urllib.request.Request(f"{first}/v1/commands", script.encode(), headers))
     assert urllib.request.urlopen(f"{second}/v1/keys/greeting").read() == b"hello"
     assert b"<html" in urllib.request.urlopen(f"{third}/ui").read()
+    assert b"swagger-ui-bundle.js" in urllib.request.urlopen(f"{third}/docs").read()
