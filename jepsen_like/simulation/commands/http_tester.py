@@ -71,6 +71,8 @@ class HttpTester(Tester):
         """The last requests on the current keys with an ``Idempotency-Sequence``, and their
         responses.
         """
+        self._preferred: list[str] = []
+        """The nodes to which requests are currently sent, or an empty list for all nodes."""
         self._late_retries = 0
         """Number of items of ``Cluster.late_retries`` that this client has already examined.
 
@@ -106,7 +108,7 @@ class HttpTester(Tester):
         elif self._rng.random() < 0.18:
             exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
             await self._rng.choice(exercises)()
-        elif self._rng.random() < 0.08:
+        elif self._rng.random() < 0.12:
             await self._exercise_sequence()
         elif self._completed and self._rng.random() < 0.1:
             await self._repeat(*self._rng.choice(self._completed))
@@ -218,15 +220,19 @@ class HttpTester(Tester):
             await self._send_and_check(ModelRequest("INCR", key, ttl_ms=ttl_ms))
 
     async def _exercise_sequence(self) -> None:
-        """Send two writes with sequence numbers, a retry of the first, and a conditional read.
+        """Send two writes with sequence numbers, a conditional read, and an outdated retry.
 
-        The fast path supports all of these requests.
+        The requests before the retry go to nodes that have the fast path, if there are any.
         """
-        key = self._rng.choice(self._keys)
-        for request in (ModelRequest("PUT", key, b"7"), ModelRequest("INCR", key)):
-            await self._send_and_check(request, sequenced=True)
+        key, names = self._rng.choice(self._keys), self._cluster.names
+        self._preferred = [name for name in names if name not in self._cluster.pure_python_nodes]
+        try:
+            await self._send_and_check(ModelRequest("PUT", key, b"7"), sequenced=True)
+            await self._send_and_check(ModelRequest("GET", key, headers={"If-None-Match": "*"}))
+            await self._send_and_check(ModelRequest("INCR", key), sequenced=True)
+        finally:
+            self._preferred = []
         await self._repeat_sequenced(0)
-        await self._send_and_check(ModelRequest("GET", key, headers={"If-None-Match": "*"}))
 
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
@@ -372,7 +378,8 @@ class HttpTester(Tester):
             Rejected: The request was not applied.
             OutcomeUnknown: The outcome is unknown, or an operation of a batch failed.
         """
-        node, self._short_timeout = self._rng.choice(self._cluster.names), "timeout=" in target
+        node = self._rng.choice(self._preferred or self._cluster.names)
+        self._short_timeout = "timeout=" in target
         pool_key = node, method == "HEAD"
         connection = self._connections.get(pool_key)
         if connection is None:
