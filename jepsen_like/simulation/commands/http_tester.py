@@ -103,7 +103,7 @@ class HttpTester(Tester):
             await self._check_endpoint()
         elif self._rng.random() < 0.05:
             await self._check_listing()
-        elif self._rng.random() < 0.05:
+        elif self._rng.random() < 0.1:
             await self._exercise_prefix_deletion()
         elif self._rng.random() < 0.18:
             exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
