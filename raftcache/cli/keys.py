@@ -329,8 +329,7 @@ def _request(
     timeout_s = _parse_timeout(timeout)
     target = path
     if query is not None:
-        # Use ``quote`` because this API does not decode a plus sign in a query as a space.
-        target += "?" + urlencode({**query, "timeout": timeout}, quote_via=quote)
+        target += "?" + urlencode({**query, "timeout": timeout})
     try:
         # The node enforces the timeout. Allow an extra second for its response to arrive.
         return http_client.request(

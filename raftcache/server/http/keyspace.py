@@ -34,7 +34,7 @@ from raftcache.server.http.problems import (
     bad_request,
     problem_for_result,
 )
-from raftcache.server.http.query import Duration, TimeoutQuery, split_target
+from raftcache.server.http.query import Duration, TimeoutQuery
 from raftcache.server.http.request import deadline_of, require, server_of, timeout_of, user_of
 from raftcache.server.http.responses import json_response
 from raftcache.server.net.scan import VisibleScan
@@ -101,7 +101,7 @@ class DeleteQuery(TimeoutQuery, frozen=True, kw_only=True):
         str,
         Meta(
             description=f"Delete the keys with this prefix, of 1 to {MAX_PREFIX_BYTES} bytes. It is"
-            " not a pattern. Encode a space as `%20` and a plus sign as `%2B`.",
+            " not a pattern. Encode a plus sign as `%2B`.",
             extra_json_schema={"minLength": 1},
         ),
     ]
@@ -320,14 +320,6 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     prefix, service = _parse_prefix(query.prefix), server_of(request).service
     if not prefix:
         raise bad_request("The prefix must not be empty. To delete all keys, use POST /v1/flush.")
-    if "+" in split_target(request.raw_path)[1]:
-        # Most HTTP libraries encode a space as "+", so either reading could delete the wrong keys.
-        raise bad_request(
-            "The query contains '+', which is ambiguous, so nothing was applied. Encode a space as"
-            " %20 and a plus sign as %2B."
-        )
-    if database_of(prefix):
-        raise bad_request("Only keys of database 0 can be deleted by prefix. Nothing was applied.")
     for name in _UNSUPPORTED_HEADERS:
         if name in request.headers:
             raise bad_request(
@@ -378,6 +370,8 @@ def _parse_prefix(text: str) -> bytes:
     prefix = text.encode("utf-8", "surrogateescape")
     if len(prefix) > MAX_PREFIX_BYTES:
         raise bad_request(f"The prefix has {len(prefix)} bytes; the limit is {MAX_PREFIX_BYTES}.")
+    if database_of(prefix):
+        raise bad_request("Only keys of database 0 can be listed or deleted by prefix.")
     return prefix
 
 

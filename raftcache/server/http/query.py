@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import re
 from typing import Annotated, Any, Final, TypeVar
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import unquote, unquote_plus, unquote_to_bytes
 
 import msgspec
 from msgspec import Meta
@@ -55,7 +55,8 @@ QueryT = TypeVar("QueryT", bound=Query)
 def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
     """Parse a raw query string into ``kind``.
 
-    Bytes that are not valid UTF-8 become surrogates, as in ``os.fsdecode``.
+    In a value, ``+`` stands for a space (URL Standard, section 5.1). Bytes that are not valid UTF-8
+    become surrogates, as in ``os.fsdecode``.
     """
     if not raw and (default := _default_query(kind)) is not None:
         return default  # type: ignore[no-any-return]
@@ -70,7 +71,7 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
             )
         if name in found:
             raise bad_request(f"The query parameter {name!r} is given more than once.")
-        found[name] = unquote(value, errors="surrogateescape")
+        found[name] = unquote_plus(value, errors="surrogateescape")
     try:
         query = msgspec.convert(found, kind, strict=False, dec_hook=_convert)
     except (msgspec.ValidationError, UnicodeError) as error:

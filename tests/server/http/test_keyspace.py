@@ -68,10 +68,20 @@ async def test_list_prefix_is_literal(http: RunningServer, prefix: bytes) -> Non
     assert found | {key.encode() for key in page["keys"]} == {prefix, prefix + b"\xfe"}
 
 
+async def test_prefix_is_decoded_like_a_form_field(http: RunningServer) -> None:
+    fill(http, b"a b", b"a+b")
+    (page,) = await list_pages(http, "prefix=a+b")
+    assert page["keys"] == ["a b"]
+    assert (await http.send("DELETE", "/v1/keys?prefix=a+b")).json() == {"deleted": 1}
+    (page,) = await list_pages(http, "prefix=a%2Bb")
+    assert page["keys"] == ["a+b"]
+
+
 async def test_list_omits_other_databases(http: RunningServer) -> None:
     fill(http, b"own", *(b"\0db1:%d" % number for number in range(300)))
     pages = await list_pages(http, "limit=5")
     assert [page["keys"] for page in pages] == [["own"]]
+    assert (await http.send("GET", "/v1/keys?prefix=%00db1:")).problem == "bad-request"
 
 
 async def test_list_with_rare_prefix_searches_until_time_limit(
@@ -166,7 +176,7 @@ async def test_prefix_deletion_treats_prefix_literally(http: RunningServer, pref
     ("query", "headers"),
     [
         *((x, {}) for x in ("", "prefix=", "prefix=%00db1:", "prefix=a&limit=1")),
-        *((x, {}) for x in ("prefix=a+b", "prefix=a&prefix=b", "prefix=" + 256 * "a")),
+        *((x, {}) for x in ("prefix=a&prefix=b", "prefix=" + 256 * "a")),
         *(("prefix=a", {x: "*"}) for x in ("If_Match", "If_None_Match", "Idempotency_Key")),
     ],
 )
