@@ -176,13 +176,20 @@ def _too_many_watchers() -> ProblemError:
 
 
 def encode_event(event: WatchEvent) -> bytes:
-    """Encode a server-sent event. JSON escapes line breaks, so its data is always one line."""
+    """Encode a server-sent event, with its data as one line of JSON.
+
+    Unicode line separators are escaped too, because some HTTP clients split lines at them.
+    """
     data: Json = {}
     if event.kind == "change":
         data["changes"] = [_change(key, version) for key, version in event.changes]
     elif event.reason is not None:
         data["reason"] = event.reason
-    return f"event: {event.kind}\nid: {event.cursor}\n".encode() + b"data: %b\n\n" % _encode(data)
+    line = _encode(data)
+    if not line.isascii():
+        for separator in "\x85\u2028\u2029":
+            line = line.replace(separator.encode(), b"\\u%04x" % ord(separator))
+    return f"event: {event.kind}\nid: {event.cursor}\n".encode() + b"data: %b\n\n" % line
 
 
 def _change(key: bytes, version: int) -> Json:

@@ -59,6 +59,13 @@ def test_stream_encodes_any_key_and_disables_proxy_buffering(single: Stage) -> N
     assert b"X-Accel-Buffering: no" in stream.data and b"text/event-stream" in stream.data
 
 
+def test_stream_escapes_unicode_line_separators(single: Stage) -> None:
+    stream, name = watch(single, "n1", "prefix=a"), "a\x85\u2028\u2029\x1c".encode()
+    version = single.set(name, b"v").version
+    assert stream.summary() == [{name: version}]
+    assert rb"a\u0085\u2028\u2029\u001c" in stream.data
+
+
 def test_last_event_id_takes_precedence_over_cursor(single: Stage) -> None:
     stream = watch(single, "n1", "key=c")
     query, expected = f"key=c&cursor={stream.cursor}", [{b"c": single.set(b"c", b"v").version}]
