@@ -301,7 +301,7 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
     Status.UNKNOWN: (
         ProblemType.OUTCOME_UNKNOWN,
         "The outcome is unknown: the operation may have been applied, or may be applied later."
-        " Read the key to check, or send writes with an Idempotency-Key to make retries safe.",
+        " A retry is safe if the request has an Idempotency-Key or can be applied twice.",
     ),
 }
 

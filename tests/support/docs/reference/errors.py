@@ -118,7 +118,7 @@ _PROBLEMS: Final = {
     " Delete keys, raise `max_memory` or change the policy.",
     "not-ready": "The node is not ready, or the cluster cannot be bootstrapped yet. See `detail`.",
     "outcome-unknown": "The leader failed or the timeout expired after the write was submitted."
-    " Retry with the same `Idempotency-Key`, or read the key to check.",
+    " Retry with the same `Idempotency-Key`. A read cannot prove that the write has failed.",
 }
 _APPLIED: Final = {
     "outcome-unknown": _UNKNOWN,
@@ -177,8 +177,8 @@ conditions as status codes. See also [memcached protocol](memcached.md).
 """
 _MEMCACHED_ERRORS: Final = {
     Status.UNAVAILABLE: "The group has no reachable leader. Retry on any node.",
-    Status.UNKNOWN: "The leader failed or the timeout expired. Read the key before you repeat"
-    " `incr`, `decr`, `append` or `prepend`.",
+    Status.UNKNOWN: "The leader failed or the timeout expired. If you repeat `incr`, `decr`,"
+    " `append` or `prepend`, it may be applied twice.",
     Status.STORAGE_FULL: "Free disk space. Writes resume automatically.",
     Status.OUT_OF_MEMORY: "The group is full of keys that cannot be evicted. Delete keys, raise"
     " `max_memory` or change the policy.",
