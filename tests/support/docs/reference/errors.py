@@ -141,8 +141,8 @@ The first word of an error reply is its code. Errors that Redis also has keep Re
 RESP_CODES: Final = {
     "CLUSTERDOWN": "The group has no reachable leader, or this node is partitioned. Retry on any"
     " node. After `CONFIG SET`, some groups may have applied the change; repeat the command.",
-    "UNCERTAIN": "The leader failed or the timeout expired after the command was submitted. Read"
-    " the key before you repeat a command that is not idempotent.",
+    "UNCERTAIN": "The leader failed or the timeout expired after the command was submitted. If you"
+    " repeat a command that is not idempotent, it may be applied twice.",
     "TRYAGAIN": "The command conflicted with concurrent writes, or too many authentication attempts"
     " are pending. Retry.",
     "MISCONF": "The disks of the group are full. Free disk space. Writes resume automatically.",
