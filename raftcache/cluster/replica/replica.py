@@ -962,7 +962,7 @@ class Replica:
         """Stop the replica. Waiting batches end as ``NOT_APPLIED``."""
         self._reject_waiting()
         self.raft.close()
-        self._scans.closed = True
+        self._scans.close()
         self.locks.expire_waiters(force=True)
 
     def discard(self) -> None:

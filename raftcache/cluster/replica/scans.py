@@ -18,7 +18,7 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify
-from raftcache.runtime.effects import Runtime
+from raftcache.runtime.effects import Cancellable, Runtime
 
 INDEX_IDLE_TIMEOUT_S: Final = 60.0
 """Time without a ``SCAN`` after which the key index that serves scans is dropped."""
@@ -57,6 +57,7 @@ class Scans:
         Its keys may then be gone, so a scan in progress ends as ``NOT_APPLIED``.
         """
         self._used_at = 0.0
+        self._expiry: Cancellable | None = None
         self._waiting: list[Batch] = []
         self._next: list[Batch] = []
 
@@ -68,6 +69,12 @@ class Scans:
         self._next.append(batch)
         if not self._waiting:
             self._begin()
+
+    def close(self) -> None:
+        """Fail the scans in progress, and cancel the timer that references the replica."""
+        self.closed = True
+        if self._expiry is not None:
+            self._expiry.cancel()
 
     def _begin(self) -> None:
         """Start updating the key index for the queued ``SCAN`` batches.
@@ -142,17 +149,17 @@ class Scans:
         batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))
 
     def _touch(self) -> None:
-        first, self._used_at = self._used_at == 0.0, self._runtime.now()
-        if first:
-            self._runtime.call_later(INDEX_IDLE_TIMEOUT_S, self._expire_index)
+        self._used_at = self._runtime.now()
+        if self._expiry is None and not self.closed:
+            self._expiry = self._runtime.call_later(INDEX_IDLE_TIMEOUT_S, self._expire_index)
 
     def _expire_index(self) -> None:
         remaining_s = self._used_at + INDEX_IDLE_TIMEOUT_S - self._runtime.now()
         if remaining_s > 0:
-            self._runtime.call_later(remaining_s, self._expire_index)
+            self._expiry = self._runtime.call_later(remaining_s, self._expire_index)
         else:
             self._machine().cache.drop_index()
-            self._used_at = 0.0
+            self._expiry = None
 
 
 class _Walk:

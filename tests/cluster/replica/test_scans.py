@@ -12,6 +12,8 @@ from raftcache.cache.keyspace.scan import KeyIndex
 from raftcache.cache.ops import Clear, Delete, Result, Scan, Set, decode_keys
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica import scans
+from raftcache.cluster.replica.scans import Scans
 from raftcache.raft.transport.peers import READ_TIMEOUT_S
 from tests.support.cluster.stage import Stage
 
@@ -140,3 +142,14 @@ def test_flush_memory_is_freed_without_writes(stage: Stage) -> None:
     for replica in replicas:
         assert not replica.machine.cache.discarded
         assert replica.raft.applied_index == last
+
+
+def test_closed_replica_cancels_index_timer(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    expired: list[Scans] = []
+    monkeypatch.setattr(scans, "INDEX_IDLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(Scans, "_expire_index", lambda self: expired.append(self))
+    stage.scan(GROUP)
+    stage.scan(GROUP + 1)
+    stage.node(stage.leader(GROUP)).replicas[GROUP]._scans.close()
+    stage.wait(2.0)
+    assert [each.closed for each in expired] == [False]
