@@ -88,7 +88,7 @@ def test_every_operation_has_a_work_estimate() -> None:
     """This also covers operations that are added later."""
     plain = Set(b"a", b"")
     field_values = {"op": plain, "part": Atomic((plain,)), "ops": (plain,), "items": ((b"a", b""),)}
-    field_values |= {"key": b"a", "value": b"", "by": b"", "integers": (BIT,)}
+    field_values |= {"key": b"a", "keys": (b"a",), "value": b"", "by": b"", "integers": (BIT,)}
     for kind in (*ops.Write.__args__, *ops.Read.__args__):
         needed = [field.name for field in fields(kind) if field.required]
         assert (
