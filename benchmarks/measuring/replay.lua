@@ -13,7 +13,7 @@ local function now()
     return tonumber(time.seconds) + tonumber(time.nanoseconds) / 1e9
 end
 
-local requests, index, once, marker, exhausted, worker = {}, 0
+local requests, index, once, marker, exhausted, worker, validated = {}, 0
 
 function setup(thread)
     worker = thread
@@ -30,6 +30,11 @@ function init(args)
 end
 
 function request()
+    if not validated then
+        -- wrk parses the first request that it gets, but does not send it.
+        validated = true
+        return requests[1]
+    end
     if once and index == #requests then
         exhausted = true
         wrk.thread:stop()
