@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.ops import Result, Status
 
@@ -21,7 +23,7 @@ def trim_results(results: Sequence[Result], limit: int) -> Sequence[Result]:
     def trim(result: Result) -> Result:
         nonlocal remaining
         if result.parts:
-            return Result(result.status, result.version, parts=tuple(map(trim, result.parts)))
+            return replace(result, parts=tuple(map(trim, result.parts)))
         if result.value:
             if remaining < min(limit, len(result.value)):
                 return Result(Status.RESPONSE_TOO_LARGE, result.version)

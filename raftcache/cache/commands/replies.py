@@ -16,6 +16,8 @@ from itertools import chain
 from math import isinf
 from typing import Any, Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from raftcache.cache.ops import Result, Status
 from raftcache.cache.types.meter import Meter, charge
 
@@ -265,7 +267,7 @@ def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
     """
     if result.parts:
         parts = tuple(resolve_placeholders(part, replies) for part in result.parts)
-        return Result(result.status, result.version, number=result.number, parts=parts)
+        return replace(result, parts=parts)
     if result.status is Status.OK and result.value is None and result.flags == PLACEHOLDER:
         reply = replies[result.number - 1]
         return Result(reply.status, result.version if reply.status is Status.OK else 0, reply.value)
