@@ -257,7 +257,7 @@ def test_demo_examples_can_be_pasted_from_narrow_terminal(
         next(index for index, line in enumerate(lines) if line.startswith("Examples")) + 2 : -7
     ]
     assert any(line.startswith("redis-cli -p ") for line in pasted)
-    assert "/ui" in lines[-2]
+    assert "/ui" in lines[-3] and "/docs" in lines[-2]
     for line in pasted:
         if line.startswith("redis-cli") and shutil.which("redis-cli") is None:
             continue

@@ -110,7 +110,7 @@ def test_keys_prints_binary_keys_verbatim(stub: StubFactory) -> None:
     node = stub(200, page)
     result = raftcache("keys", b"a +*\xff", "--null", "--url", node.url)
     assert result.stdout == "grün\0a\nb\0".encode() + b"\xff\xfe\0"
-    assert "prefix=a%20%2B%2A%FF&" in node.requests[0].target
+    assert "prefix=a+%2B%2A%FF&" in node.requests[0].target
 
 
 def test_keys_warns_that_prefix_is_not_a_pattern(stub: StubFactory) -> None:

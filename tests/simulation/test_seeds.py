@@ -25,6 +25,7 @@ DIRECTED = {"seconds": 4.0, "clients": 3, "testers": (), "settings": (("secret",
 RARE_EFFECTS = {
     "mismatched settings rejected": "misconfigure",
     "memory reductions": "reconfigure",
+    "snapshots interrupted": "snapshot",
     "nodes removed": "leave",
     "entries skipped": "state-poison",
     "replayed peer connections rejected": "replay",
