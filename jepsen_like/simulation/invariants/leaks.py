@@ -217,7 +217,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     "ConnectionLimiter._reported": lambda *_: len(PARTIAL_REQUESTS),  # one per port
     "AllowedHosts.known": lambda *_: origins._MAX_CACHED_HOSTS,
     # Lazily created components of the Redis front end.
-    "Backend._shared|Backend.on_disconnect|JobScheduler.rounds|ClientMemory.sources": lambda *_: 10,
+    "Backend._shared": lambda *_: 12,  # one per class that is passed to ``Backend.shared``
+    "Backend.on_disconnect|JobScheduler.rounds|ClientMemory.sources": lambda *_: 10,
     "LayoutCache._replies": lambda *_: 6,  # three commands in two RESP versions
     # Effects of operator commands: CONFIG SET, CLIENT PAUSE and a delayed ``flush_all``.
     "Backend.settings": lambda *_: len(config.NO_EFFECT_SETTINGS),
