@@ -132,20 +132,30 @@ class Rebalancer:
             move.group,
             move.voters,
         )
-        may_begin = started or move.target is None or self._has_reserved_share(move.target)
+        may_begin = started or move.target is None or self._has_reserved_share(move)
         if now - self._step_at > STALL_TIMEOUT_S:
             reason = _stall_reason(status, may_begin)
             if move.target is None or not status.copied_bytes:
                 self._deferred[move.group], self._step = (now + DEFER_S, reason), None
         return RebalancePlan(revision, order if may_begin else None, status, reason)
 
-    def _has_reserved_share(self, node: str) -> bool:
-        """Return whether ``node`` has set aside memory for one more Raft group.
+    def _has_reserved_share(self, move: ReplicaMove) -> bool:
+        """Return whether the target of ``move`` has set aside memory for one more Raft group.
 
         The groups on a node share its memory, so the existing ones must first lower their memory
-        budgets.
+        budgets. The share is not free while an earlier move, which the controller has withdrawn,
+        can still add another group to the target.
         """
-        topology = self._topology
+        topology, node = self._topology, move.target
+        assert node is not None
+        for group in range(topology.groups):
+            led = self._reports.leader_report(group)
+            if (
+                led
+                and group != move.group
+                and (led.report.learner == node or not led.report.settled)
+            ):
+                return False
         groups = [group for group, voters in enumerate(topology.placement) if node in voters]
         reports = [
             leader_report.report

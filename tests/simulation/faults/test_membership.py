@@ -9,11 +9,13 @@ from itertools import count
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from raftcache.cache.ops import Delete, Get, Result, Set, Status
+from raftcache.cluster.control import reports
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.slots import SlotMap
 from tests.support.cluster.stage import Stage
@@ -349,6 +351,21 @@ def test_blocked_move_is_reported_and_does_not_block_others() -> None:
         20,
     )
     stage.until(lambda: len(stage.node("n4").replicas) >= 2, 30.0)
+
+
+@pytest.mark.parametrize("change", [{"learner": "n4"}, {"settled": False}], ids=str)
+def test_move_waits_while_another_group_can_take_the_share(
+    change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage, report = ElasticStage(groups=4), reports._group_report
+    monkeypatch.setattr(reports, "_group_report", lambda *args: replace(report(*args), **change))
+    stage.wait(1.5)
+    stage.cluster.join("n4")
+    stage.wait(2.0)
+    assert "n4" in stage.cluster.member_list() and not stage.node("n4").hosted
+    monkeypatch.undo()
+    stage.settle()
+    assert stage.node("n4").replicas
 
 
 def test_lost_majority_is_reported_after_full_restart() -> None:
