@@ -100,7 +100,7 @@ def _scan(
     """Scan ``groups``, starting at ``op.cursor``, until ``op.count`` keys are found.
 
     This may take several reads, and each read restarts the command timeout. To bound the total
-    time, no further read starts once 25% of the timeout has elapsed.
+    time, no further read starts once 25% of the timeout has elapsed since the command arrived.
 
     Args:
         local_flag: ``LOCAL_GROUPS_FLAG`` if that flag must be set in the returned cursor, otherwise
@@ -110,7 +110,8 @@ def _scan(
     found: list[bytes] = []
     total = steps = cursor = 0
     backend = session.backend
-    cutoff = backend.now() + backend.limits.default_timeout / 4
+    arrived = (session.connection and session.connection.arrival.since) or backend.now()
+    cutoff = arrived + backend.limits.default_timeout / 4
     for group in groups:
         if total >= op.count or (steps and backend.now() > cutoff):
             cursor = local_flag | group << POSITION_BITS

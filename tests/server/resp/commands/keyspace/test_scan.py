@@ -187,15 +187,17 @@ def test_any_glob_pattern_compiles(pattern: bytes, key: bytes) -> None:
     assert matcher(b"*" + re.sub(rb"([*?\[\\])", rb"\\\1", key) + b"*", -1)(b"x" + key + b"y")
 
 
-def test_scan_returns_early_after_slow_group() -> None:
-    """The returned cursor points to the next group."""
-    clock = [0.0]
+@pytest.mark.parametrize(("queued", "reading"), [(0.0, 0.5), (0.5, 0.0)])
+def test_scan_returns_early_after_delay(queued: float, reading: float) -> None:
+    """The delays are fractions of the timeout. The returned cursor points to the next group."""
+    clock = [1.0 + queued * Limits().default_timeout]
     backend: Any = SimpleNamespace(now=lambda: clock[0], limits=Limits())
     session: Any = SimpleNamespace(backend=backend, user=DEFAULT_USER, database=0)
     session.charge = lambda size: None
+    session.connection = SimpleNamespace(arrival=SimpleNamespace(since=1.0))
     steps = _scan(session, Scan(0, 10), [0, 1, 2], 0, can_match=True)
     assert next(steps) == InGroups(Scan(0, 10), (0,))
-    clock[0] += Limits().default_timeout / 2
+    clock[0] += reading * Limits().default_timeout
     with pytest.raises(StopIteration) as end:
         steps.send([Result(Status.OK, value=encode_keys([b"k"]))])
     cursor = b"%d" % (1 << POSITION_BITS)
