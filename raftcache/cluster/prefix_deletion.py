@@ -32,7 +32,7 @@ from raftcache.cache.ops import (
     Status,
     decode_keys,
 )
-from raftcache.cluster.service import Service, submit_to_groups
+from raftcache.cluster.service import Service, results_from_groups
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.callbacks import set_result_if_pending
 
@@ -82,7 +82,10 @@ class PrefixDeletion:
         deadline, op = await self._next_deadline(), RevokeRefreshLeases(self._prefix)
         while groups:
             applied_before, self.maybe_applied = self.maybe_applied, True
-            statuses = [result.status for result in await self._submit(op, groups, deadline)]
+            statuses = [
+                result.status
+                for result in await results_from_groups(self._service, op, groups, deadline)
+            ]
             self.maybe_applied = applied_before or not NOT_APPLIED.issuperset(statuses)
             for status in statuses:
                 if status not in (Status.OK, Status.UNKNOWN):
@@ -94,7 +97,9 @@ class PrefixDeletion:
         pattern, cursor = prefix_pattern(self._prefix), 0
         while True:
             scan = Scan(cursor, SCAN_KEYS, pattern)
-            (page,) = await self._submit(scan, (group,), await self._next_deadline())
+            (page,) = await results_from_groups(
+                self._service, scan, (group,), await self._next_deadline()
+            )
             if page.status is not Status.OK:
                 return page.status
             for chunk in _chunks(decode_keys(page.value)):
@@ -105,14 +110,6 @@ class PrefixDeletion:
                 self.deleted += result.number
             if not (cursor := page.number):
                 return Status.OK
-
-    def _submit(
-        self, op: Scan | RevokeRefreshLeases, groups: Sequence[int], deadline: float
-    ) -> asyncio.Future[Sequence[Result]]:
-        future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-        finish = partial(set_result_if_pending, future)
-        submit_to_groups(self._service, op, groups, deadline, finish)
-        return future
 
     async def _write_once(self, op: DeleteMany) -> Result:
         """Apply ``op`` at most once. The result is ``UNKNOWN`` if the step's deadline passes."""

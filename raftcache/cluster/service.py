@@ -34,6 +34,7 @@ from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.cluster.watch.watchers import Watches
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
 
@@ -707,3 +708,12 @@ def submit_to_groups(
     for index, group in enumerate(groups):
         done = partial(on_result, index)
         service.submit((op,), deadline, done, group=group, max_staleness=max_staleness)
+
+
+def results_from_groups(
+    service: Service, op: Read | Write, groups: Sequence[int], deadline: float
+) -> asyncio.Future[Sequence[Result]]:
+    """Submit ``op`` to each of ``groups``, and return a future with one result per group."""
+    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+    submit_to_groups(service, op, groups, deadline, partial(set_result_if_pending, future))
+    return future

@@ -8,8 +8,6 @@ Only database 0 is listed.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -21,7 +19,7 @@ from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES, prefix_pattern
 from raftcache.cache.keyspace.scan import scan_position
 from raftcache.cache.ops import Clear, Get, Result, Scan, Status
 from raftcache.cluster.prefix_deletion import PrefixDeletion
-from raftcache.cluster.service import submit_to_groups
+from raftcache.cluster.service import results_from_groups
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.batch import BatchQuery, text_or_binary
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
@@ -209,8 +207,8 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
             False,
         )
         while not complete:
-            (result,) = await _submit_to_groups(
-                request, Scan(page.position, count, pattern), (group,), deadline
+            (result,) = await results_from_groups(
+                service, Scan(page.position, count, pattern), (group,), deadline
             )
             if result.status is not Status.OK:
                 raise problem_for_result(result)
@@ -389,8 +387,9 @@ async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
 
     Deletes the keys of all databases in all groups.
     """
-    groups = range(server_of(request).service.topology.groups)
-    results = await _submit_to_groups(request, Clear(), groups, deadline_of(request, query))
+    service = server_of(request).service
+    groups = range(service.topology.groups)
+    results = await results_from_groups(service, Clear(), groups, deadline_of(request, query))
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
         return web.Response(status=204)
@@ -398,19 +397,6 @@ async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
         raise problem_for_result(failed[0])
     detail = f"{len(failed)} of {len(groups)} groups may not have been flushed. Retry the request."
     raise ProblemError(ProblemType.OUTCOME_UNKNOWN, detail)
-
-
-def _submit_to_groups(
-    request: web.Request, op: Scan | Clear, groups: Sequence[int], deadline: float
-) -> asyncio.Future[Sequence[Result]]:
-    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-
-    def finish(results: Sequence[Result]) -> None:
-        if not future.done():
-            future.set_result(results)
-
-    submit_to_groups(server_of(request).service, op, groups, deadline, finish)
-    return future
 
 
 def _page(keys: list[bytes], cursor: str | None) -> KeyPage:
