@@ -7,6 +7,7 @@
 - ``apply``: single-key operations.
 - ``execute``: runs the handlers of ``cache.commands``.
 - ``transaction``: atomic operations within one group.
+- ``fiber``: suspends long-running evaluation, so that the event loop keeps running.
 - ``reply_limit``: limits on the replies of writes, checked before the commit.
 - ``participant``: a group's role in two-phase commit.
 - ``draft``: buffers the writes of a Lua script and converts them to operations for the log.

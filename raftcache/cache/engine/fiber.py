@@ -1,0 +1,117 @@
+"""Fibers: synchronous code that can be suspended, so that the event loop keeps running.
+
+Command handlers and Lua scripts are ordinary functions, yet they may run for seconds, wait for the
+Lua worker process or need a key from another node. A fiber runs such code on its own stack (with
+greenlet), and returns to the event loop at each ``wait`` or ``checkpoint``.
+
+A thread would not do. The event loop would have to win back the GIL after every system call, which
+takes 5 ms each time, and the simulator could not reproduce the interleaving.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from greenlet import getcurrent, greenlet
+
+from raftcache.cache.types.meter import Meter
+from raftcache.runtime.tick import Tick
+
+_T = TypeVar("_T")
+
+_keep_meter: Final = Meter().run
+"""Calls a function and then restores the thread's active ``Meter``, which belongs to one stack."""
+
+
+class FiberCanceledError(BaseException):
+    """Raised by ``wait`` and ``checkpoint`` in a canceled fiber, to unwind its stack."""
+
+
+class Fiber(greenlet):
+    """One call of ``function`` that may be suspended.
+
+    An exception from ``function`` propagates to the caller of ``start``, or to the callback that
+    last resumed the fiber.
+    """
+
+    def __init__(self, tick: Tick, function: Callable[[], object]) -> None:
+        super().__init__()
+        self.tick = tick
+        self._function: Callable[[], object] | None = function
+        self.canceled = False
+        self.suspended = False
+
+    def run(self) -> None:  # type: ignore[override]
+        """Call the function. This is the entry point for greenlet; use ``start`` instead."""
+        function, self._function = self._function, None
+        assert function is not None
+        try:  # noqa: SIM105
+            function()
+        except FiberCanceledError:
+            pass
+
+    def start(self) -> None:
+        """Run the function until it returns or is first suspended."""
+        self._enter()
+
+    def cancel(self) -> None:
+        """Make the pending or next ``wait`` raise ``FiberCanceledError``.
+
+        The owner must cancel a suspended fiber that it no longer needs. The garbage collector
+        cannot free the objects on its stack.
+        """
+        self.canceled = True
+        self.resume()
+
+    def resume(self) -> None:
+        """Continue the fiber if it is suspended."""
+        if self.suspended:
+            self._enter()
+
+    def _enter(self) -> None:
+        self.parent, self.suspended = getcurrent(), False
+        _keep_meter(self.switch)
+
+
+def wait(begin: Callable[[Callable[[_T], None]], object]) -> _T:
+    """Start asynchronous work, and suspend the current fiber until the work has a result.
+
+    Args:
+        begin: Starts the work. It receives a callback, which it must call with the result, either
+            immediately or later.
+
+    Raises:
+        FiberCanceledError: The fiber was canceled.
+    """
+    fiber: Any = getcurrent()
+    assert isinstance(fiber, Fiber), "only a fiber can wait"
+    results: list[_T] = []
+
+    def finish(result: _T) -> None:
+        results.append(result)
+        fiber.resume()
+
+    if not fiber.canceled:
+        _keep_meter(begin, finish)
+    while not (results or fiber.canceled):
+        fiber.suspended = True
+        assert fiber.parent is not None
+        _keep_meter(fiber.parent.switch)
+    if fiber.canceled:
+        raise FiberCanceledError
+    return results[0]
+
+
+def checkpoint() -> None:
+    """Suspend the current fiber until a later event-loop iteration, if this iteration has used up
+    its time budget. Outside a fiber, do nothing.
+
+    Raises:
+        FiberCanceledError: The fiber was canceled.
+    """
+    fiber = getcurrent()
+    if isinstance(fiber, Fiber) and (fiber.canceled or fiber.tick.exhausted):
+        defer = fiber.tick.defer
+        wait(lambda finish: defer(partial(finish, None), long=True))

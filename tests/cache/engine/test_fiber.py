@@ -1,0 +1,77 @@
+"""Tests that a fiber suspends, resumes and unwinds, and keeps its own work meter."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.types.meter import Meter, charge
+from raftcache.runtime.tick import Tick
+
+
+@pytest.fixture
+def calls() -> list[Callable[..., None]]:
+    return []
+
+
+@pytest.fixture
+def tick(calls: list[Callable[..., None]]) -> Tick:
+    """Return a scheduler whose clock advances by 2 ms with each reading."""
+    no_future: Any = None
+    return Tick(itertools.count(0.0, 0.002).__next__, calls.append, no_future)
+
+
+def test_wait_returns_immediate_and_later_results(tick: Tick, calls: list[Any]) -> None:
+    results: list[Any] = []
+    Fiber(tick, lambda: results.extend([wait(lambda done: done(1)), wait(calls.append)])).start()
+    assert results == []
+    calls.pop()(2)
+    assert results == [1, 2]
+
+
+def test_checkpoint_spreads_work_over_iterations(tick: Tick, calls: list[Any]) -> None:
+    done: list[int] = []
+
+    def count() -> None:
+        for number in range(20):
+            checkpoint()
+            done.append(number)
+
+    Fiber(tick, count).start()
+    assert 0 < len(done) < 20
+    while calls:
+        calls.pop(0)()
+    assert done == [*range(20)]
+
+
+def test_cancel_unwinds_the_stack_and_ignores_a_late_result(tick: Tick, calls: list[Any]) -> None:
+    events: list[str] = []
+
+    def function() -> None:
+        try:
+            events.append(wait(calls.append))
+        finally:
+            events.append("unwound")
+
+    fiber = Fiber(tick, function)
+    fiber.start()
+    fiber.cancel()
+    calls.pop()("late")
+    assert events == ["unwound"]
+
+
+def test_meter_of_a_suspended_fiber_is_inactive(tick: Tick, calls: list[Any]) -> None:
+    inner, outer = Meter(), Meter()
+
+    def function() -> None:
+        wait(calls.append)
+        charge(3, 0)
+
+    Fiber(tick, lambda: inner.run(function)).start()
+    charge(100, 0)
+    outer.run(lambda: (calls.pop()(None), charge(5, 0)))
+    assert (inner.steps, outer.steps) == (3, 5)
