@@ -29,7 +29,7 @@ class FiberCanceledError(BaseException):
     """Raised by ``wait`` and ``checkpoint`` in a canceled fiber, to unwind its stack."""
 
 
-class Fiber(greenlet):
+class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
     """One call of ``function`` that may be suspended.
 
     An exception from ``function`` propagates to the caller of ``start``, or to the callback that
@@ -43,7 +43,7 @@ class Fiber(greenlet):
         self.canceled = False
         self.suspended = False
 
-    def run(self) -> None:  # type: ignore[override]
+    def run(self) -> None:
         """Call the function. This is the entry point for greenlet; use ``start`` instead."""
         function, self._function = self._function, None
         assert function is not None
@@ -113,5 +113,8 @@ def checkpoint() -> None:
     """
     fiber = getcurrent()
     if isinstance(fiber, Fiber) and (fiber.canceled or fiber.tick.exhausted):
-        defer = fiber.tick.defer
-        wait(lambda finish: defer(partial(finish, None), long=True))
+        wait(partial(_defer, fiber.tick))
+
+
+def _defer(tick: Tick, finish: Callable[[None], None]) -> None:
+    tick.defer(partial(finish, None), long=True)
