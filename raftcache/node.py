@@ -100,6 +100,7 @@ from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
 from raftcache.cluster.txn.local_keys import LocalKeys
+from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.native import ENABLED
@@ -210,6 +211,8 @@ class Node:
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
+        self.sequencer = Sequencer(self.transactions)
+        self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router.leaders)
         self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
@@ -234,6 +237,7 @@ class Node:
         self._status = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
         self.metrics.watch = self.watches.counters
+        self.metrics.sequencer = self.sequencer.counters
         if settings.peer_cert_file is not None:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
         self.overviews = OverviewCollector(
@@ -252,6 +256,9 @@ class Node:
             self.balancer,
             self.removals,
             self.reports,
+        )
+        self.graceful_stop.has_transactions = lambda: (
+            self.sequencer.busy and self.router.leaders.select_sequencer() is not None
         )
         self._timer: Cancellable | None = None
         try:
@@ -460,6 +467,7 @@ class Node:
             self._timer.cancel()
         self.bootstrapper.close()
         self.router.close()
+        self.sequencer.close()
         self.channels.close()
         self._credentials.stop()
         self.peers.stop()
@@ -484,6 +492,7 @@ class Node:
         self.clock.on_timer()
         self.router.on_timer()
         self.transactions.on_timer()
+        self.sequencer.on_timer()
         self.backups.frozen.on_timer()
         self.waits.on_timer()
         self.users.on_timer()
@@ -754,7 +763,12 @@ class Node:
         finish(results)
 
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
-        self.transactions.begin(op, deadline, finish)
+        self.sequencer.atomically(op, deadline, finish)
+
+    def sequence(
+        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+    ) -> None:
+        self.router.sequence(ops, deadline, finish)
 
     def read_locked(
         self, op: Atomic, deadline: float, finish: FinishCallback

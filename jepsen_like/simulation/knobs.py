@@ -60,6 +60,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.overview": {"STEP_S": 0.5},
     "cluster.replica.scans": {"INDEX_IDLE_TIMEOUT_S": 0.01, "MAX_EXTRA_PAGE_KEYS": 2},
     "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
+    "cluster.txn.sequencer": {"EPOCH_BYTES": 100, "EPOCH_TIMEOUT_S": 0.002, "MAX_QUEUE_S": 0.02},
     "cluster.txn.slices": {"KEYS_PER_STEP": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
     "cluster.replica.touches": {
         "MAX_MESSAGE_BYTES": 20,

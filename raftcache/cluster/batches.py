@@ -17,9 +17,11 @@ from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import (
     Atomic,
     Call,
+    Delete,
     DeleteMany,
     Get,
     Idempotent,
+    Incr,
     Move,
     Op,
     Prepare,
@@ -48,7 +50,7 @@ first request applies to all.
 _WRITE: Final = BatchKind.WRITE
 _UNSHARED_KINDS: Final = (BatchKind.SCAN, BatchKind.RUN)
 """Kinds of batches that hold exactly one request."""
-MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.RUN)
+MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.SEQUENCE, BatchKind.RUN)
 """Kinds of batches that may modify state."""
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)
 """Kinds of batches that a follower may serve."""
@@ -366,6 +368,10 @@ def keys_and_size(ops: Sequence[Op]) -> tuple[list[bytes | None], int]:
 
 def size_of(op: Op) -> int:
     """Return the total size of the keys and values in ``op``, in bytes."""
+    if type(op) is Set and op.condition is None:
+        return len(op.key) + len(op.value)
+    if type(op) is Get or ((type(op) is Incr or type(op) is Delete) and op.condition is None):
+        return len(op.key)
     if isinstance(op, SetMany):
         return sum(len(key) + len(value) for key, value in op.items)
     if isinstance(op, Idempotent):

@@ -30,6 +30,8 @@ class BatchKind(enum.IntEnum):
     TRANSFER = 4
     SCAN = 5
     RUN = 7
+    SEQUENCE = 9
+    """Cross-group transactions for the sequencer. The batch is addressed to group 0."""
 
 
 class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):

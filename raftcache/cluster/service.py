@@ -556,6 +556,16 @@ class Service(Protocol):
         """
         ...
 
+    def sequence(
+        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+    ) -> None:
+        """Apply each of ``ops`` atomically and in order, even if its keys span several groups.
+
+        The operations go to the sequencer (see ``txn.sequencer``). There must be at least one, and
+        each must have a key. ``finish`` receives one result per operation.
+        """
+        ...
+
     def read_locked(
         self, op: Atomic, deadline: float, finish: FinishCallback
     ) -> Callable[[], None]:

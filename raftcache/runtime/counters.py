@@ -84,6 +84,17 @@ class Histogram:
         return list(zip(names, map(float, accumulate(self.counts)), strict=True))
 
 
+class SequencerCounters:
+    """Counters of the cross-group transactions that a node has executed as the sequencer."""
+
+    def __init__(self) -> None:
+        self.epoch_transactions = Histogram(OPERATIONS)
+        """Transactions per committed epoch."""
+        self.aborted_epochs = 0
+        self.unmerged = 0
+        """Number of transactions that ran alone."""
+
+
 class GroupMetrics:
     """One node's counters for one Raft group."""
 

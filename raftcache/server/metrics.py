@@ -35,6 +35,7 @@ from raftcache.runtime.counters import (
     GroupMetrics,
     Histogram,
     RespCounters,
+    SequencerCounters,
     WatchCounters,
 )
 
@@ -265,6 +266,7 @@ class Metrics(Collector):
         self.front_ends: list[FrontEndCounters] = []
         self.resp = RespCounters()
         self.watch = WatchCounters()
+        self.sequencer = SequencerCounters()
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         """Failed authentication attempts by protocol."""
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
@@ -326,6 +328,7 @@ class Metrics(Collector):
         yield from _request_metrics(self.front_ends)
         yield from _resp_metrics(self.resp)
         yield from _watch_metrics(self.watch)
+        yield from _sequencer_metrics(self.sequencer)
         failures = _Counter(
             "raftcache_auth_failures",
             "Total number of failed authentication attempts.",
@@ -477,6 +480,27 @@ def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]
     for outcome in RECACHE_OUTCOMES:
         recaches.add_metric([outcome], sum(each.recaches[outcome] for each in front_ends))
     yield recaches
+
+
+def _sequencer_metrics(sequencer: SequencerCounters) -> Iterable[Metric]:
+    sizes = sequencer.epoch_transactions
+    yield HistogramMetricFamily(
+        "raftcache_sequencer_epoch_transactions",
+        "Number of cross-group transactions per epoch that this node committed as the sequencer.",
+        buckets=sizes.buckets(),
+        sum_value=sizes.total,
+    )
+    yield _Counter(
+        "raftcache_sequencer_aborted_epochs",
+        "Total number of epochs that a group rejected because of a lock, a limit or a failure."
+        " Their transactions are executed again.",
+        value=sequencer.aborted_epochs,
+    )
+    yield _Counter(
+        "raftcache_sequencer_unmerged_transactions",
+        "Total number of cross-group transactions that the sequencer ran outside an epoch.",
+        value=sequencer.unmerged,
+    )
 
 
 def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:

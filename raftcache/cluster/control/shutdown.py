@@ -10,7 +10,7 @@ from the cluster.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import structlog
@@ -69,6 +69,10 @@ class GracefulStop:
         self._reports = reports
         self.stopping = False
         """Whether the shutdown has begun."""
+        self.has_transactions: Callable[[], bool] = lambda: False
+        """Returns whether this node is still executing cross-group transactions, although another
+        node has become the sequencer.
+        """
         self._have_data: set[str] = set()
         """Peers that have confirmed since the shutdown began that their replicas are intact.
 
@@ -222,7 +226,8 @@ class GracefulStop:
         self._reports.announce(Lifecycle.STOPPING)
         deadline = self._runtime.now() + 4 * self._settings.election_timeout
         while (  # noqa: ASYNC110  (there is no event to wait on)
-            self._runtime.now() < deadline and self._balancer.transfer_all()
+            self._runtime.now() < deadline
+            and (self._balancer.transfer_all() or self.has_transactions())
         ):
             await asyncio.sleep(self._settings.heartbeat_interval / 4)
         voters = (replica.raft for replica in self._replicas.values() if replica.serves)

@@ -10,7 +10,7 @@ reflect the same point in time, because the replica read them at once.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -50,7 +50,7 @@ Larger results are sent in several messages, but a single value is never split.
 
 _TOO_LARGE: Final = Result(Status.RESPONSE_TOO_LARGE)
 _SLOW_KINDS: Final = frozenset(
-    (BatchKind.STALE_READ, BatchKind.TRANSFER, BatchKind.SCAN, BatchKind.RUN)
+    (BatchKind.STALE_READ, BatchKind.TRANSFER, BatchKind.SCAN, BatchKind.SEQUENCE, BatchKind.RUN)
 )
 """Kinds of batches that may take long to execute. A late reply to one of them does not mark the
 remote node as unresponsive.
@@ -88,6 +88,8 @@ class Forwarder:
         self._max_response_bytes = limits.max_response_bytes
         self._max_buffered_bytes = min(limits.max_queued_bytes, MAX_FRAME_BYTES // 3)
         self._max_frame = limits.max_frame
+        self.to_sequencer: Callable[[Batch], None] = lambda batch: None
+        """Passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._last_id = 0
@@ -263,7 +265,9 @@ class Forwarder:
 
     def _execute(self, batch: Batch) -> None:
         replica = self._replicas.get(batch.group)
-        if replica is None:
+        if batch.kind is BatchKind.SEQUENCE:
+            self.to_sequencer(batch)  # any node may sequence, whether or not it leads group 0
+        elif replica is None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         else:
             replica.submit(batch)

@@ -89,6 +89,14 @@ class LeaderHints:
         ]
         return self._runtime.random.choice(responsive or connected)
 
+    def select_sequencer(self) -> str | None:
+        """Return the leader of group 0 if it is another node and is reachable, otherwise None."""
+        leader = self._topology.leaders[0]
+        if leader is None or leader == self._topology.node or not self._is_responsive(leader):
+            return None
+        replica = self._replicas.get(0)
+        return leader if replica is None or replica.raft.election.has_leader_contact else None
+
     def _is_responsive(self, node: str) -> bool:
         """Return whether ``node`` is connected and has responded recently."""
         return self._peers.live_incarnation(node) > 0 and node not in self._unresponsive

@@ -25,13 +25,10 @@ from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_va
 from raftcache.cache.ops import (
     PIPELINE_FULL,
     POSTPONED,
-    Decide,
-    Forget,
     Get,
     Idempotent,
     Op,
     Prepare,
-    QueryVote,
     Read,
     ReadUnchanged,
     Result,
@@ -47,6 +44,7 @@ from raftcache.cluster.batches import (
     DisconnectCheck,
     FinishCallback,
     keys_and_size,
+    size_of,
 )
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
@@ -66,11 +64,10 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
 
 _READ_TYPES: Final = frozenset(Read.__args__)
-_UNLOCKING_OPS: Final = (QueryVote, Decide, Forget)
-"""Operations that release the key locks of cross-group transactions. They are accepted even if the
-request queue is full.
-"""
 _TWO_PHASE_COMMIT: Final = frozenset(TwoPhaseCommit.__args__)
+"""The steps of a cross-group transaction. They are accepted even if the request queue is full,
+because the requests in the queue may be waiting for them.
+"""
 _IDEMPOTENT_OPS: Final = _TWO_PHASE_COMMIT | {Idempotent}
 """The write operations that are safe to execute twice.
 
@@ -81,6 +78,7 @@ effect of later writes in the same batch.
 # Module-level aliases: looking up an enum member is about 10 times slower.
 _WRITE: Final = BatchKind.WRITE
 _STALE_READ: Final = BatchKind.STALE_READ
+_SEQUENCE: Final = BatchKind.SEQUENCE
 _LOCKED: Final = Status.LOCKED
 _INVALID: Final = Result(Status.INVALID)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -172,10 +170,11 @@ class Router:
             # checked later.
             finish([_TOO_LARGE] * count)
             return
-        if not count or (self._full(count, size) and type(ops[0]) not in _UNLOCKING_OPS):
+        is_step = count and type(ops[0]) in _TWO_PHASE_COMMIT
+        if not count or (self._full(count, size) and not is_step):
             finish([_UNAVAILABLE] * count)
             return
-        self.total_operations += count
+        self.total_operations += 0 if is_step else count
         request = ClientRequest(count, deadline, finish)
         if max_staleness is not None:
             read_kind = _STALE_READ
@@ -217,6 +216,29 @@ class Router:
         )
         self.outstanding[batch] = None
         self._dispatch(batch)
+
+    def sequence(
+        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+    ) -> None:
+        """Send a client's cross-group transactions to the sequencer. See ``Service.sequence``.
+
+        The request gets a batch of its own, so that it never waits for another client's
+        transaction.
+        """
+        count, size = len(ops), sum(map(size_of, ops))
+        if size > self.limits.max_frame:
+            finish([_TOO_LARGE] * count)
+        elif deadline <= self._runtime.now() or self._full(count, size):
+            finish([_UNAVAILABLE] * count)
+        else:
+            self.total_operations += count
+            self.operations += count
+            self.bytes += size
+            batch = Batch(0, _SEQUENCE, self._attempt_ended, deadline)
+            batch.add(ClientRequest(count, deadline, finish), range(count), ops, size)
+            batch.idempotent = count == 1 and type(ops[0]) is Idempotent
+            self.outstanding[batch] = None
+            self._dispatch(batch)
 
     def _full(self, count: int, size: int) -> bool:
         """Return whether ``count`` more operations of ``size`` bytes would exceed the queue limits.
@@ -352,6 +374,11 @@ class Router:
         """
         if batch.finished:
             return
+        if batch.kind is _SEQUENCE:
+            node = None if buggify("second sequencer") else self.leaders.select_sequencer()
+            if node is None or not self.forwarder.send(node, batch):
+                self._park(batch)
+            return
         replica = self._replica_for(batch)
         if replica is not None:
             batch.sent_to = ""
@@ -371,8 +398,12 @@ class Router:
         """Queue the batch until its group has a leader.
 
         Fail the batch instead if the group is leaderless and unlikely to elect a leader soon.
+        Cross-group transactions do not wait for group 0, but go to this node's own sequencer.
         """
-        if self.leaders.no_leader_expected(batch.group) or buggify(
+        if batch.kind is _SEQUENCE:
+            batch.sent_to = ""
+            self.forwarder.to_sequencer(batch)
+        elif self.leaders.no_leader_expected(batch.group) or buggify(
             "batch fails instead of waiting for leader"
         ):
             self._give_up(batch)
@@ -408,7 +439,7 @@ class Router:
                 self._finish_all(batch, _UNKNOWN)
                 return
             if outcome is ProposalOutcome.UNKNOWN:
-                batch.maybe_applied = batch.kind is BatchKind.WRITE
+                batch.maybe_applied = batch.kind in (_WRITE, _SEQUENCE)
             self._park(batch)
 
     def _note_progress(self, batch: Batch, results: list[Result]) -> None:
@@ -564,7 +595,8 @@ class Router:
                 group for group in groups if self.leaders.no_leader_expected(group)
             }
             for batch in list(self.outstanding):
-                if batch.deadline <= now or batch.group in leaderless_groups:
+                stranded = batch.group in leaderless_groups and batch.kind is not _SEQUENCE
+                if batch.deadline <= now or stranded:
                     self._give_up(batch)
         for group in list(self._parked):
             self.on_change(group)

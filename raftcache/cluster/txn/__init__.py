@@ -1,5 +1,7 @@
 """Transactions on keys of several groups.
 
+- ``sequencer``: schedules the transactions of all nodes, and merges them into epochs.
+- ``epochs``: commits several transactions as one.
 - ``coordinator``: two-phase commit, and recovery after a coordinator fails.
 - ``slices``: splits a transaction into the parts that each group executes.
 - ``local_keys``: reads and reserves keys of local replicas, for Lua scripts that run on this node.

@@ -145,13 +145,23 @@ class Transactions:
         the transaction's commit.
         """
 
-    def begin(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
-        """Apply ``op`` atomically, even if its keys span several groups.
+    def begin(
+        self,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None] | None = None,
+    ) -> None:
+        """Coordinate the transaction ``op`` on this node. Its keys may span several groups.
 
         ``finish`` receives one result, in the same form as for an ``Atomic`` in a single group. An
         ``Idempotent`` must wrap an ``Atomic``.
+
+        Args:
+            on_end: Given by the sequencer. Called after ``finish``, once the groups have released
+                the transaction's locks or have failed to confirm that.
         """
-        Coordinator(self, op, deadline, finish).begin()
+        Coordinator(self, op, deadline, finish, on_end).begin()
 
     def read_locked(
         self, op: Atomic, deadline: float, finish: FinishCallback
@@ -202,21 +212,35 @@ class Transactions:
 
     # -- completion and recovery
 
-    def decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+    def decide(
+        self,
+        txn: bytes,
+        voters: TransactionVoters,
+        *,
+        commit: bool,
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
         """Send the commit or abort decision of a transaction to all its groups.
 
         Once all groups have acknowledged a commit, they may discard their records of the two-phase
-        commit votes.
+        commit votes. ``then`` is called when every group has replied or timed out.
         """
         if buggify("coordinator leaves transaction decision to recovery"):
             self.coordinated.discard(txn)
+            then()
             return
-        decided = partial(self._on_decided, txn, voters, commit)
+        decided = partial(self._on_decided, txn, voters, commit, then)
         self._run_step(partial(Decide, commit=commit), txn, voters, decided)
 
     def _on_decided(
-        self, txn: bytes, voters: TransactionVoters, commit: bool, results: Sequence[Result]
+        self,
+        txn: bytes,
+        voters: TransactionVoters,
+        commit: bool,
+        then: Callable[[], None],
+        results: Sequence[Result],
     ) -> None:
+        then()
         if any(result.status is not Status.OK for result in results):
             self._postpone_recovery(txn)
             return
@@ -225,20 +249,30 @@ class Transactions:
             for group, vote_id, _ in votes_of(txn, voters):
                 self._committed.setdefault(group, []).append(vote_id)
 
-    def recover(self, txn: bytes, voters: TransactionVoters) -> None:
-        """Query the votes on a transaction and commit or abort it accordingly."""
-        self._run_step(QueryVote, txn, voters, partial(self._on_votes_queried, txn, voters))
+    def recover(
+        self, txn: bytes, voters: TransactionVoters, then: Callable[[], None] = lambda: None
+    ) -> None:
+        """Query the votes on a transaction and commit or abort it accordingly.
+
+        ``then`` is called when this attempt has ended, whether or not it succeeded.
+        """
+        self._run_step(QueryVote, txn, voters, partial(self._on_votes_queried, txn, voters, then))
 
     def _on_votes_queried(
-        self, txn: bytes, voters: TransactionVoters, votes: Sequence[Result]
+        self,
+        txn: bytes,
+        voters: TransactionVoters,
+        then: Callable[[], None],
+        votes: Sequence[Result],
     ) -> None:
         statuses = {vote.status for vote in votes}
         if statuses == {Status.OK}:
-            self.decide(txn, voters, commit=True)
+            self.decide(txn, voters, commit=True, then=then)
         elif statuses & {Status.ABORTED, Status.NOT_FOUND}:
-            self.decide(txn, voters, commit=False)
+            self.decide(txn, voters, commit=False, then=then)
         else:
             self._postpone_recovery(txn)  # the unavailable group's vote may be decisive
+            then()
 
     def _postpone_recovery(self, txn: bytes) -> None:
         """Postpone the recovery of a transaction because one of its groups is unavailable."""
@@ -303,12 +337,21 @@ class Coordinator:
     """
 
     def __init__(
-        self, owner: Transactions, op: Atomic | Idempotent, deadline: float, finish: FinishCallback
+        self,
+        owner: Transactions,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None] | None = None,
     ) -> None:
         self._owner = owner
         self._op = op
         self._deadline = deadline
-        self._finish = finish
+        self._deliver, self._on_end = finish, on_end
+        self._pending = 1
+        """Number of events that must precede ``on_end``: the delivery of the result, and the end of
+        each decision that has been sent.
+        """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
         self._atomic = atomic
@@ -333,6 +376,17 @@ class Coordinator:
         if self._deadline > owner.runtime.now():
             self._deadline += extra_time_s([each.group for each in self._slices])
         self._execute()
+
+    def _finish(self, results: Sequence[Result]) -> None:
+        try:
+            self._deliver(results)
+        finally:
+            self._count_down()
+
+    def _count_down(self) -> None:
+        self._pending -= 1
+        if not self._pending and self._on_end is not None:
+            self._on_end()
 
     def _execute(self) -> None:
         """Execute the transaction with the cheapest protocol that suits its operations."""
@@ -372,6 +426,8 @@ class Coordinator:
         if changed or buggify("lock-free read conflicts"):
             if attempt < READ_ATTEMPTS:
                 self._read(attempt + 1)
+            elif self._on_end is None:  # the sequencer orders the read among the writes
+                self._owner.router.sequence((self._op,), self._deadline, self._on_sequenced)
             else:
                 self._prepare(sequential=False)
             return
@@ -390,6 +446,11 @@ class Coordinator:
         self._finish(
             (Result(Status.OK if watches_intact else Status.PRECONDITION_FAILED, parts=parts),)
         )
+
+    def _on_sequenced(self, results: Sequence[Result]) -> None:
+        """Deliver the result of a read that the sequencer executed. A read is safe to retry."""
+        unknown = results[0].status is Status.UNKNOWN
+        self._finish((Result(Status.UNAVAILABLE),) if unknown else results)
 
     # -- two-phase commit
 
@@ -447,10 +508,16 @@ class Coordinator:
         # No group voted no, but a reply is missing. ``recover`` reads the votes from the logs.
         if not commit and statuses <= {Status.OK, *_INDETERMINATE} and len(votes) == len(voters):
             mark("transaction participant's vote not received")
-            owner.recover(txn, voters)
+            self._pending += 1
+            owner.recover(txn, voters, self._count_down)
             self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
             return
         self._decide(txn, voters, commit=commit)
+        self._conclude(votes, commit, sequential)
+
+    def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
+        """Deliver the result of an attempt whose outcome is known, or start the next attempt."""
+        owner, statuses = self._owner, {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
@@ -482,7 +549,8 @@ class Coordinator:
         return merge_results(self._atomic, self._slices, replies)
 
     def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
-        self._owner.decide(txn, voters, commit=commit)
+        self._pending += 1
+        self._owner.decide(txn, voters, commit=commit, then=self._count_down)
 
 
 class LockingRead(Coordinator):

@@ -118,6 +118,20 @@ def split_into_slices(
     return slices
 
 
+def split_by_group(
+    ops: Sequence[Simple], groups_of: Callable[[Sequence[bytes]], list[int]]
+) -> list[Slice]:
+    """Return one slice per group, in group order. Each of ``ops`` must involve only one group."""
+    indexes: dict[int, list[int]] = defaultdict(list)
+    for index, group in enumerate(groups_of([op.key for op in ops])):
+        indexes[group].append(index)
+    slices = [Slice(group) for group in sorted(indexes)]
+    for each in slices:
+        each.indexes = indexes[each.group]
+        each.ops = [ops[index] for index in each.indexes]
+    return slices
+
+
 class _Buckets(dict[int, Slice]):
     def __missing__(self, number: int) -> Slice:
         bucket = self[number] = Slice(number // _BUCKETS)

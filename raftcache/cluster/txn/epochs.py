@@ -1,0 +1,162 @@
+"""Epochs: several cross-group transactions that commit as one.
+
+An epoch is the concatenation of its members' operations. Every group executes its share in that
+order, so the members are serializable and cannot conflict with each other. For the groups, an epoch
+is an ordinary transaction of the two-phase commit protocol (see ``coordinator``).
+
+An epoch commits or aborts as a whole. It therefore takes only transactions that cannot abort by
+themselves, except by exceeding a limit or the memory budget.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import starmap
+from typing import Any, Final
+
+from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.engine.apply import MAX_FLAGS
+from raftcache.cache.engine.participant import locks_of
+from raftcache.cache.engine.registry import keys_used
+from raftcache.cache.ops import (
+    MAX_TTL_MS,
+    Append,
+    Atomic,
+    Call,
+    Delete,
+    Get,
+    Inspect,
+    Move,
+    Result,
+    Set,
+    SetMany,
+    Simple,
+    Status,
+)
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn.coordinator import Coordinator, Transactions
+from raftcache.cluster.txn.slices import split_by_group
+
+_OK: Final = Status.OK
+_STORED: Final = Result(Status.OK)
+_TRANSIENT: Final = frozenset((Status.OK, Status.ABORTED, Status.UNAVAILABLE, Status.UNKNOWN))
+"""Votes that are no reason to expect the same transactions to be rejected again."""
+
+
+class Member:
+    """A transaction that is waiting for the sequencer, or is being executed by it.
+
+    Args:
+        op: The transaction. An operation other than ``Atomic`` or ``Idempotent`` is a transaction
+            of its own.
+    """
+
+    __slots__ = ("conflicts", "keys", "op", "parts")
+
+    def __init__(self, op: Any, slots: SlotMap) -> None:
+        self.op = op
+        self.conflicts = 0
+        """Number of epochs with this transaction that were aborted for a transient reason."""
+        self.parts: Sequence[Simple] | None
+        """The operations that stand for the transaction in an epoch, each on keys of one group.
+
+        This is None if the transaction must run alone.
+        """
+        self.keys: Sequence[Any]
+        """The locks that the transaction needs. Without an idempotency session, all are keys."""
+        kind = type(op)
+        if kind is SetMany and not op.only_new:
+            self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]
+        elif kind is Atomic and op.independent and LIGHT.issuperset(map(type, op.ops)):
+            self.parts = None if op.watched else op.ops
+            self.keys = locks_of(op) if op.watched else [each.key for each in op.ops]
+        else:
+            self.parts, self.keys = _parts_of(op, slots), locks_of(op)
+
+    def result(self, parts: tuple[Result, ...]) -> Result:
+        """Return the result of the transaction, given the results of its ``parts`` in an epoch."""
+        op = self.op
+        if type(op) is not Atomic:
+            return _STORED if type(op) is SetMany else parts[0]
+        if self.parts is op.ops:
+            return Result(_OK, parts=parts)
+        results, index = [], 0
+        for each in op.ops:
+            results.append(_STORED if type(each) is SetMany else parts[index])
+            index += len(each.items) if type(each) is SetMany else 1
+        return Result(_OK, parts=tuple(results))
+
+
+def _parts_of(op: Any, slots: SlotMap) -> list[Simple] | None:
+    """Return the operations that stand for ``op`` in an epoch, or None if it must run alone."""
+    if type(op) is Atomic and (op.watched or not (op.independent or all(map(_succeeds, op.ops)))):
+        return None
+    parts: list[Simple] = []
+    for each in op.ops if type(op) is Atomic else (op,):
+        if type(each) is SetMany and not each.only_new:
+            parts += starmap(Set, each.items)
+        elif type(each) in LIGHT or (
+            isinstance(each, Inspect | Append | Call | Move)
+            and len({*slots.groups_of(keys_used(each))}) == 1
+        ):
+            parts.append(each)
+        else:
+            return None
+    return parts
+
+
+def _succeeds(op: Simple) -> bool:
+    """Return whether ``op`` succeeds in every state, unless it exceeds a limit or the budget."""
+    if type(op) is Set:
+        plain = op.condition is None and not (op.get or op.keep_ttl or op.at_ms)
+        return plain and 0 <= op.ttl_ms <= MAX_TTL_MS and 0 <= op.flags <= MAX_FLAGS
+    if type(op) is Delete:
+        return op.condition is None and not op.get
+    return type(op) in (Get, Inspect, SetMany)
+
+
+class Epoch(Coordinator):
+    """The coordinator of an epoch. It makes one attempt, and never waits for locks.
+
+    Args:
+        finish: Receives one result. If it is ``OK``, its ``parts`` are the results of ``members``.
+            If it is ``UNKNOWN``, the epoch may have committed. Otherwise nothing was applied:
+            ``ABORTED`` and ``UNAVAILABLE`` report a transient cause, and any other status means
+            that the members must run alone to get their own results.
+    """
+
+    def __init__(
+        self,
+        owner: Transactions,
+        members: Sequence[Member],
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None],
+    ) -> None:
+        # If the replies together are within the smallest limit, each is within its own.
+        limit = owner.router.limits.max_response_bytes
+        ops: list[Simple] = []
+        for member in members:
+            ops += member.parts or ()
+            if type(member.op) is Atomic and 0 < member.op.max_reply_bytes < limit:
+                limit = member.op.max_reply_bytes
+        super().__init__(owner, Atomic(tuple(ops), True, (), limit), deadline, finish, on_end)
+        self._members = members
+
+    def begin(self) -> None:
+        """Request the votes of all groups in parallel."""
+        self._slices = split_by_group(self._atomic.ops, self._owner.slots.groups_of)
+        self._prepare(sequential=False)
+
+    def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
+        if not commit:
+            causes = (vote.status for vote in votes if vote.status not in _TRANSIENT)
+            self._finish((Result(next(causes, Status.ABORTED)),))
+            return
+        parts, results, start = self._results(votes), [], 0
+        for member in self._members:
+            stop = start + len(member.parts or ())
+            results.append(member.result(parts[start:stop]))
+            start = stop
+        self._finish((Result(_OK, parts=tuple(results)),))
