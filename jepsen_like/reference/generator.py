@@ -32,6 +32,8 @@ from raftcache.cache.ops import (
     Configure,
     Decide,
     Delete,
+    Effects,
+    Eval,
     Execute,
     Expire,
     Forget,
@@ -63,7 +65,8 @@ STEPS_MS: Final = (0, 0, 1, 5, 50, 500)
 """Possible intervals in milliseconds between the timestamps of consecutive log entries. One is
 picked at random for each entry.
 """
-KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in (Scan, ReadUnchanged, RunScript))
+_NOT_GENERATED: Final = (Scan, ReadUnchanged, RunScript, Eval, Effects)
+KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
 """Operation types that can appear in a Raft log entry."""
 
 _fields = cache(msgspec.structs.fields)
@@ -132,7 +135,7 @@ class EntryGenerator:
         """Generate a random value of type ``kind``."""
         rng, model = self._rng, self._model
         if isinstance(kind, types.UnionType):
-            return self._one_of(get_args(kind))
+            return self._one_of([each for each in get_args(kind) if each not in _NOT_GENERATED])
         if get_origin(kind) is tuple:
             inner = get_args(kind)
             if inner[-1] is Ellipsis:
@@ -204,6 +207,8 @@ class EntryGenerator:
             return b"%d" % self._rng.randrange(50)
         if field.name == "cluster_version":
             return CLUSTER_VERSION  # the model implements only the current cluster version
+        if field.name == "evaluated":
+            return None
         if field.name == "max_work_bytes":
             return field.default  # the model does not measure work
         if field.name == "until_ms":

@@ -14,3 +14,22 @@ class LimitError(RedisError):
     Unlike other errors, this one depends on the volume of data, so applications do not expect it.
     It aborts the enclosing transaction or script, and nothing is applied.
     """
+
+
+class KeyLockedError(Exception):
+    """An evaluation used a key that is not available yet, usually because a cross-group transaction
+    has locked it. The operation must be evaluated again later.
+    """
+
+    def __init__(self, key: bytes | str) -> None:
+        super().__init__(key)
+        self.key = key
+        """The key, or the name of the lock on an idempotency session."""
+
+
+class CrossGroupError(Exception):
+    """An evaluation in one group used a key of another group."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(key)
+        self.key = key

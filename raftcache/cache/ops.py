@@ -114,10 +114,14 @@ class Status(enum.IntEnum):
     """The operation exceeds a limit on CPU cost, request size or reply size; nothing changed. The
     result's ``value`` is the error message.
     """
+    CROSS_GROUP = 19
+    """The operation was not applied, because it or an earlier operation of its pipeline used a key
+    of another group. It must be evaluated over several groups, so clients never see this status.
+    """
 
 
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(
-    status for status in Status if status is not Status.LOCKED
+    status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP)
 )
 """Statuses that can be returned to clients."""
 NOT_APPLIED: Final = frozenset((Status.UNAVAILABLE, Status.STORAGE_FULL))
@@ -505,6 +509,31 @@ class Query(Call, frozen=True, tag=34):
     """An invocation of a read-only Redis command on keys in one group."""
 
 
+class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=43):
+    """An invocation of a Lua script (``EVAL``, ``EVALSHA``) or function (``FCALL``).
+
+    The result's ``value`` is the encoded reply.
+    """
+
+    key: bytes
+    """The key that determines the group, with its database prefix."""
+    name: bytes
+    """The SHA-1 digest of the script in hexadecimal, or the name of the function."""
+    source: bytes | None = None
+    """The source code, or None if the evaluating node is expected to have it."""
+    keys: tuple[bytes, ...] = ()
+    """The declared keys (``KEYS``), without a database prefix."""
+    args: tuple[bytes, ...] = ()
+    database: int = 0
+    resp3: bool = False
+    read_only: bool = False
+    """Whether the script must not write, as for ``EVAL_RO``."""
+    function: bool = False
+    """Whether ``name`` is the name of a function."""
+    user: bytes = b""
+    """The encoded ACL user and its rules, or empty if the user has full permissions."""
+
+
 class Export(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
     """A ``Get`` that also reads collections.
 
@@ -635,6 +664,7 @@ Simple = (
     | Execute
     | ExecuteMany
     | Query
+    | Eval
     | Export
     | Inspect
     | Check
@@ -688,6 +718,103 @@ class Idempotent(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
     """The operation to apply. It must not be a ``Get``."""
 
 
+KEEP_TTL: Final = -1
+"""Value of ``Change.ttl_ms`` that retains the expiration time of the existing entry."""
+
+
+class Change(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """The final state of one key in an ``Effects``.
+
+    The new value is built from the stored value of ``source``, or from an empty value if
+    ``source`` is None. Long strings and collections are therefore logged as differences.
+    """
+
+    key: bytes
+    before: int
+    """The version that the key must still have, or 0 if it must be missing."""
+    step: int = 0
+    """The new version, as an offset from the group's version counter. 0 deletes the key."""
+    value: bytes = b""
+    """The new string, if there is no ``source``."""
+    ttl_ms: int = 0
+    """The TTL, counted from ``Effects.time_ms``, or ``KEEP_TTL``. If it is 0, ``at_ms`` determines
+    the expiration, as for a ``Set``.
+    """
+    source: bytes | None = None
+    """The key whose value is the starting point. The same ``Effects`` must validate that key."""
+    kind: int = 0
+    """The type of the value: ``Collection.number``, or 0 for a string."""
+    splices: tuple[bytes, ...] = ()
+    """For a collection, the changes to each of its parts (see ``Elements.splices``)."""
+    at_ms: int = 0
+    flags: int = 0
+    token: int = 0
+    """The fencing token if it differs from the version, otherwise 0."""
+    keeps_lease: bool = False
+    """Whether only the expiration has changed, so that a refresh lease on the key stays valid."""
+    edits: tuple[tuple[int, bytes], ...] = ()
+    """For a string, the (offset, bytes) pairs to write into the value of ``source``, in order."""
+
+
+class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The use of an idempotency session by an ``Idempotent`` that was evaluated into an
+    ``Effects``.
+    """
+
+    session: bytes
+    seq: int
+    digest: bytes
+    """The hash of the operation, from ``sessions.fingerprint``."""
+    result: Result | None
+    """The result to store, or None for a retry, which only extends the session's lifetime."""
+
+
+class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=44):
+    """The outcome of operations that one node has evaluated (see ``cache.engine.overlay``).
+
+    Every replica checks that the state which the operations used is unchanged, and then installs
+    the changes. The result is ``OK``, with the amount by which the group's version counter has
+    advanced past ``version`` as ``number``. Otherwise nothing changes, and the result is
+    ``PRECONDITION_FAILED`` or ``LOCKED``: the operations must be evaluated again.
+
+    As the first operation of a log entry, an ``Effects`` is installed at its own ``time_ms``,
+    before the entry removes expired data.
+    """
+
+    version: int
+    """The group's version counter at the start of the evaluation."""
+    steps: int
+    """Number of versions that the operations have used."""
+    time_ms: int | None
+    """The time of the evaluation on the group's replicated monotonic clock.
+
+    It is None for an evaluation over several groups. TTLs then count from the installation.
+    """
+    unix_ms: int
+    """The Unix time of the evaluation, by which hash fields expire."""
+    changes: tuple[Change, ...] = ()
+    reads: tuple[tuple[bytes, int], ...] = ()
+    """The other keys that the operations used, in the format of ``Atomic.watched``. Each counts as
+    an access for eviction.
+    """
+    hits: int = 0
+    misses: int = 0
+    """Numbers of reads that found (``hits``) and did not find (``misses``) their key."""
+    missed: tuple[bytes, ...] = ()
+    """Missing keys that the operations tried to delete. Their refresh leases are revoked."""
+    events: tuple[tuple[str, bytes], ...] = ()
+    """The keyspace notifications, as (event, key) pairs."""
+    sessions: tuple[SessionUse, ...] = ()
+    leases: tuple[tuple[bytes, int], ...] = ()
+    """Pairs of a key and the token that its refresh lease must still have, or 0 for no lease."""
+    entries: int = -1
+    """If not -1, ``reads`` is incomplete, and the whole group must be unchanged instead: its
+    version counter must equal ``version``, and it must store this many entries.
+    """
+    needs_memory: bool = False
+    """Whether a ``Prepare`` is rejected if memory is full (see ``OperationSpec.needs_memory``)."""
+
+
 class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Request this group's vote on a cross-group transaction (phase 1 of two-phase commit).
 
@@ -711,7 +838,7 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
 
     The group votes no if it applies this operation after the deadline.
     """
-    part: Atomic
+    part: Atomic | Effects
     waits: bool = False
     """Whether the leader delays this operation until other transactions release their locks on its
     keys. If False, a lock conflict results in a no vote.
@@ -728,6 +855,10 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     its other ``Prepare`` operations, in bytes.
 
     The replies to ``part`` must fit in the remainder.
+    """
+    evaluated: tuple[Result, bytes] | None = None
+    """If the group's leader has replaced an ``Atomic`` in ``part`` with its ``Effects``, the result
+    and the hash (``sessions.fingerprint``) of that ``Atomic``.
     """
 
 
@@ -830,6 +961,7 @@ Write = (
     | RevokeRefreshLeases
     | Atomic
     | Idempotent
+    | Effects
     | TwoPhaseCommit
     | RunScript
     | WriteLibraries

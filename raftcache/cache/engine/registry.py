@@ -9,9 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftcache.cache.ops import Result, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Eval,
+    Execute,
+    ExecuteMany,
+    Idempotent,
+    Prepare,
+    Query,
+    Result,
+    Status,
+)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+
+EVALUATED: Final = frozenset((Execute, ExecuteMany, Query, Eval))
+"""The types of the operations that only an ``Overlay`` evaluates. They are never logged."""
 
 
 def _key(op: Any) -> Sequence[bytes]:
@@ -106,3 +119,16 @@ def copies(op: Any) -> bool:
 def keys_used(op: Any) -> Sequence[bytes]:
     """Return every key that ``op`` reads or writes."""
     return spec_of(op).keys(op)
+
+
+def needs_evaluation(op: Any) -> bool:
+    """Return whether ``op`` is or contains a Redis command or script.
+
+    The leader must evaluate such an operation on an ``Overlay`` and log its effects instead.
+    """
+    kind = type(op)
+    if kind is Atomic:
+        return not EVALUATED.isdisjoint(map(type, op.ops))
+    if kind is Idempotent:
+        return needs_evaluation(op.op)
+    return needs_evaluation(op.part) if kind is Prepare else kind in EVALUATED
