@@ -57,6 +57,7 @@ COUNTERS: Final = (
     "TTL checks",
     "queue elements pushed",
     "commands on shared keys",
+    "pipelined units",
     "watch events",
     "watch resyncs",
     "watch streams resumed",

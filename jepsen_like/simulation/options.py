@@ -45,6 +45,7 @@ TESTERS: Final = {
     "backups": 0.15,
     "users": 0.15,
     "watch": 0.3,
+    "pipelines": 0.5,
 }
 """Kinds of test clients, each with the probability that a run includes it.
 

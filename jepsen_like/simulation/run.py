@@ -39,6 +39,7 @@ from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.ledgers import LedgerWorkload
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
+from jepsen_like.simulation.commands.pipelines import PipelineWorkload
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.disasters.run import DisasterRun
@@ -247,6 +248,7 @@ class SimRun:
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits
         )
+        self.pipelines = PipelineWorkload(self.cluster, self.target)
         if not options.clients:
             other_keys = self._probe_keys()
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
@@ -262,6 +264,8 @@ class SimRun:
                 self.participants += [ScanClient(self.cluster, self.target, x) for x in "ab"]
             elif kind == "ledgers":
                 self.participants.append(LedgerWorkload(self.cluster, self.target))
+            elif kind == "pipelines":
+                self.strict += self.pipelines.clients
             elif kind == "queues":
                 self.participants.append(QueueWorkload(self.cluster, self.target))
             elif kind == "pubsub":
@@ -340,6 +344,7 @@ class SimRun:
         self.invariants.check()
         self.invariants.state_checker.check()
         self.contention.check()
+        self.pipelines.check()
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
         if not scheduler.violations:

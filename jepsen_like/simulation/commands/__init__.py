@@ -21,4 +21,5 @@ declared, and a test fails until the model covers it.
 - ``contention``: Redis clients that contend for a few shared keys.
 - ``shared_keys``: checker that validates the replies of those Redis clients against the log.
 - ``ledgers``: scripts that modify collections concurrently with other writers.
+- ``pipelines``: pipelines of scripts and transactions, checked for strict serializability.
 """

@@ -1,0 +1,309 @@
+"""Workload that sends pipelines of scripts, transactions and plain commands to shared keys.
+
+This is the list-append workload of Elle (Kingsbury and Alvaro, VLDB 2020). Each *unit* of a
+pipeline (a command, script, function call or ``MULTI`` transaction) reads some keys and appends a
+unique token to others. The keys are strings, lists and streams under two hash tags, so a unit may
+stay in one group or span two.
+
+A read returns all earlier tokens of its key in order. The dependency graph of the units therefore
+shows whether they are strictly serializable. In particular, it has a cycle if a script took effect
+although a key that it only read was no longer fresh. Units of one pipeline must also access each
+key in the order in which they were sent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import count, groupby
+from typing import Any, Final
+
+from jepsen_like.checkers import cycles
+from jepsen_like.checkers.history import Operation
+from jepsen_like.checkers.transactions import MicroOp
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.commands import resp
+from jepsen_like.simulation.commands.redis_tester import NOT_APPLIED_CODES, UNCERTAIN, Args
+from jepsen_like.simulation.commands.resp import Error, Null, encode_command
+from jepsen_like.simulation.commands.wire import PipelinedTester
+from jepsen_like.simulation.workloads.target import SimTarget
+
+CLIENTS: Final = 3
+ROUND_S: Final = 0.3
+"""Seconds between rounds. All clients send a pipeline at nearly the same time in each round."""
+DEPTHS: Final = (1, 2, 4, 8)
+"""Possible numbers of units in a pipeline."""
+MAX_UNITS: Final = 48
+"""Number of units after which the clients switch to new keys."""
+TYPES: Final = (b"string", b"list", b"stream")
+"""The data types of the keys. A key's name ends with its type."""
+
+_BODY: Final = b"""local replies = {}
+for first = 1, #ARGV, 2 do
+  local key, token = %b, ARGV[first + 1]
+  local kind, reply = key:sub(-4), nil
+  if kind == 'ring' then
+    reply = token == '' and redis.call('GET', key) or token ~= '' and redis.call('APPEND', key, token)
+  elseif kind == 'list' then
+    reply = token == '' and redis.call('LRANGE', key, 0, -1) or redis.call('RPUSH', key, token)
+  else
+    reply = token == '' and redis.call('XRANGE', key, '-', '+') or redis.call('XADD', key, '*', 't', token)
+  end
+  replies[#replies + 1] = reply
+end
+return replies"""  # noqa: E501
+DECLARING_SCRIPT: Final = _BODY % b"KEYS[(first + 1) / 2]"
+"""Lua script that takes pairs of a key and a token. It appends the token, or reads the key if the
+token is empty. All keys are also passed in ``KEYS``.
+"""
+UNDECLARING_SCRIPT: Final = _BODY % b"ARGV[first]"
+"""The same script for calls that pass only their first key in ``KEYS``, as job queues do."""
+LIBRARY: Final = (
+    b"#!lua name=pipelines\nredis.register_function('access', function(KEYS, ARGV)\n%b\nend)"
+    % DECLARING_SCRIPT
+)
+_NOT_LOADED: Final = (b"NOSCRIPT", b"ERR Function not found")
+
+
+@dataclass
+class KeySet:
+    """The keys of two hash tags, and the history of the units that accessed them."""
+
+    tags: Sequence[bytes]
+    units: int = 0
+    history: list[Operation] = field(default_factory=list)
+
+    def find_violation(self) -> tuple[str, str] | None:
+        """Return the kind and details of an anomaly in the history, or None if there is none."""
+        for anomaly in cycles.check(self.history).anomalies:
+            return "pipelined units not serializable", str(anomaly)
+        longest: dict[str, str] = {}
+        applied = [each for each in self.history if each.ok]
+        for unit in applied:
+            for (name, key, *_), value in zip(unit.args, unit.result, strict=True):
+                if name == "get":
+                    longest[key] = max(longest.get(key, ""), value, key=len)
+        for _, pipeline in groupby(applied, key=lambda each: each.pipeline):
+            latest: dict[str, tuple[float, Operation]] = {}
+            for unit in pipeline:
+                for key, position in _positions(unit, longest):
+                    before, earlier = latest.get(key, (0, unit))
+                    if position < before:
+                        details = f"on {key}, {unit} took effect before {earlier}"
+                        return "pipeline reordered", details
+                    latest[key] = position, unit
+        return None
+
+
+def _positions(unit: Operation, longest: dict[str, str]) -> Iterator[tuple[str, float]]:
+    """Yield the key of each access by ``unit``, and its position in the order of that key.
+
+    An append that no read has observed comes after everything else.
+
+    Args:
+        longest: The longest value that was read from each key.
+    """
+    for (name, key, *token), value in zip(unit.args, unit.result, strict=True):
+        if name == "get":
+            yield key, len(value)
+        else:
+            offset = longest.get(key, "").find(token[0])
+            yield key, math.inf if offset < 0 else offset + 1
+
+
+class PipelineWorkload:
+    """The clients of the workload, and the keys that they share."""
+
+    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
+        self._cluster = cluster
+        tags = (f"{{pipeline-{number}}}" for number in count(1))
+        self._tags = (tag.encode() for tag in tags if not target.evicts(tag))
+        self._key_sets: list[KeySet] = []
+        self.numbers = count()
+        """Source of unique numbers for tokens and pipelines."""
+        self.clients = [PipelineClient(number, self, cluster, target) for number in range(CLIENTS)]
+
+    def current_keys(self) -> KeySet:
+        """Return the keys for the next pipeline."""
+        if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
+            self._key_sets.append(KeySet([next(self._tags), next(self._tags)]))
+        return self._key_sets[-1]
+
+    def check(self) -> None:
+        """Check the history. Call this after the clients have stopped."""
+        for keys in self._key_sets:
+            self._cluster.counts["pipelined units"] += sum(bool(x.ok) for x in keys.history)
+            if (problem := keys.find_violation()) is not None:
+                self._cluster.scheduler.violation(*problem)
+        self._key_sets.clear()
+
+
+class PipelineClient(PipelinedTester):
+    """A client that sends one pipeline per round."""
+
+    protocol = "resp"
+    reader = resp.RespReader
+
+    def __init__(
+        self, number: int, workload: PipelineWorkload, cluster: Cluster, target: SimTarget
+    ) -> None:
+        super().__init__(f"pipelines-{number}", cluster, target, ROUND_S / 100)
+        self._number, self._workload = number, workload
+        self._loads_library = True
+
+    def _switch_keys(self) -> None:
+        """Keep the keys, because the checker allows for unknown outcomes."""
+
+    async def _step(self) -> None:
+        rng, scheduler = self._rng, self._scheduler
+        connection = await self._pick_connection()
+        jitter_s = rng.uniform(0.0, 4 * self._cluster.network.latency)
+        await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
+        keys, wire = self._workload.current_keys(), self._pool[connection]
+        units = [self._draw_unit(keys) for _ in range(rng.choice(DEPTHS))]
+        keys.units += len(units)
+        if keys.units >= MAX_UNITS:  # reveal the order of all appends
+            units.append([("get", (tag + kind).decode()) for tag in keys.tags for kind in TYPES])
+        requests = [_encode_unit(unit, rng) for unit in units]
+        setup: list[Args] = []
+        if self._loads_library and any(each[0][0] == b"FCALL" for each, _ in requests):
+            setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
+        commands = [*setup, *(args for each, _ in requests for args in each)]
+        # Record the units with unknown outcomes first, because the replies may never arrive.
+        start, pipeline, first = self._target.now(), next(self._workload.numbers), len(keys.history)
+        keys.history += [
+            Operation(self._number, "txn", "", (*unit,), None, start, None, None, -1, pipeline)
+            for unit in units
+        ]
+        await self._send(wire, b"".join(map(encode_command, commands)))
+        try:
+            with self._target.detect_hang(wire.node, "pipeline"):
+                for _ in setup:
+                    await wire.reply()
+                for index, (sent, sizes) in enumerate(requests, first):
+                    replies = [await wire.reply(len(units)) for _ in sent]
+                    keys.history[index] = self._completed(keys.history[index], sizes, replies)
+        except OutcomeUnknown:
+            self._drop(connection)
+            raise
+
+    def _completed(
+        self, unit: Operation, sizes: Sequence[int], replies: Sequence[Any]
+    ) -> Operation:
+        """Return ``unit`` with the outcome that ``replies`` report. See ``_results``."""
+        try:
+            results = self._results(unit.args, sizes, replies)
+        except (Rejected, OutcomeUnknown) as error:
+            self._record_failure(error)
+            if isinstance(error, OutcomeUnknown):
+                return unit
+            results = None
+        return replace(unit, result=results, end=self._target.now(), ok=results is not None)
+
+    def _draw_unit(self, keys: KeySet) -> list[MicroOp]:
+        """Return the accesses of a random unit."""
+        rng = self._rng
+        tags = keys.tags if rng.random() < 0.4 else [rng.choice(keys.tags)]
+        kinds = TYPES[:1] if rng.random() < 0.3 else TYPES
+        unit: list[MicroOp] = []
+        for _ in range(rng.choice((1, 2, 2, 3))):
+            key = (rng.choice(tags) + rng.choice(kinds)).decode()
+            token = f"<{next(self._workload.numbers)}>"
+            unit.append(("get", key) if rng.random() < 0.45 else ("append", key, token))
+        return unit
+
+    def _results(
+        self, unit: Sequence[MicroOp], sizes: Sequence[int], replies: Sequence[Any]
+    ) -> list[str | None] | None:
+        """Return the result of each access of a unit, or None if its script was not loaded.
+
+        Args:
+            sizes: For each command of the unit, the number of accesses if it is a script, and
+                otherwise 0.
+            replies: The replies to the unit's requests, including ``MULTI`` and ``EXEC``.
+
+        Raises:
+            Rejected: The unit was not applied.
+            OutcomeUnknown: The unit may have been applied.
+        """
+        last = replies[-1]
+        if isinstance(last, Error):
+            first = next(each for each in replies if isinstance(each, Error))
+            if first.text.startswith(_NOT_LOADED):
+                self._loads_library |= first.code != b"NOSCRIPT"
+                return None
+            if first.code in NOT_APPLIED_CODES:
+                raise Rejected(first.text.decode())
+            if first.code == UNCERTAIN:
+                raise OutcomeUnknown(first.text.decode())
+        values: list[Any] = []
+        for size, reply in zip(sizes, last if _is_exec(replies) else [last], strict=False):
+            values += reply if size and isinstance(reply, list) else [reply]
+        if len(values) != len(unit) or any(isinstance(each, Error) for each in values):
+            self._report("unexpected reply", f"{unit} returned {replies}")
+            raise OutcomeUnknown("unexpected reply")
+        pairs = zip(unit, values, strict=True)
+        return [_tokens(value) if access[0] == "get" else None for access, value in pairs]
+
+
+def _is_exec(replies: Sequence[Any]) -> bool:
+    return len(replies) > 1 and isinstance(replies[-1], list)
+
+
+def _tokens(value: Any) -> str:
+    """Return the concatenated tokens in the reply to ``GET``, ``LRANGE`` or ``XRANGE``."""
+    if isinstance(value, list):
+        value = b"".join(x if isinstance(x, bytes) else x[1][1] for x in value)
+    return "" if value is Null.VALUE else str(value, "ascii")
+
+
+def _encode_unit(unit: Sequence[MicroOp], rng: random.Random) -> tuple[list[Args], list[int]]:
+    """Express the accesses of a unit as Redis commands, in a random way.
+
+    Returns:
+        The requests, and the ``sizes`` for ``PipelineClient._results``.
+    """
+    roll = rng.random()
+    if len(unit) == 1 and roll < 0.6:
+        return [_command(unit[0])], [0]
+    if roll < 0.35:
+        return [(b"MULTI",), *map(_command, unit), (b"EXEC",)], [0] * len(unit)
+    if roll < 0.5:
+        script = _script_call(unit[1:], rng.choice((b"EVAL", b"undeclared")))
+        return [(b"MULTI",), _command(unit[0]), script, (b"EXEC",)], [0, len(unit) - 1]
+    form = rng.choice((b"EVAL", b"EVALSHA", b"FCALL", b"undeclared"))
+    return [_script_call(unit, form)], [len(unit)]
+
+
+def _command(access: MicroOp) -> Args:
+    key, *token = (each.encode() for each in access[1:])
+    if key.endswith(b"string"):
+        return (b"APPEND", key, *token) if token else (b"GET", key)
+    if key.endswith(b"list"):
+        return (b"RPUSH", key, *token) if token else (b"LRANGE", key, b"0", b"-1")
+    return (b"XADD", key, b"*", b"t", *token) if token else (b"XRANGE", key, b"-", b"+")
+
+
+def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
+    """Return the command that performs ``accesses`` in one script.
+
+    Args:
+        form: The name of the command, or ``undeclared`` for an ``EVAL`` that declares one key.
+    """
+    keys = [access[1].encode() for access in accesses]
+    args = [x.encode() for _, key, *token in accesses for x in (key, "".join(token))]
+    script = {
+        b"EVAL": DECLARING_SCRIPT,
+        b"EVALSHA": hashlib.sha1(DECLARING_SCRIPT).hexdigest().encode(),
+        b"FCALL": b"access",
+    }.get(form)
+    if script is None:
+        # Nodes remember which scripts use other groups, so such calls get a script of their own.
+        tags = sorted({key.partition(b"}")[0] for key in keys})
+        script = UNDECLARING_SCRIPT + b" --%b" % (tags[0] if len(tags) > 1 else b"")
+        form, keys = b"EVAL", keys[:1]
+    return (form, script, b"%d" % len(keys), *keys, *args)
