@@ -29,7 +29,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Batch, DisconnectCheck, FinishCallback
+from raftcache.cluster.batches import Batch, Callers, FinishCallback
 from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap, BootstrapResult
@@ -744,13 +744,14 @@ class Node:
         self,
         group: int,
         ops: CommandBatch,
-        disconnected: DisconnectCheck,
+        callers: Callers,
         deadline: float,
         finish: FinishCallback,
+        kind: BatchKind,
     ) -> None:
         if group not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
             finish = partial(self._note_version, group, finish)
-        self.router.submit_batch(group, ops, disconnected, deadline, finish)
+        self.router.submit_batch(group, ops, callers, deadline, finish, kind)
 
     def _note_version(self, group: int, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record the group's key version counter, as reported in the last of ``results``, then pass

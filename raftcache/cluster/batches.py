@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import (
@@ -46,12 +46,12 @@ first request applies to all.
 """
 
 
-# Module-level aliases: looking up an enum member is about 10 times slower.
-_WRITE: Final = BatchKind.WRITE
 _UNSHARED_KINDS: Final = (BatchKind.SCAN, BatchKind.RUN)
 """Kinds of batches that hold exactly one request."""
-MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.SEQUENCE, BatchKind.RUN)
+MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE, BatchKind.RUN)
 """Kinds of batches that may modify state."""
+PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
+"""Kinds of batches that record where each client's operations end (``Batch.pipelines``)."""
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)
 """Kinds of batches that a follower may serve."""
 
@@ -61,8 +61,6 @@ _NO_RESULTS: Final = Results()
 AttemptEnded = Callable[["Batch", ProposalOutcome, Results], None]
 FinishCallback = Callable[[Sequence[Result]], None]
 """Callback that receives the results of a request's operations, in order."""
-DisconnectCheck = Callable[[], Sequence[bool]]
-"""Callback that reports, for each operation of a request, whether its client has disconnected."""
 
 
 class RenewedResults(list[Result]):
@@ -77,13 +75,35 @@ class RenewedResults(list[Result]):
         self.deadline = deadline
 
 
+class PartialResults(RenewedResults):
+    """The results of some operations of a ``SharedRequest``, which are at ``indexes`` in the
+    request.
+    """
+
+    def __init__(self, results: Sequence[Result], deadline: float, indexes: Sequence[int]) -> None:
+        super().__init__(results, deadline)
+        self.indexes = indexes
+
+
+class Callers(Protocol):
+    """The clients whose operations the fast path (request handling in C) has put into one batch."""
+
+    def disconnected(self) -> Sequence[bool]:
+        """Return, for each operation, whether its client has disconnected."""
+        ...
+
+    def pipeline_lengths(self) -> list[int]:
+        """Return the number of operations of each client, in the order of the batch."""
+        ...
+
+
 def final_deadline(results: Sequence[Result], deadline: float) -> float:
     """Return the effective deadline of the request that produced ``results``.
 
     This is the original ``deadline``, unless the timeout was restarted because the request made
     progress (see ``RenewedResults``).
     """
-    return results.deadline if type(results) is RenewedResults else deadline
+    return results.deadline if isinstance(results, RenewedResults) else deadline
 
 
 class ClientRequest:
@@ -98,7 +118,6 @@ class ClientRequest:
 
     __slots__ = (
         "_count",
-        "_disconnect_check",
         "_renewed",
         "_results",
         "deadline",
@@ -107,23 +126,9 @@ class ClientRequest:
         "held_bytes",
     )
 
-    def __init__(
-        self,
-        count: int,
-        deadline: float,
-        finish: FinishCallback,
-        disconnect_check: DisconnectCheck | None = None,
-    ) -> None:
-        """Initialize a request of ``count`` operations.
-
-        Args:
-            disconnect_check: Callback that reports, for each operation, whether its client has
-                disconnected. Required if the operations come from several clients, because the
-                ``disconnected`` flag describes only one client.
-        """
+    def __init__(self, count: int, deadline: float, finish: FinishCallback) -> None:
         self.deadline = deadline
         self._count = count
-        self._disconnect_check = disconnect_check
         self.finish = finish
         self.disconnected = False
         """Whether the client has disconnected."""
@@ -144,10 +149,7 @@ class ClientRequest:
 
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         """Return, for each operation at ``indexes``, whether its client has disconnected."""
-        if self._disconnect_check is None:
-            return [self.disconnected] * len(indexes)
-        disconnected = self._disconnect_check()
-        return [disconnected[index] for index in indexes]
+        return [self.disconnected] * len(indexes)
 
     def renew(self, deadline: float) -> None:
         """Extend the deadline."""
@@ -164,6 +166,39 @@ class ClientRequest:
         if len(self._results) == self._count:
             ordered = [self._results[index] for index in range(self._count)]
             self.finish(RenewedResults(ordered, self.deadline) if self._renewed else ordered)
+
+
+class SharedRequest(ClientRequest):
+    """The operations that several clients have sent to one group through the fast path.
+
+    Results are passed on as they arrive, so that no client waits for the postponed operations of
+    another. ``finish`` may therefore be called several times, each time with ``PartialResults``.
+    """
+
+    __slots__ = ("_delivered", "callers")
+
+    callers: Callers
+    _delivered: int
+
+    def __init__(
+        self, count: int, deadline: float, finish: FinishCallback, callers: Callers
+    ) -> None:
+        ClientRequest.__init__(self, count, deadline, finish)
+        self.callers, self._delivered = callers, 0
+
+    @property
+    def has_partial_results(self) -> bool:
+        return 0 < self._delivered < self._count
+
+    def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
+        disconnected = self.callers.disconnected()
+        return [disconnected[index] for index in indexes]
+
+    def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
+        self._delivered += len(indexes)
+        if len(indexes) < self._count or self._renewed:
+            results = PartialResults(results, self.deadline, indexes)
+        self.finish(results)
 
 
 class Batch:
@@ -191,6 +226,7 @@ class Batch:
         "ops",
         "partial",
         "parts",
+        "pipelines",
         "sent_at",
         "sent_to",
         "size",
@@ -221,6 +257,12 @@ class Batch:
 
         ``indexes`` gives the positions of the operations within the request, and ``slice`` locates
         the same operations in ``ops``.
+        """
+        self.pipelines: Sequence[int] = ()
+        """The length of each pipeline in ``ops``, if the kind is in ``PIPELINED_KINDS``.
+
+        A pipeline is a run of operations from one client, which must be applied in order. One
+        pipeline may overtake another.
         """
         self.finished = False
         """Whether the results have been delivered to the requests."""
@@ -277,6 +319,8 @@ class Batch:
         start = len(self.ops)
         self.ops.extend(ops)
         self.size += size
+        if self.kind in PIPELINED_KINDS:
+            self.pipelines = (*self.pipelines, len(ops))
         self.parts.append((request, indexes, slice(start, len(self.ops))))
 
     def disconnected_flags(self) -> Sequence[bool]:
@@ -313,7 +357,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     """
     on_end = partial(_on_sub_batch_ended, batch, indexes, skipped_result)
     part = Batch(batch.group, batch.kind, on_end, batch.deadline)
-    batch.in_flight_write = batch.kind is _WRITE
+    batch.in_flight_write = batch.kind in MUTATING_KINDS
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.max_staleness_s = batch.max_staleness_s

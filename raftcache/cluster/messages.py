@@ -30,6 +30,8 @@ class BatchKind(enum.IntEnum):
     TRANSFER = 4
     SCAN = 5
     RUN = 7
+    EVALUATE = 8
+    """Writes that the leader evaluates before it logs their effects."""
     SEQUENCE = 9
     """Cross-group transactions for the sequencer. The batch is addressed to group 0."""
 
@@ -54,6 +56,8 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     """Milliseconds until the request's deadline, or 0 if unknown. The operations must not be
     applied after the deadline.
     """
+    pipelines: tuple[int, ...] = ()
+    """See ``Batch.pipelines``."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):

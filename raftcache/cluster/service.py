@@ -20,10 +20,10 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.ops import Atomic, Get, Idempotent, Read, Result, Status, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import DisconnectCheck, FinishCallback
+from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.bootstrap import BootstrapResult
-from raftcache.cluster.messages import MoveStatus, RemoveReply, RemoveRequest
+from raftcache.cluster.messages import BatchKind, MoveStatus, RemoveReply, RemoveRequest
 from raftcache.cluster.metadata.script_cache import ScriptStore
 from raftcache.cluster.metadata.sentinel_names import ServiceNames
 from raftcache.cluster.metadata.users import UserStore
@@ -527,15 +527,17 @@ class Service(Protocol):
         self,
         group: int,
         ops: CommandBatch,
-        disconnected: DisconnectCheck,
+        callers: Callers,
         deadline: float,
         finish: FinishCallback,
+        kind: BatchKind,
     ) -> None:
         """Submit a batch from the fast path (request handling in C), with operations of several
         clients for one group.
 
         Args:
-            disconnected: Reports, for each operation, whether its client has disconnected.
+            finish: Called either once with all results, or once for each subset of the results
+                that arrives, with ``PartialResults``.
         """
         ...
 

@@ -322,6 +322,8 @@ class Callers:
     @property
     def routed(self) -> int: ...
     def disconnected(self) -> list[bool]: ...
+    def pipeline_lengths(self) -> list[int]: ...
+    def select(self, indexes: Sequence[int], /) -> Callers: ...
     def pipelines(self) -> list[tuple[_Connection, list[bytes], int]]: ...
 
 @final
@@ -334,13 +336,14 @@ class FastPath:
     errors: tuple[bytes | None, ...] | None
     plan: Callable[[_Connection, list[bytes]], tuple[_Plan, tuple[Read | Write, ...]] | None] | None
     render: Callable[[_Plan, list[Result]], bytes | tuple[object, ...]] | None
+    needs_evaluation: Callable[[Read | Write], bool] | None
     known_versions: Callable[[], list[int]] | None
     fall_back: Callable[[_Connection, bytes], object] | None
     received_bytes: int
     sent_bytes: int
     def __new__(
         cls,
-        submit: Callable[[int, CommandBatch, Callers], object],
+        submit: Callable[[int, CommandBatch, Callers, int], object],
         render_reply: Callable[[_Connection, bytes, list[Result]], bytes | tuple[object, ...]],
         at_end_of_tick: Callable[[Callable[[], None]], object],
         now: Callable[[], float],

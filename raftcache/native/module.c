@@ -24,6 +24,8 @@ static PyMemberDef callers_members[] = {
 
 static PyMethodDef callers_methods[] = {
     {"disconnected", (PyCFunction)callers_disconnected, METH_NOARGS, NULL},
+    {"pipeline_lengths", (PyCFunction)callers_pipeline_lengths, METH_NOARGS, NULL},
+    {"select", (PyCFunction)callers_select, METH_O, NULL},
     {"pipelines", (PyCFunction)callers_pipelines, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
@@ -175,6 +177,7 @@ static PyMemberDef fastpath_members[] = {
     {"errors", T_OBJECT, offsetof(FastPath, errors), 0, NULL},
     {"plan", T_OBJECT, offsetof(FastPath, plan), 0, NULL},
     {"render", T_OBJECT, offsetof(FastPath, render), 0, NULL},
+    {"needs_evaluation", T_OBJECT, offsetof(FastPath, needs_evaluation), 0, NULL},
     {"known_versions", T_OBJECT, offsetof(FastPath, known_versions), 0, NULL},
     {"fall_back", T_OBJECT, offsetof(FastPath, fall_back), 0, NULL},
     {"received_bytes", T_ULONGLONG, offsetof(FastPath, received_bytes), 0, NULL},

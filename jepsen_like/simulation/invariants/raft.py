@@ -46,7 +46,7 @@ from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecke
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
 from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_command
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, Batch
+from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft import messages as wire
@@ -213,7 +213,7 @@ class InvariantChecker(Observer):
         self._saw_unbounded_read |= (
             batch.kind is BatchKind.STALE_READ and batch.max_staleness_s is None
         )
-        writes = batch.kind is BatchKind.WRITE and batch.idempotent
+        writes = batch.kind in MUTATING_KINDS and batch.idempotent
         if writes and not set(map(type, batch.ops)) <= IDEMPOTENT_OPS:
             self._scheduler.violation(
                 "non-idempotent write marked retryable", f"group {batch.group}: {batch.ops}"

@@ -62,8 +62,9 @@ from raftcache.cache.ops import (
     decode_command,
     encode_command,
 )
-from raftcache.cluster.batches import key_of
+from raftcache.cluster.batches import PartialResults, key_of
 from raftcache.cluster.control.agreement import SHARED_FIELDS
+from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.service import Consistency
 from raftcache.config import Settings
@@ -219,12 +220,15 @@ class StateChecker:
                 self.groups[node.topology.slots.group_of(op.key)].on_known_version(node, op.version)
 
         def finished(results: Sequence[Result]) -> None:
-            self._at_most_once.on_results(submitted, results)
+            ended = submitted
+            if type(results) is PartialResults:
+                ended = [submitted[index] for index in results.indexes]
+            self._at_most_once.on_results(ended, results)
             if reads:
-                for op, result in zip(submitted, results, strict=True):
+                for op, result in zip(ended, results, strict=True):
                     group = node.topology.slots.group_of(op.key)
                     self.groups[group].on_value(node, op.key, result, start_indexes[group])
-            for op, result in zip(submitted, results, strict=True):
+            for op, result in zip(ended, results, strict=True):
                 if result.version and result.status <= Status.CREATED:
                     key = key_of(op)
                     if key is not None:
@@ -242,11 +246,12 @@ class StateChecker:
         callers: Any,
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
+        kind: BatchKind,
     ) -> None:
         def send(
             _ops: Sequence[Any], deadline: float, finish: Callable[[Sequence[Result]], None]
         ) -> None:
-            submit(group, ops, callers, deadline, finish)
+            submit(group, ops, callers, deadline, finish, kind)
 
         self._submit(node, send, ops, deadline, finish)
 

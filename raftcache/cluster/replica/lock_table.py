@@ -21,8 +21,7 @@ from typing import Any, Final
 from raftcache.cache import Machine
 from raftcache.cache.engine.participant import Lockable, locks_of
 from raftcache.cache.ops import Atomic, Count, Prepare, RandomKey, Scan, TwoPhaseCommit
-from raftcache.cluster.batches import Batch, sub_batch
-from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.batches import MUTATING_KINDS, Batch, sub_batch
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 
@@ -110,7 +109,7 @@ class LockTable:
         returned.
         """
         locks = self._machine().participant.locks
-        holds = self.holds if batch.kind is BatchKind.WRITE else {}
+        holds = self.holds if batch.kind in MUTATING_KINDS else {}
         if not batch.ops or not (self.proposed or locks or holds):
             return batch
         if batch.waiting_since and all(isinstance(op, _WHOLE_KEYSPACE_OPS) for op in batch.ops):

@@ -381,7 +381,7 @@ class Replica:
         """
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        elif batch.kind is BatchKind.WRITE:
+        elif batch.kind is BatchKind.WRITE or batch.kind is BatchKind.EVALUATE:
             self._write(batch)
         elif batch.kind is BatchKind.TRANSFER:
             self._transfer(batch)

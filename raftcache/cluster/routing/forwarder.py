@@ -23,7 +23,7 @@ from raftcache.cache.command_batch import (
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import Atomic, Prepare, Read, Result, Set, Status
 from raftcache.cache.result_size import trim_results
-from raftcache.cluster.batches import MUTATING_KINDS, Batch
+from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
@@ -135,6 +135,7 @@ class Forwarder:
             -1 if staleness is None else int(staleness * 1000),
             batch.target,
             max(1, int((batch.deadline - self._runtime.now()) * 1000)) if batch.deadline else 0,
+            tuple(batch.pipelines),
         )
         if not self._peers.send(node, payload(message)):
             return False
@@ -260,7 +261,11 @@ class Forwarder:
             batch.ops = decode_commands(message.ops)
         except ValueError as error:
             raise WireError(f"invalid operations from {node!r}: {error}") from None
-        batch.size = len(message.ops)
+        batch.size, batch.pipelines = len(message.ops), message.pipelines
+        if batch.kind in PIPELINED_KINDS and (
+            sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
+        ):
+            raise WireError(f"invalid pipeline lengths from {node!r}")
         self._execute(batch)
 
     def _execute(self, batch: Batch) -> None:
@@ -290,7 +295,7 @@ class Forwarder:
         if results.size > chunk_bytes:
             limit = (
                 self._max_response_bytes
-                if batch.kind is BatchKind.WRITE
+                if batch.kind in MUTATING_KINDS
                 else self._max_buffered_bytes
             )
             chunks = self._queued_chunks.setdefault(node, deque())

@@ -19,9 +19,11 @@ then, the remaining operations end as ``PIPELINE_FULL``.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
+from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import (
     PIPELINE_FULL,
     POSTPONED,
@@ -39,10 +41,13 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.batches import (
+    MUTATING_KINDS,
+    PIPELINED_KINDS,
     Batch,
+    Callers,
     ClientRequest,
-    DisconnectCheck,
     FinishCallback,
+    SharedRequest,
     keys_and_size,
     size_of,
 )
@@ -190,9 +195,10 @@ class Router:
         self,
         group: int,
         ops: CommandBatch,
-        disconnected: DisconnectCheck,
+        callers: Callers,
         deadline: float,
         finish: FinishCallback,
+        kind: BatchKind,
     ) -> None:
         """Submit a batch from the fast path (request handling in C). See ``Service.submit_batch``.
 
@@ -206,13 +212,13 @@ class Router:
         self.total_operations += count
         self.operations += count
         self.bytes += size
-        batch = Batch(
-            group, _WRITE if ops.writes else BatchKind.READ, self._attempt_ended, deadline
-        )
+        batch = Batch(group, kind, self._attempt_ended, deadline)
         batch.ops, batch.size = ops, size
         batch.idempotent |= ops.idempotent == count
+        if kind in PIPELINED_KINDS:
+            batch.pipelines = callers.pipeline_lengths()
         batch.parts.append(
-            (ClientRequest(count, deadline, finish, disconnected), range(count), slice(None))
+            (SharedRequest(count, deadline, finish, callers), range(count), slice(None))
         )
         self.outstanding[batch] = None
         self._dispatch(batch)
@@ -294,6 +300,8 @@ class Router:
             kind = BatchKind.SCAN
         elif RunScript in types:
             kind = BatchKind.RUN
+        elif not (only_reads or types <= LIGHT) and any(map(needs_evaluation, ops)):
+            kind = BatchKind.EVALUATE
         if kind is not _STALE_READ:
             max_staleness = None
         first: Any = ops[0]
@@ -439,7 +447,7 @@ class Router:
                 self._finish_all(batch, _UNKNOWN)
                 return
             if outcome is ProposalOutcome.UNKNOWN:
-                batch.maybe_applied = batch.kind in (_WRITE, _SEQUENCE)
+                batch.maybe_applied = batch.kind in MUTATING_KINDS
             self._park(batch)
 
     def _note_progress(self, batch: Batch, results: list[Result]) -> None:
@@ -520,6 +528,8 @@ class Router:
             if len(remaining) < len(parts):
                 completed = [(index, x) for index, _, x, needs_retry in parts if not needs_retry]
                 done.append((request, [index for index, _ in completed], [x for _, x in completed]))
+        flags = iter(retry)
+        rest.pipelines = [n for length in batch.pipelines if (n := sum(islice(flags, length)))]
         batch.finished = True
         del self.outstanding[batch]
         self.operations -= len(batch.ops) - len(rest.ops)

@@ -168,6 +168,8 @@ typedef struct {
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
     uint16_t parts;
     uint8_t code, condition, group, call, resp2, is_inspect;
+    /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
+    uint8_t evaluated;
     /* Python object of an operation created in Python, or NULL. If set, ``value`` is the raw
      * command. */
     PyObject *object;

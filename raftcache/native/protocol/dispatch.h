@@ -82,7 +82,8 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
     Callers *callers = fastpath->open_batches[batch_index].callers;
     fastpath->open_batches[batch_index].batch = NULL, fastpath->open_batches[batch_index].callers = NULL;
-    PyObject *result = PyObject_CallFunction(fastpath->submit, "INN", batch_index / BATCH_KINDS, batch, callers);
+    PyObject *result = PyObject_CallFunction(fastpath->submit, "INNI", batch_index / BATCH_KINDS, batch, callers,
+                                             batch_index % BATCH_KINDS);
     Py_XDECREF(result);
     return result != NULL;
 }
@@ -116,16 +117,20 @@ static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *c
 /* Add the operations of a pipeline to the batches of their groups. Returns false on a Python error. */
 static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *pipeline)
 {
-    uint8_t writes[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
+    uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     int idempotent = pipeline->session.key.length > 0;
     fastpath->tick_operations += pipeline->operation_count;
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
+        evaluated[op->group] |= op->evaluated;
         client->pending_operations++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
-        uint32_t kind = idempotent ? IDEMPOTENT_BATCH : writes[op->group] ? WRITE_BATCH : READ_BATCH;
+        uint32_t kind = idempotent ? IDEMPOTENT_BATCH
+            : !writes[op->group]   ? READ_BATCH
+            : evaluated[op->group] ? EVALUATED_BATCH
+                                   : WRITE_BATCH;
         uint32_t batch_index = BATCH_KINDS * (uint32_t)op->group + kind;
         CommandBatch *batch = fastpath->open_batches[batch_index].batch;
         /* All of a client's operations on a group go into one batch, so that its reads see its writes. */

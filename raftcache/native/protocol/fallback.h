@@ -36,8 +36,11 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
         op.value = i == 0 ? command : (Span){command.data, 0};
         int ok = name != NULL && as_key(name, &op.key);
         Py_XDECREF(name); /* the operation holds a reference */
-        if (!ok)
+        PyObject *evaluated = ok ? PyObject_CallOneArg(fastpath->needs_evaluation, object) : NULL;
+        if (evaluated == NULL)
             return FALLBACK;
+        op.evaluated = evaluated == Py_True;
+        Py_DECREF(evaluated);
         op.group = group_in(fastpath->group_of_slot, op.key.data, op.key.length);
         pipeline->operations[pipeline->operation_count++] = op;
     }

@@ -9,8 +9,9 @@
 #define MAX_GROUPS 256
 
 /* The kinds of batches. The router retries a batch after an unknown outcome only if it is safe to repeat as a whole, so
- * idempotent writes are kept apart from other writes. */
-enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, BATCH_KINDS };
+ * idempotent writes are kept apart from other writes. The leader evaluates the writes in an ``EVALUATED_BATCH`` and
+ * logs their effects. Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
+enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, BATCH_KINDS };
 
 static PyTypeObject FastPathType, CallersType;
 
@@ -36,13 +37,15 @@ typedef struct {
     PyObject_HEAD
     union {
         struct {
-            /* ``submit(group, commands, callers)``: called for each batch, normally at the end of a tick. */
+            /* ``submit(group, commands, callers, kind)``: called for each batch, normally at the end of a tick. */
             PyObject *submit;
             /* ``render_reply(client, text, results)``: renders the reply for results that C does not handle. */
             PyObject *render_reply;
             /* RESP, for commands not implemented in C: ``plan(client, arguments)`` returns a plan and its operations,
              * or None. ``render(plan, results)`` returns the reply. */
             PyObject *plan, *render;
+            /* RESP: ``registry.needs_evaluation``, for the operations that ``plan`` returns. */
+            PyObject *needs_evaluation;
             /* RESP, for ``protocol/snapshot_read.h``: ``known_versions()`` returns a list with a version for each
              * group. ``fall_back(client, text)`` hands already parsed commands back to Python. */
             PyObject *known_versions, *fall_back;
@@ -56,7 +59,7 @@ typedef struct {
             /* Bytearray with a flag for each group that this node leads. */
             PyObject *led_groups;
         };
-        PyObject *objects[13];
+        PyObject *objects[14];
     };
     /* Clients whose buffered input is parsed in the next tick. They waited for replies or yielded to other clients. */
     PyObject *resumed;
@@ -120,6 +123,38 @@ static PyObject *callers_disconnected(Callers *callers, PyObject *unused)
     for (uint32_t i = 0; flags != NULL && i < callers->count; i++)
         PyList_SET_ITEM(flags, (Py_ssize_t)i, PyBool_FromLong(callers->callers[i].client->disconnected));
     return flags;
+}
+
+/* Return a list with the number of operations of each client, in the order of the batch. */
+static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
+{
+    PyObject *lengths = PyList_New(0);
+    for (uint32_t first = 0, end = 1; lengths != NULL && first < callers->count; first = end++) {
+        while (end < callers->count && callers->callers[end].client == callers->callers[first].client)
+            end++;
+        if (!append(lengths, PyLong_FromUnsignedLong(end - first)))
+            Py_CLEAR(lengths);
+    }
+    return lengths;
+}
+
+/* ``select(indexes)``: return the callers of the operations at ``indexes`` in the batch. */
+static PyObject *callers_select(Callers *callers, PyObject *iterable)
+{
+    PyObject *indexes = PySequence_Fast(iterable, "indexes must be a sequence");
+    Callers *selected = indexes == NULL ? NULL : (Callers *)CallersType.tp_alloc(&CallersType, 0);
+    for (Py_ssize_t i = 0; selected != NULL && i < PySequence_Fast_GET_SIZE(indexes); i++) {
+        size_t index = PyLong_AsSize_t(PySequence_Fast_GET_ITEM(indexes, i));
+        if (index >= callers->count)
+            PyErr_SetString(PyExc_IndexError, "caller index out of range");
+        else if (add_caller(selected, callers->callers[index].client, callers->callers[index].operation))
+            continue;
+        else
+            PyErr_NoMemory();
+        Py_CLEAR(selected);
+    }
+    Py_XDECREF(indexes);
+    return (PyObject *)selected;
 }
 
 /* -- parsing helpers */

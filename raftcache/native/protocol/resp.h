@@ -246,7 +246,7 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
     for (size_t i = 0; i < count; i++)
         pack_bin(out, call.args[i]);
     op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start}, op->number = (int64_t)count;
-    op->call = call_indexes[kind], op->resp2 = !pipeline->client->resp3;
+    op->call = call_indexes[kind], op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
     return PARSED;
 }
 

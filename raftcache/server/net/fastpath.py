@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, final_deadline
+from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, PartialResults, final_deadline
+from raftcache.cluster.messages import BatchKind
 from raftcache.native import ENABLED, core
 from raftcache.runtime.tick import GATHER
 from raftcache.server.net.context import ServerContext
@@ -29,6 +30,8 @@ from raftcache.server.net.output_buffer import LazyReply
 
 REDIS, HTTP, MEMCACHED = range(3)
 """Values of ``Client.protocol``."""
+_BATCH_KINDS: Final = (BatchKind.READ, BatchKind.WRITE, BatchKind.WRITE, BatchKind.EVALUATE)
+"""The kind of each of a group's open batches, in the order of ``native/protocol/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
 """Time limit for retrying a cross-group read in the fast path.
 
@@ -205,15 +208,20 @@ class FastPath:
         topology = self._service.topology
         self.native.led_groups[group] = topology.leaders[group] == topology.node
 
-    def _submit(self, group: int, ops: CommandBatch, callers: core.Callers) -> None:
-        """Submit the operations for ``group`` that clients sent in one event-loop iteration."""
+    def _submit(self, group: int, ops: CommandBatch, callers: core.Callers, kind: int) -> None:
+        """Submit the operations for ``group`` that clients sent in one event-loop iteration.
+
+        ``kind`` is an index into ``_BATCH_KINDS``.
+        """
         service = self._service
         now = service.now()
         finish = partial(self._finish, callers, now)
-        service.submit_batch(group, ops, callers.disconnected, now + self._timeout_s, finish)
+        service.submit_batch(group, ops, callers, now + self._timeout_s, finish, _BATCH_KINDS[kind])
 
     def _finish(self, callers: core.Callers, started: float, results: Sequence[Result]) -> None:
         self.seconds = seconds = self._service.now() - started
+        if type(results) is PartialResults:
+            callers = callers.select(results.indexes)
         self.before_replies(callers)
         deadline = final_deadline(results, started + self._timeout_s)
         late = started + seconds > deadline - DEADLINE_TOLERANCE_S

@@ -430,10 +430,6 @@ class Connection(ClientConnection):
             return None
         if not command.keys_at[0] or "noscript" in command.flags or session.cluster_aware:
             return None
-        if command.find_keys and command.arity < 0 and "fast" not in command.flags:
-            # Commands that combine keys may be postponed many times. All clients of a fast-path
-            # batch receive their replies together, so all of them would be delayed.
-            return None
         if not session.user.unrestricted and not _is_allowed(session, command, args):
             return None  # the Python path rejects it, so the denial is logged only once
         _, plan = plan_of(session, args)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import Result, Status
 from raftcache.native import core
 from raftcache.server.net.fastpath import Deferred, FastPath
@@ -42,6 +43,7 @@ class RedisFastPath(FastPath):
             None if status == Status.UNAVAILABLE else reply for status, reply in enumerate(FAILURES)
         )
         self.native.plan, self.native.render = Connection.plan, self._render
+        self.native.needs_evaluation = needs_evaluation
         self.native.known_versions = self._service.known_versions
         self.native.fall_back = self._fall_back_to_python
 
