@@ -9,7 +9,8 @@ Four deployments run concurrently and are measured in interleaved rounds:
 - the ``make demo`` configuration, with clients connected to all nodes
 
 Prints requests per second (median, minimum and maximum) and the CPU time per request summed over
-all nodes, with and without pipelining.
+all nodes, with and without pipelining. With ``--jobs``, it runs job queue libraries instead, and
+prints the servers' CPU time per job.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import json
 import random
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -51,7 +53,17 @@ from raftcache.tools.loadgen.protocols import (
 )
 from raftcache.tools.loadgen.protocols import resp_command as command
 
+sys.path.append(str(Path(__file__).parents[1]))
+from tests.support.clients.runner import command_for
+
+JOB_PROGRAMS = {"bullmq.mjs": 5000, "celery_tasks.py": 500, "rq_jobs.py": 500}
+"""The programs in ``jobs``, each with the number of jobs per measurement.
+
+A program takes a port and that number. It prints a line before the first job and after the last.
+"""
 KEYS = 10_000
+COLLECTIONS = 1000
+"""Number of preloaded hashes, sets and sorted sets. Each has 10 elements."""
 VALUE = b"x" * 100
 PREGENERATED_REQUESTS = 40_000
 """Number of requests generated in advance for each workload, across all clients."""
@@ -162,6 +174,22 @@ def batches(op: str) -> list[bytes]:
     return requests
 
 
+def collection_command(text: str) -> RequestFactory:
+    """Return a request factory for a command in which ``{key}``, ``{member}`` and ``{score}`` stand
+    for random numbers.
+    """
+
+    def build(_: bytes) -> list[bytes]:
+        key, member, score = map(random.randrange, (COLLECTIONS, 10, 10**6))
+        return [command(*text.format(key=key, member=member, score=score).encode().split())]
+
+    return build
+
+
+RATE_LIMIT_SCRIPT = """local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
+return count"""
+RATE_LIMIT_SHA = redis.Redis().register_script(RATE_LIMIT_SCRIPT).sha.encode()
 RELEASE_SCRIPT_SHA = redis.Redis().register_script(Lock.LUA_RELEASE_SCRIPT).sha
 LOADS = [
     CommandLoad("SET", lambda key: [command(b"SET", key, VALUE)]),
@@ -204,6 +232,15 @@ LOADS = [
     CommandLoad("SADD", lambda key: [command(b"SADD", b"s" + key[:5], key)]),
     CommandLoad("ZADD", lambda key: [command(b"ZADD", b"z", b"%d" % random.getrandbits(40), key)]),
     CommandLoad("XADD", lambda key: [command(*b"XADD x MAXLEN ~ 10000 * f".split(), VALUE)]),
+    CommandLoad("HINCRBY", collection_command("HINCRBY hash:{key} {member} 1")),
+    CommandLoad("ZADD GT", collection_command("ZADD zset:{key} GT {score} {member}")),
+    CommandLoad("HGETALL", collection_command("HGETALL hash:{key}")),
+    CommandLoad("ZRANGE", collection_command("ZRANGE zset:{key} 0 9")),
+    CommandLoad("SISMEMBER", collection_command("SISMEMBER set:{key} {member}")),
+    CommandLoad(
+        "rate-limit script",
+        lambda key: [command(b"EVALSHA", RATE_LIMIT_SHA, b"1", b"limit:" + key, b"1000")],
+    ),
     CommandLoad("lock", lock_commands),
     CommandLoad("MULTI, one group", lambda key: transaction(key, b"{%b}2" % key), replies=4),
     CommandLoad(
@@ -251,10 +288,17 @@ class Deployment:
     addresses: Callable[[str], Sequence[Address]]
 
     def fill(self) -> None:
-        """Preload all keys and redis-py's lock release script."""
+        """Preload all keys and scripts."""
         host, port = self.addresses("resp")[0]
         with redis.Redis(host, port) as client:
             client.script_load(Lock.LUA_RELEASE_SCRIPT)
+            client.script_load(RATE_LIMIT_SCRIPT)
+            elements, pipeline = {str(n): n for n in range(10)}, client.pipeline(transaction=False)
+            for number in range(COLLECTIONS):
+                pipeline.hset(f"hash:{number}", mapping=elements)
+                pipeline.sadd(f"set:{number}", *elements)
+                pipeline.zadd(f"zset:{number}", elements)
+            pipeline.execute()
             for first in range(0, KEYS, PRELOAD_BATCH_SIZE):
                 client.mset({f"k:{n}": VALUE for n in range(first, first + PRELOAD_BATCH_SIZE)})
 
@@ -275,6 +319,20 @@ class Deployment:
             sys.exit(f"{load.name}: {report.errors} errors; first error: {report.first_error}")
         count = max(1, report.latencies.count)
         return {"per_s": report.per_second, "cpu_us": watch.server_cpu_s * 1e6 / count}
+
+    def run_jobs(self, name: str) -> float:
+        """Run one of ``JOB_PROGRAMS`` and return the servers' CPU microseconds per job."""
+        program, jobs = Path(__file__).with_name("jobs") / name, JOB_PROGRAMS[name]
+        _, port = self.addresses("resp")[0]
+        args = [*command_for(program, program.read_text()), str(port), str(jobs)]
+        with subprocess.Popen(args, stdout=subprocess.PIPE) as process:
+            assert process.stdout is not None
+            process.stdout.readline()
+            with machine.CpuMonitor(self.pids) as watch:
+                process.stdout.readline()
+        if process.returncode:
+            sys.exit(f"{name} exited with status {process.returncode}")
+        return watch.server_cpu_s * 1e6 / jobs
 
 
 @contextlib.contextmanager
@@ -357,6 +415,30 @@ CLUSTER_COLUMNS = ("min, max", "vs. standalone", "CPU us")
 HEADERS = ("load", "standalone", "one group", *CLUSTER_COLUMNS, "demo", *CLUSTER_COLUMNS)
 
 
+JOB_HEADERS = (
+    *("program", "standalone CPU us"),
+    *("one group CPU us", "min, max", "vs. standalone"),
+    *("demo CPU us", "min, max", "vs. standalone"),
+)
+
+
+def job_rows(servers: Mapping[str, Deployment], rounds: int) -> Iterator[list[str]]:
+    """Run each of ``JOB_PROGRAMS`` on all deployments in turn, and yield its table row."""
+    for program in JOB_PROGRAMS:
+        costs: dict[str, list[float]] = {name: [] for name in servers}
+        for round_index in range(rounds):
+            print(f"round {round_index + 1}/{rounds}: {program}", file=sys.stderr, flush=True)
+            for name, server in servers.items():
+                costs[name].append(server.run_jobs(program))
+        baseline = statistics.median(costs.pop("standalone"))
+        cells = [program, f"{baseline:,.0f}"]
+        for each in costs.values():
+            median = statistics.median(each)
+            spread = f"{min(each):,.0f}, {max(each):,.0f}"
+            cells += f"{median:,.0f}", spread, f"{median / baseline:.1f}"
+        yield cells
+
+
 def main() -> int:
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
@@ -374,6 +456,7 @@ def main() -> int:
     )
     parser.add_argument("--clients", type=int, default=50)
     parser.add_argument("--path", help="benchmark the raftcache package of another checkout")
+    parser.add_argument("--jobs", action="store_true", help="run the job queue libraries instead")
     parser.add_argument("--markdown", action="store_true")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
@@ -385,7 +468,11 @@ def main() -> int:
         if any(pattern in load.name.lower() for pattern in patterns)
     ]
     runs: Runs = {}
+    table = markdown_table if args.markdown else text_table
     with start_deployments(args.path) as servers:
+        if args.jobs:
+            print(table(JOB_HEADERS, [*job_rows(servers, args.rounds)]))
+            return 0
         for round_index in range(args.rounds):
             for load_index, load in enumerate(selected):
                 print(
@@ -403,7 +490,6 @@ def main() -> int:
                     run = servers[name].run(load, args.clients, args.seconds)
                     load_runs = runs.setdefault((load.name, load.pipeline), {})
                     load_runs.setdefault(name, []).append(run)
-    table = markdown_table if args.markdown else text_table
     print(table(HEADERS, rows(runs)))
     return 0
 

@@ -49,15 +49,19 @@ def _cpu_model() -> str:
 
 
 def cpu_seconds(pids: Sequence[int]) -> float:
-    """Return the total CPU time of ``pids`` in seconds. Processes that have exited count as 0."""
-    total = 0
+    """Return the total CPU time in seconds of ``pids`` and their children, such as Lua workers.
+
+    Processes that have exited count as 0.
+    """
+    total, children = 0, list[int]()
     for pid in pids:
         try:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            children += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
         except OSError:
             continue
         total += int(fields[11]) + int(fields[12])
-    return total / _CLOCK_TICKS_PER_S
+    return total / _CLOCK_TICKS_PER_S + (cpu_seconds(children) if children else 0.0)
 
 
 class CpuMonitor:
