@@ -1,0 +1,56 @@
+// BullMQ: bulk enqueue, a flow, a worker, trimming, promotion, clean, drain and obliterate.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { FlowProducer, Queue, Worker } from "bullmq";
+
+const backlog = Number(process.argv[2]);
+const connection = { host: "127.0.0.1", port: 6379, maxRetriesPerRequest: null };
+const queue = new Queue("mail", { connection });
+
+async function step(name, action) {
+  const started = Date.now();
+  await action();
+  console.log(`${name}: ${(Date.now() - started) / 1000} s`);
+}
+
+async function enqueue(count, opts = {}) {
+  for (let first = 0; first < count; first += 10_000) {
+    const length = Math.min(10_000, count - first);
+    await queue.addBulk(Array.from({ length }, (_, n) => ({ name: "send", data: { n }, opts })));
+  }
+}
+
+async function work(count) {
+  const worker = new Worker("mail", async () => {}, { connection, concurrency: 50 });
+  let done = 0;
+  worker.on("completed", () => ++done === count && worker.emit("finished"));
+  await once(worker, "finished"); // rejects if the worker reports an error
+  await worker.close();
+}
+
+await step("enqueue", () => enqueue(backlog));
+assert.equal(await queue.getWaitingCount(), backlog);
+await step("work", () => work(backlog));
+assert.equal(await queue.getCompletedCount(), backlog);
+
+await step("trim completed jobs", async () => {
+  await enqueue(1, { removeOnComplete: backlog / 2 });
+  await work(1);
+});
+assert.equal(await queue.getCompletedCount(), backlog / 2);
+await step("clean", async () => assert.equal((await queue.clean(0, 0, "completed")).length, backlog / 2));
+
+await step("enqueue delayed", () => enqueue(backlog, { delay: 3_600_000 }));
+await step("promote", () => queue.promoteJobs({ count: 1000 }));
+assert.equal(await queue.getWaitingCount(), backlog);
+await step("drain", () => queue.drain(true));
+assert.equal(await queue.count(), 0);
+
+await step("flow", async () => {
+  const children = Array.from({ length: backlog / 10 }, () => ({ name: "part", queueName: "mail" }));
+  await new FlowProducer({ connection }).add({ name: "whole", queueName: "mail", children });
+});
+assert.equal(await queue.getWaitingCount(), backlog / 10);
+await step("obliterate", () => queue.obliterate({ force: true }));
+assert.equal(await queue.count(), 0);
+process.exit();

@@ -1,0 +1,51 @@
+"""Tests that job queue libraries can build up, work on, maintain and purge a large backlog.
+
+Each program in ``backlog`` takes the number of jobs as its argument, and checks the results itself.
+All limits except ``max_memory`` have their default values.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+import redis
+
+from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from tests.support.clients.runner import command_for
+from tests.support.docs.commands import with_cluster_ports
+from tests.works_with.uses import HERE
+
+TIMEOUT_S: Final = 900.0
+
+
+@pytest.fixture
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(ClusterSpec(port=0, settings={"max_memory": "2gb"})) as cluster:
+        cluster.wait_until_ready()
+        yield cluster
+
+
+def terms(cluster: LocalCluster) -> list[int]:
+    """Return the Raft term of each group. A term increases if a leader stalls."""
+    status = cluster_status(cluster.urls[0])
+    assert status is not None
+    return [group["term"] for group in status["groups"]]
+
+
+@pytest.mark.parametrize(
+    "jobs",
+    [pytest.param(6000, marks=pytest.mark.e2e), pytest.param(100_000, marks=pytest.mark.nightly)],
+)
+@pytest.mark.parametrize("program", sorted((HERE / "backlog").glob("*.*")), ids=lambda x: x.stem)
+def test_backlog_can_be_processed_and_purged(
+    program: Path, jobs: int, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    command = command_for(program, with_cluster_ports(cluster, program.read_text()))
+    terms_before = terms(cluster)
+    subprocess.run([*command, str(jobs)], cwd=tmp_path, check=True, timeout=TIMEOUT_S)
+    assert terms(cluster) == terms_before
+    assert redis.Redis.from_url(f"redis://{cluster.resp[0]}").info()["evicted_keys"] == 0
