@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from typing import Any, NamedTuple
 
-from raftcache.cache.commands import COMMANDS_BY_NUMBER, DeclaredCommand
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
 from raftcache.cache.commands.context import WRONG_TYPE, Args, Keys
 from raftcache.cache.commands.replies import encode_reply, resolve_placeholders
 from raftcache.cache.databases import PREFIXES, database_of, name_of
@@ -42,15 +42,15 @@ class CallResult(NamedTuple):
     """
 
 
-def declaration_of(op: Call) -> DeclaredCommand | None:
+def declaration_of(op: Call) -> CommandSpec | None:
     """Return the declaration (name, arity, flags and handler) of the Redis command that ``op``
     runs.
 
     Return None if the command is unknown, or if the argument count or the type of ``op`` does not
     match the declaration.
     """
-    spec = COMMANDS_BY_NUMBER.get(op.number)
-    if spec is None:
+    spec = COMMANDS_BY_NAME.get(op.name)
+    if spec is None or spec.kind is None:
         return None
     multi_key = spec.kind is Keys
     kind = Query if "write" not in spec.flags else ExecuteMany if multi_key else Execute
@@ -63,10 +63,10 @@ def keys_of_call(op: Call) -> dict[bytes, bytes]:
     """Map each key name that a command accesses to its stored key, which includes the database
     prefix.
     """
-    spec = COMMANDS_BY_NUMBER.get(op.number)
+    spec = COMMANDS_BY_NAME.get(op.name)
     try:
-        if spec is not None and spec.keys is not None:
-            return {name: PREFIXES[database_of(op.key)] + name for name in spec.keys(op.args)}
+        if spec is not None and spec.find_keys is not None:
+            return {name: PREFIXES[database_of(op.key)] + name for name in spec.find_keys(op.args)}
     except (RedisError, *HANDLER_BUGS):
         pass
     return {name_of(op.key): op.key}
@@ -79,24 +79,25 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
         value_of: Returns the value of a key, or None if the key is missing.
         unix_ms: The current Unix time in milliseconds, used unless ``op`` carries its own time.
     """
-    spec, old = COMMANDS_BY_NUMBER[op.number], value_of(op.key)
+    spec, old = COMMANDS_BY_NAME[op.name], value_of(op.key)
     args = Args(op.args)
     args.name, args.key, args.found = spec.name, name_of(op.key), old is not None
     args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, op.at_ms or unix_ms
-    if spec.keys is not None:
-        spec.keys(op.args)
+    if spec.find_keys is not None:
+        spec.find_keys(op.args)
     parsed = () if spec.parse is None else (spec.parse(args),)
     if spec.kind is Keys:
         names = keys_of_call(op)
         values = ((key, value_of(key)) for key in names.values())
         keys = Keys({key: Entry(deep_copy(x), 0) for key, x in values if x is not None}.get, names)
-        return CallResult(spec.function(keys, args, *parsed), [*keys.changes()])
+        return CallResult(spec.handler(keys, args, *parsed), [*keys.changes()])
     if old is not None and type(old) is not spec.kind:
         raise RedisError(WRONG_TYPE)
     if spec.kind is bytes:
-        return CallResult(spec.function(old, args, *parsed), [])
+        return CallResult(spec.handler(old, args, *parsed), [])
+    assert spec.kind is not None
     new = deep_copy(spec.kind() if old is None else old)
-    reply = spec.function(new, args, *parsed)
+    reply = spec.handler(new, args, *parsed)
     return CallResult(reply, [(op.key, new if new.exists else None, True)] if new.changed else [])
 
 

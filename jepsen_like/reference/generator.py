@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from jepsen_like.clients.collections import FIELD_TTL_COMMANDS, CommandGenerator
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, ReferenceModel
-from raftcache.cache.commands import COMMANDS_BY_NAME, COMMANDS_BY_NUMBER, operation_for
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     Atomic,
@@ -70,6 +70,8 @@ KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED
 """Operation types that can appear in a Raft log entry."""
 
 _fields = cache(msgspec.structs.fields)
+
+_EVALUATED: Final = [each for each in COMMANDS_BY_NAME.values() if each.kind is not None]
 
 
 class EntryGenerator:
@@ -172,19 +174,19 @@ class EntryGenerator:
             if rng.random() < 0.2:
                 argv = self._collections.expand(rng.choice(FIELD_TTL_COMMANDS), KEYS)
             # ``RENAME`` and similar commands have dedicated operations
-            if argv[0].lower() in COMMANDS_BY_NAME:
+            if COMMANDS_BY_NAME[argv[0].lower()].kind is not None:
                 return operation_for(
                     COMMANDS_BY_NAME[argv[0].lower()], [arg.encode() for arg in argv[1:]]
                 )
-        spec = rng.choice([*COMMANDS_BY_NUMBER.values()])
+        spec = rng.choice(_EVALUATED)
         if kind is Execute and rng.random() < 0.5:
-            spec = rng.choice([each for each in COMMANDS_BY_NUMBER.values() if each.kind is bytes])
+            spec = rng.choice([each for each in _EVALUATED if each.kind is bytes])
         count = abs(spec.arity) - 1 + (rng.randint(0, 2) if spec.arity < 0 else 0)
         args = tuple(rng.choice(BYTES) for _ in range(count))
         try:
             return operation_for(spec, args, resp3=rng.random() < 0.5, seed=rng.getrandbits(32))
         except (RedisError, LookupError):
-            return kind(spec.number, args[0], args)
+            return kind(spec.name, args[0], args)
 
     def _import(self) -> Import:
         """Generate an ``Import`` operation, which stores a serialized collection.

@@ -32,7 +32,7 @@ from jepsen_like.reference.sizes import (
     session_bytes,
     value_bytes,
 )
-from raftcache.cache.commands import COMMANDS_BY_NUMBER, StringUpdate
+from raftcache.cache.commands import COMMANDS_BY_NAME, StringUpdate
 from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS
@@ -1238,7 +1238,7 @@ def _grows(op: Any) -> bool:
     Such an operation is rejected when memory is full and no entry can be evicted.
     """
     if isinstance(op, Call):
-        return op.number in COMMANDS_BY_NUMBER and "denyoom" in COMMANDS_BY_NUMBER[op.number].flags
+        return op.name in COMMANDS_BY_NAME and "denyoom" in COMMANDS_BY_NAME[op.name].flags
     return op.copy if type(op) is Move else type(op) in _GROWING_TYPES
 
 

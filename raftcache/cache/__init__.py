@@ -22,8 +22,7 @@ Shared modules:
 ``raftcache.native`` implements the entry table, batches and common operations in C.
 """
 
-from raftcache.cache.commands import COMMANDS
 from raftcache.cache.engine.snapshot import SnapshotError
 from raftcache.cache.engine.state_machine import EXPIRY_PENDING, Machine, SnapshotRestorer
 
-__all__ = ["COMMANDS", "EXPIRY_PENDING", "Machine", "SnapshotError", "SnapshotRestorer"]
+__all__ = ["EXPIRY_PENDING", "Machine", "SnapshotError", "SnapshotRestorer"]

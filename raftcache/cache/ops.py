@@ -481,8 +481,8 @@ class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     ``PRECONDITION_FAILED``.
     """
 
-    number: int
-    """The number that identifies the Redis command in the log (``DeclaredCommand.number``)."""
+    name: str
+    """The name of the Redis command, in lowercase."""
     key: bytes
     """The first key, which determines the group and the database."""
     args: tuple[bytes, ...] = ()

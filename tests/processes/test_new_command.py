@@ -17,10 +17,10 @@ pytestmark = pytest.mark.integration
 FAMILY = '''
 """Words."""
 
-from raftcache.cache.commands import Args, StringUpdate, Reply, command
+from raftcache.cache.commands import Args, StringUpdate, Reply, CommandSpec
 
 
-@command("string", "reverse", 2, "write denyoom fast", number=1_000_000)
+@CommandSpec("string", "reverse", 2, "write denyoom fast", bytes, summary="Reverses a string.")
 def reverse(value: bytes | None, args: Args) -> Reply | StringUpdate:
     return None if value is None else StringUpdate(len(value), value[::-1])
 '''

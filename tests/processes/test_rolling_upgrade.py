@@ -25,10 +25,12 @@ OLD, NEW = raftcache.__version__, "99.1.0"
 REPORTS_S = 1.0
 """Several times as long as the controller needs to raise the cluster version."""
 NEW_COMMAND = f"""
-from raftcache.cache.commands import StringUpdate, command
+from raftcache.cache.commands import CommandSpec, StringUpdate
 
 
-@command("string", "reverse", 2, "write", number=1_000_000, cluster_version={CLUSTER_VERSION + 1})
+@CommandSpec(
+    "string", "reverse", 2, "write", bytes, summary="", cluster_version={CLUSTER_VERSION + 1}
+)
 def reverse(value, args):
     return StringUpdate(len(value), value[::-1])
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -26,6 +27,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler, Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import SimRun
 from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.cache.commands.spec import TABLE
 from raftcache.config import Member
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.memcached import connection, meta, parser
@@ -33,7 +35,6 @@ from raftcache.server.memcached.text import MemcachedCommandSpec
 from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import integer
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE
 
 
 def run_tester(
@@ -95,7 +96,7 @@ def test_redis_tester_detects_wrong_reply(monkeypatch: pytest.MonkeyPatch) -> No
     def wrong_handler(session: Session, args: list[bytes]) -> Plan:
         return integer(7)
 
-    monkeypatch.setitem(TABLE, b"STRLEN", TABLE[b"STRLEN"]._replace(handler=wrong_handler))
+    monkeypatch.setitem(TABLE, b"STRLEN", replace(TABLE[b"STRLEN"], handler=wrong_handler))
     found = violations(5.0)
     assert {each.kind for each in found} == {"unexpected reply"}
     assert any("strlen" in str(each).lower() for each in found)
@@ -108,7 +109,7 @@ def test_redis_tester_picks_up_new_command(monkeypatch: pytest.MonkeyPatch) -> N
         sent.append(args)
         return integer(1)
 
-    declared = TABLE[b"STRLEN"]._replace(name="new", arity=-3, keys_at=(1, 1, 1), handler=new)
+    declared = replace(TABLE[b"STRLEN"], name="new", arity=-3, keys_at=(1, 1, 1), handler=new)
     monkeypatch.setitem(TABLE, b"NEW", declared)
     # The tester selects from about 240 commands. Add aliases so that a short run reaches this one.
     for alias in range(20):

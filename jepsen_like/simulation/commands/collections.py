@@ -16,8 +16,8 @@ from jepsen_like.clients.collections import FIELD_TTL_COMMANDS, CommandGenerator
 from jepsen_like.clients.keys import COLLECTIONS, KeyKind
 from jepsen_like.simulation.commands.redis_model import COMMANDS
 from raftcache.cache.commands import COMMANDS_BY_NAME, Args
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.errors import RedisError
-from raftcache.server.resp.table import TABLE, Command
 
 ARGUMENTS: Final = (
     "0",
@@ -41,7 +41,7 @@ MAX_ATTEMPTS: Final = 40
 GROUPS: Final = ("hash", "list", "set", "sorted-set", "stream", "geo", "hyperloglog")
 
 
-def collection_commands() -> list[Command]:
+def collection_commands() -> list[CommandSpec]:
     """Return the collection commands that ``redis_model`` does not cover."""
     return [
         each
@@ -58,7 +58,7 @@ class CollectionGenerator:
         self._base_generator = CommandGenerator(rng, lambda: f"v{rng.randrange(1000)}")
         self._batches = self._cycle_commands()
 
-    def _cycle_commands(self) -> Iterator[list[Command]]:
+    def _cycle_commands(self) -> Iterator[list[CommandSpec]]:
         while commands := collection_commands():
             self._rng.shuffle(commands)
             yield from (commands[offset : offset + 4] for offset in range(0, len(commands), 4))
@@ -86,7 +86,7 @@ class CollectionGenerator:
             calls = [("MULTI",), *calls, ("EXEC",)]  # commands do not block inside MULTI
         return [tuple(arg.encode() for arg in argv) for argv in calls]
 
-    def _generate_call(self, command: Command, keys: Sequence[str]) -> tuple[str, ...]:
+    def _generate_call(self, command: CommandSpec, keys: Sequence[str]) -> tuple[str, ...]:
         """Generate an invocation of ``command`` that accesses only ``keys`` and, if possible, is
         syntactically valid.
         """
@@ -101,7 +101,7 @@ class CollectionGenerator:
                     break
         return best
 
-    def _generate_args(self, command: Command, keys: Sequence[str]) -> tuple[str, ...]:
+    def _generate_args(self, command: CommandSpec, keys: Sequence[str]) -> tuple[str, ...]:
         rng, arity = self._rng, command.arity
         argv = [command.name]
         if command.subcommands:
@@ -121,10 +121,10 @@ class CollectionGenerator:
         return tuple(argv)
 
 
-def _parses(command: Command, argv: list[bytes]) -> bool:
+def _parses(command: CommandSpec, argv: list[bytes]) -> bool:
     declared = COMMANDS_BY_NAME.get(command.name)
     if declared is not None and declared.parse is not None:
-        args = Args(argv[1 if declared.keys else 2 :])
+        args = Args(argv[1 if declared.find_keys else 2 :])
         args.name = command.name
         try:
             declared.parse(args)

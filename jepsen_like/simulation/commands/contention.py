@@ -35,7 +35,7 @@ from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedCon
 from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.invariants.commits import Change, CommitTracker
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.server.resp.table import TABLE
+from raftcache.cache.commands.spec import TABLE
 
 CLIENT_COUNTS: Final = (2, 3, 3)
 ROUND_S: Final = (0.05, 0.15)

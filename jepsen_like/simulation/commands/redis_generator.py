@@ -26,7 +26,7 @@ from jepsen_like.simulation.commands.redis_model import (
     SCRIPTS,
     sha_of,
 )
-from raftcache.server.resp.table import Command
+from raftcache.cache.commands.spec import CommandSpec
 
 EXPIRY: Final = "EX seconds|PX ms|EXAT date|PXAT date-ms"
 SYNTAX: Final = {
@@ -136,7 +136,7 @@ class CommandGenerator:
     """Generates random invocations of the Redis commands in ``table``."""
 
     def __init__(
-        self, rng: random.Random, table: Mapping[bytes, Command], unix: Callable[[], float]
+        self, rng: random.Random, table: Mapping[bytes, CommandSpec], unix: Callable[[], float]
     ) -> None:
         """Create a generator. ``unix`` returns the current Unix time in seconds."""
         self._rng = rng
@@ -184,7 +184,7 @@ class CommandGenerator:
             "sha": lambda: choose((*BY_SHA, b"f" * 40)),
         }
 
-    def command(self, spec: Command) -> tuple[bytes, ...]:
+    def command(self, spec: CommandSpec) -> tuple[bytes, ...]:
         """Generate the name and random arguments of the command ``spec``."""
         name = spec.name.encode()
         if spec.numkeys_at and spec.name not in SYNTAX:
@@ -208,7 +208,7 @@ class CommandGenerator:
                 yield token.encode() if kind is None else kind()
             last = token
 
-    def _syntax_from_declaration(self, spec: Command) -> str:
+    def _syntax_from_declaration(self, spec: CommandSpec) -> str:
         min_args = abs(spec.arity)
         first, last, step = spec.keys_at
         size = min_args if spec.arity > 0 else min_args + self._rng.choice((0, 0, 1, 2))
@@ -222,7 +222,7 @@ class CommandGenerator:
             tokens = tokens[: abs(arity)] + ["word"] * (abs(arity) - len(tokens))
         return " ".join(tokens[1:])
 
-    def _script(self, spec: Command) -> tuple[bytes, ...]:
+    def _script(self, spec: CommandSpec) -> tuple[bytes, ...]:
         """Generate a command that runs one of the Lua scripts that the model supports."""
         rng = self._rng
         source = rng.choice(list(SCRIPTS))

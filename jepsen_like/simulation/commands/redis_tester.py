@@ -23,7 +23,7 @@ from jepsen_like.simulation.commands.redis_generator import CommandGenerator
 from jepsen_like.simulation.commands.resp import Error, RespReader, encode_command
 from jepsen_like.simulation.commands.wire import REPLY_TIMEOUT_S, PipelinedTester
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.server.resp.table import TABLE
+from raftcache.cache.commands.spec import TABLE
 
 NOT_APPLIED_CODES: Final = (b"CLUSTERDOWN", b"MISCONF", b"TRYAGAIN", b"OOM", b"MOVED")
 """Error codes that guarantee that the command was not applied."""

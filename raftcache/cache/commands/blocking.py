@@ -14,12 +14,13 @@ from typing import Final
 
 import msgspec
 
-from raftcache.cache.commands import COMMANDS_BY_NUMBER, Args, DeclaredCommand, Keys, command, lists
+from raftcache.cache.commands import Args, Keys, lists
 from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.replies import NULL_ARRAY, Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets import members
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.ids import unpack_id
 from raftcache.cache.commands.streams.stream import Stream
 from raftcache.cache.errors import RedisError
@@ -49,12 +50,26 @@ def _replace_args(args: Args, argv: Sequence[bytes]) -> Args:
     return args
 
 
-_pop_command = partial(command, kind=Keys, key_flags="RW access delete")
+_pop_command = partial(CommandSpec, kind=Keys, key_flags="RW access delete")
 _multi_key_pop_command = partial(_pop_command, keys_at=(1, -2, 1))
 
 
-@_multi_key_pop_command("list", "blpop", -3, "write blocking", number=440)
-@_multi_key_pop_command("list", "brpop", -3, "write blocking", number=441)
+@_multi_key_pop_command(
+    "list",
+    "blpop",
+    -3,
+    "write blocking",
+    cross_group="pop",
+    summary="Pops the first element of a list, blocking until there is one.",
+)
+@_multi_key_pop_command(
+    "list",
+    "brpop",
+    -3,
+    "write blocking",
+    cross_group="pop",
+    summary="Pops the last element of a list, blocking until there is one.",
+)
 def blpop(keys: Keys, args: Args) -> Reply:
     timeout_ms(args[-1])
     for name in args[:-1]:
@@ -64,8 +79,22 @@ def blpop(keys: Keys, args: Args) -> Reply:
     return NULL_ARRAY
 
 
-@_multi_key_pop_command("sorted-set", "bzpopmin", -3, "write blocking fast", number=442)
-@_multi_key_pop_command("sorted-set", "bzpopmax", -3, "write blocking fast", number=443)
+@_multi_key_pop_command(
+    "sorted-set",
+    "bzpopmin",
+    -3,
+    "write blocking fast",
+    cross_group="pop",
+    summary="Pops the member with the lowest score, blocking until there is one.",
+)
+@_multi_key_pop_command(
+    "sorted-set",
+    "bzpopmax",
+    -3,
+    "write blocking fast",
+    cross_group="pop",
+    summary="Pops the member with the highest score, blocking until there is one.",
+)
 def bzpopmin(keys: Keys, args: Args) -> Reply:
     timeout_ms(args[-1])
     for name in args[:-1]:
@@ -80,9 +109,10 @@ def bzpopmin(keys: Keys, args: Args) -> Reply:
     "blmpop",
     -5,
     "write blocking movablekeys",
-    number=444,
-    keys=lambda argv: lists.parse_mpop(argv[1:]).keys,
+    find_keys=lambda argv: lists.parse_mpop(argv[1:]).keys,
     options="LEFT RIGHT COUNT",
+    cross_group="pop",
+    summary="Pops elements from the first non-empty list, blocking until there is one.",
 )
 def blmpop(keys: Keys, args: Args) -> Reply:
     timeout_ms(args[0])
@@ -94,9 +124,10 @@ def blmpop(keys: Keys, args: Args) -> Reply:
     "bzmpop",
     -5,
     "write blocking movablekeys",
-    number=445,
-    keys=lambda argv: members.SortedSetPopArgs.parse(argv[1:]).names,
+    find_keys=lambda argv: members.SortedSetPopArgs.parse(argv[1:]).names,
     options="MIN MAX COUNT",
+    cross_group="pop",
+    summary="Pops members from the first non-empty sorted set, blocking until there is one.",
 )
 def bzmpop(keys: Keys, args: Args) -> Reply:
     timeout_ms(args[0])
@@ -104,12 +135,25 @@ def bzmpop(keys: Keys, args: Args) -> Reply:
 
 
 _move_command = partial(
-    command, "list", kind=Keys, keys_at=(1, 2, 1), key_flags="RW access delete, RW insert"
+    CommandSpec, "list", kind=Keys, keys_at=(1, 2, 1), key_flags="RW access delete, RW insert"
 )
 
 
-@_move_command("blmove", 6, "write denyoom blocking", number=446, options="LEFT RIGHT")
-@_move_command("brpoplpush", 4, "write denyoom blocking", number=447)
+@_move_command(
+    "blmove",
+    6,
+    "write denyoom blocking",
+    options="LEFT RIGHT",
+    cross_group="move",
+    summary="Moves an element between lists, blocking until there is one.",
+)
+@_move_command(
+    "brpoplpush",
+    4,
+    "write denyoom blocking",
+    cross_group="move",
+    summary="Moves the last element of a list to another, blocking until there is one.",
+)
 def blmove(keys: Keys, args: Args) -> Reply:
     for end in args[2:-1]:
         lists.is_left(end)
@@ -124,11 +168,22 @@ MOVE_CONFLICT: Final = (
 )
 
 
-def _expect(keys: Keys, args: Args) -> Reply:
+@CommandSpec(
+    "generic",
+    "expect",
+    4,
+    "readonly fast",
+    Keys,
+    keys_at=(1, 1, 1),
+    internal=True,
+    summary="Fails unless a list or set holds an element.",
+)
+def expect(keys: Keys, args: Args) -> Reply:
     """Raise ``RedisError`` unless a list or set holds the expected element.
 
     The arguments are ``key LEFT | RIGHT | MEMBER element``. ``LEFT`` and ``RIGHT`` check that end
-    of a list, and ``MEMBER`` checks membership in a set.
+    of a list, and ``MEMBER`` checks membership in a set. A move between groups uses this command to
+    abort its transaction if the element is no longer in the source key.
     """
     name, where, element = args
     if where == b"MEMBER":
@@ -140,15 +195,6 @@ def _expect(keys: Keys, args: Args) -> Reply:
     if not present:
         raise RedisError(MOVE_CONFLICT)
     return 1
-
-
-EXPECT: Final = DeclaredCommand(
-    "generic", "expect", 4, "readonly fast", _expect, 448, {}, Keys, lambda argv: argv[:1]
-)
-"""Internal command for moving a list or set element between keys in different groups. It aborts the
-transaction of the move if the element is no longer in the source key. Clients cannot call it.
-"""
-COMMANDS_BY_NUMBER[EXPECT.number] = EXPECT
 
 
 # -- wait conditions

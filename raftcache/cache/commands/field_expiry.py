@@ -162,10 +162,14 @@ _expire_command = partial(
 )
 
 
-@_expire_command("hexpire", number=120)
-@_expire_command("hpexpire", number=121)
-@_expire_command("hexpireat", number=122)
-@_expire_command("hpexpireat", number=123)
+@_expire_command("hexpire", summary="Sets the TTL of hash fields in seconds.")
+@_expire_command("hpexpire", summary="Sets the TTL of hash fields in milliseconds.")
+@_expire_command(
+    "hexpireat", summary="Sets the expiration of hash fields to a Unix time in seconds."
+)
+@_expire_command(
+    "hpexpireat", summary="Sets the expiration of hash fields to a Unix time in milliseconds."
+)
 def hexpire(fields: Hash, args: Args, parsed: tuple[FieldsRequest, int]) -> Reply:
     """Execute ``HEXPIRE key time [NX | XX | GT | LT] FIELDS count field ...`` or a variant."""
     (conditions, names), at_ms = parsed
@@ -183,7 +187,14 @@ def hexpire(fields: Hash, args: Args, parsed: tuple[FieldsRequest, int]) -> Repl
     return outcomes
 
 
-@_command("hpersist", -5, "write fast", number=124, parse=_parse_fields, key_flags="RW update")
+@_command(
+    "hpersist",
+    -5,
+    "write fast",
+    parse=_parse_fields,
+    key_flags="RW update",
+    summary="Removes the expiration of hash fields.",
+)
 def hpersist(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     outcomes = [_persist(fields, field, args) for field in names]
     if 1 in outcomes:
@@ -196,10 +207,14 @@ _ttl_command = partial(
 )
 
 
-@_ttl_command("httl", number=125)
-@_ttl_command("hpttl", number=126)
-@_ttl_command("hexpiretime", number=127)
-@_ttl_command("hpexpiretime", number=128)
+@_ttl_command("httl", summary="Returns the TTL of hash fields in seconds.")
+@_ttl_command("hpttl", summary="Returns the TTL of hash fields in milliseconds.")
+@_ttl_command(
+    "hexpiretime", summary="Returns the expiration of hash fields as a Unix time in seconds."
+)
+@_ttl_command(
+    "hpexpiretime", summary="Returns the expiration of hash fields as a Unix time in milliseconds."
+)
 def httl(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     factor, absolute = EXPIRIES[_TIME_FORMATS[args.name]]
 
@@ -214,7 +229,12 @@ def httl(fields: Hash, args: Args, names: list[bytes]) -> Reply:
 
 
 @_command(
-    "hgetdel", -5, "write fast", number=129, parse=_parse_fields, key_flags="RW access delete"
+    "hgetdel",
+    -5,
+    "write fast",
+    parse=_parse_fields,
+    key_flags="RW access delete",
+    summary="Deletes hash fields and returns their values.",
 )
 def hgetdel(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     values = []
@@ -230,9 +250,9 @@ def hgetdel(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     "hgetex",
     -5,
     "write fast",
-    number=130,
     parse=partial(_parse_request, parse_options=_option_parser((*EXPIRIES, b"PERSIST"))),
     options="EX PX EXAT PXAT PERSIST",
+    summary="Returns the values of hash fields and changes their expiration.",
 )
 def hgetex(fields: Hash, args: Args, request: FieldsRequest) -> Reply:
     """Execute ``HGETEX key [EX | PX | EXAT | PXAT time | PERSIST] FIELDS count field ...``."""
@@ -253,7 +273,6 @@ def hgetex(fields: Hash, args: Args, request: FieldsRequest) -> Reply:
     "hsetex",
     -6,
     "write denyoom fast",
-    number=131,
     parse=partial(
         _parse_request,
         parse_options=_option_parser((*EXPIRIES, b"KEEPTTL"), (b"NX", b"XX"), (b"FNX", b"FXX")),
@@ -261,6 +280,7 @@ def hgetex(fields: Hash, args: Args, request: FieldsRequest) -> Reply:
     ),
     options="NX XX FNX FXX EX PX EXAT PXAT KEEPTTL",
     key_flags="RW insert",
+    summary="Sets hash fields and their expiration.",
 )
 def hsetex(fields: Hash, args: Args, request: FieldsRequest) -> int:
     """Set all the given fields, or none if a condition fails.

@@ -12,18 +12,18 @@ from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands.replies import NULL_ARRAY, Array, Double, Reply
 from raftcache.cache.commands.sorted_sets.members import ZaddArgs, zadd
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet, store
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types import geohash
 from raftcache.cache.types.geohash import MAX_LATITUDE, MAX_LONGITUDE, Area, Position
 from raftcache.cache.types.meter import charge
 
-command = partial(commands.command, "geo")
+command = partial(CommandSpec, "geo")
 
 _METERS_PER_UNIT: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _DISTANCE_ELEMENTS: Final = 4
@@ -81,10 +81,10 @@ command(
     -5,
     "write denyoom",
     SortedSet,
-    number=380,
     parse=_parse_geoadd,
     options="NX XX CH",
     key_flags="RW update",
+    summary="Adds locations to a geospatial index.",
 )(zadd)
 
 
@@ -97,7 +97,7 @@ def _positions_of(zset: SortedSet, members: Sequence[bytes]) -> Iterator[Positio
     return (_position_of(zset, member) for member in members)
 
 
-@command("geopos", -2, "readonly", SortedSet, number=381)
+@command("geopos", -2, "readonly", SortedSet, summary="Returns the coordinates of members.")
 def geopos(zset: SortedSet, args: Args) -> Reply:
     positions = _positions_of(zset, args)
     return Array(
@@ -106,7 +106,7 @@ def geopos(zset: SortedSet, args: Args) -> Reply:
     )
 
 
-@command("geohash", -2, "readonly", SortedSet, number=382)
+@command("geohash", -2, "readonly", SortedSet, summary="Returns the geohashes of members.")
 def standard_hashes(zset: SortedSet, args: Args) -> Reply:
     """Execute ``GEOHASH``: return the standard geohash string of each member."""
     positions = _positions_of(zset, args)
@@ -121,7 +121,14 @@ def _optional_unit(args: Args) -> float:
     return _parse_unit(args[2]) if len(args) == 3 else 1.0
 
 
-@command("geodist", -4, "readonly", SortedSet, number=383, parse=_optional_unit)
+@command(
+    "geodist",
+    -4,
+    "readonly",
+    SortedSet,
+    parse=_optional_unit,
+    summary="Returns the distance between two members.",
+)
 def geodist(zset: SortedSet, args: Args, unit: float) -> Reply:
     first, second = _position_of(zset, args[0]), _position_of(zset, args[1])
     return _format_distance(geohash.distance(first, second) / unit) if first and second else None
@@ -334,17 +341,43 @@ _store_command = partial(
 )
 
 
-@_store_command("georadius", -6, "write denyoom", Keys, number=384, keys=partial(_radius_keys, 5))
 @_store_command(
-    "georadiusbymember", -5, "write denyoom", Keys, number=385, keys=partial(_radius_keys, 4)
+    "georadius",
+    -6,
+    "write denyoom",
+    Keys,
+    find_keys=partial(_radius_keys, 5),
+    summary="Finds the members near a point, and optionally stores them.",
+)
+@_store_command(
+    "georadiusbymember",
+    -5,
+    "write denyoom",
+    Keys,
+    find_keys=partial(_radius_keys, 4),
+    summary="Finds the members near a member, and optionally stores them.",
 )
 def georadius(keys: Keys, args: Args) -> Reply:
     search = _parse_radius_search(keys.read(args[0], SortedSet), args[1:], args.name)
     return search.reply_or_store(keys, args, "georadiusstore")
 
 
-@command("georadius_ro", -6, "readonly", SortedSet, number=386, options=_OPTIONS)
-@command("georadiusbymember_ro", -5, "readonly", SortedSet, number=387, options=_OPTIONS)
+@command(
+    "georadius_ro",
+    -6,
+    "readonly",
+    SortedSet,
+    options=_OPTIONS,
+    summary="Returns the members near a point.",
+)
+@command(
+    "georadiusbymember_ro",
+    -5,
+    "readonly",
+    SortedSet,
+    options=_OPTIONS,
+    summary="Returns the members near a member.",
+)
 def georadius_ro(zset: SortedSet, args: Args) -> Reply:
     return _parse_radius_search(zset, args, args.name).reply(args)
 
@@ -352,7 +385,14 @@ def georadius_ro(zset: SortedSet, args: Args) -> Reply:
 _AREA_OPTIONS: Final = "FROMMEMBER FROMLONLAT BYRADIUS BYBOX"
 
 
-@command("geosearch", -7, "readonly", SortedSet, number=388, options=f"{_AREA_OPTIONS} {_OPTIONS}")
+@command(
+    "geosearch",
+    -7,
+    "readonly",
+    SortedSet,
+    options=f"{_AREA_OPTIONS} {_OPTIONS}",
+    summary="Returns the members within a circle or a box.",
+)
 def geosearch(zset: SortedSet, args: Args) -> Reply:
     search = _Search(zset)
     for option in _options(args, _AREAS):
@@ -365,10 +405,10 @@ def geosearch(zset: SortedSet, args: Args) -> Reply:
     -8,
     "write denyoom",
     Keys,
-    number=389,
     keys_at=(1, 2, 1),
     options=f"{_AREA_OPTIONS} COUNT ANY ASC DESC STOREDIST",
     key_flags="OW update, RO access",
+    summary="Stores the members within a circle or a box.",
 )
 def geosearchstore(keys: Keys, args: Args) -> Reply:
     search = _Search(keys.read(args[1], SortedSet))

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.arguments import NOT_FLOAT, integer_argument
 from raftcache.cache.commands.replies import Array, Map, Pairs, Reply
@@ -22,6 +21,7 @@ from raftcache.cache.commands.sampling import (
     random_ranks,
     scan_options,
 )
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
 from raftcache.cache.types.btree import Element, Elements, walk_keys, walk_values
@@ -29,7 +29,7 @@ from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.floats import FloatError, add_floats, is_float
 from raftcache.cache.types.member_map import HASH_BYTES, MemberMap
 
-command = partial(commands.command, "hash")
+command = partial(CommandSpec, "hash")
 
 _TIME_BYTES: Final = 8
 _COPIED_FIELD_BYTES: Final = 64 * 1024
@@ -151,15 +151,28 @@ _write_command = partial(command, flags="write denyoom fast", kind=Hash)
 _read_command = partial(command, flags="readonly fast", kind=Hash)
 
 
-@_write_command("hset", -4, number=100, parse=Args.pairs, key_flags="RW update")
-@_write_command("hmset", -4, number=101, parse=Args.pairs, key_flags="RW update")
+@_write_command(
+    "hset", -4, parse=Args.pairs, key_flags="RW update", summary="Sets fields of a hash."
+)
+@_write_command(
+    "hmset",
+    -4,
+    parse=Args.pairs,
+    key_flags="RW update",
+    summary="Sets fields of a hash and returns OK.",
+)
 def hset(fields: Hash, args: Args, pairs: Iterator[Element]) -> Reply:
     new = sum(fields.set(field, value, args.now_ms) for field, value in pairs)
     args.notify("hset")
     return new if args.name == "hset" else "OK"
 
 
-@_write_command("hsetnx", 4, number=102, key_flags="RW insert")
+@_write_command(
+    "hsetnx",
+    4,
+    key_flags="RW insert",
+    summary="Sets a field of a hash if the field does not exist.",
+)
 def hsetnx(fields: Hash, args: Args) -> int:
     field, value = args
     if fields.is_live(field, args.now_ms):
@@ -169,7 +182,9 @@ def hsetnx(fields: Hash, args: Args) -> int:
     return 1
 
 
-@_write_command("hdel", -3, flags="write fast", number=103, key_flags="RW delete")
+@_write_command(
+    "hdel", -3, flags="write fast", key_flags="RW delete", summary="Deletes fields from a hash."
+)
 def hdel(fields: Hash, args: Args) -> int:
     removed = sum(fields.delete(field, args.now_ms) for field in args)
     if removed:
@@ -177,7 +192,12 @@ def hdel(fields: Hash, args: Args) -> int:
     return removed
 
 
-@_write_command("hincrby", 4, number=104, parse=lambda args: integer_argument(args[1]))
+@_write_command(
+    "hincrby",
+    4,
+    parse=lambda args: integer_argument(args[1]),
+    summary="Increments the integer in a hash field.",
+)
 def hincrby(fields: Hash, args: Args, by: int) -> int:
     old = fields.value(args[0], args.now_ms)
     total = by + (0 if old is None else integer_argument(old, "ERR hash value is not an integer"))
@@ -196,7 +216,13 @@ def _parse_increment(args: Args) -> bytes:
     return args[1]
 
 
-@_write_command("hincrbyfloat", 4, number=105, parse=_parse_increment, edits=True)
+@_write_command(
+    "hincrbyfloat",
+    4,
+    parse=_parse_increment,
+    edits=True,
+    summary="Increments the floating-point number in a hash field.",
+)
 def hincrbyfloat(fields: Hash, args: Args, by: bytes) -> bytes:
     old = fields.value(args[0], args.now_ms)
     try:
@@ -210,44 +236,44 @@ def hincrbyfloat(fields: Hash, args: Args, by: bytes) -> bytes:
     return total
 
 
-@_read_command("hget", 3, number=106)
+@_read_command("hget", 3, summary="Returns the value of a hash field.")
 def hget(fields: Hash, args: Args) -> Reply:
     return fields.value(args[0], args.now_ms)
 
 
-@_read_command("hmget", -3, number=107)
+@_read_command("hmget", -3, summary="Returns the values of several hash fields.")
 def hmget(fields: Hash, args: Args) -> Reply:
     return Array(len(args), map(partial(fields.value, now_ms=args.now_ms), args))
 
 
-@_read_command("hexists", 3, number=108, key_flags="RO")
+@_read_command("hexists", 3, key_flags="RO", summary="Checks whether a hash field exists.")
 def hexists(fields: Hash, args: Args) -> int:
     return int(fields.is_live(args[0], args.now_ms))
 
 
-@_read_command("hstrlen", 3, number=109, key_flags="RO")
+@_read_command("hstrlen", 3, key_flags="RO", summary="Returns the length of a hash field's value.")
 def hstrlen(fields: Hash, args: Args) -> int:
     return len(fields.value(args[0], args.now_ms) or b"")
 
 
-@_read_command("hlen", 2, number=110, key_flags="RO")
+@_read_command("hlen", 2, key_flags="RO", summary="Returns the number of fields in a hash.")
 def hlen(fields: Hash, args: Args) -> int:
     return fields.length(args.now_ms)
 
 
-@command("hgetall", 2, "readonly", Hash, number=111)
+@command("hgetall", 2, "readonly", Hash, summary="Returns all fields and values of a hash.")
 def hgetall(fields: Hash, args: Args) -> Reply:
     fields = fields.without_expired(args)
     return Map(len(fields), fields.items())
 
 
-@command("hkeys", 2, "readonly", Hash, number=112)
+@command("hkeys", 2, "readonly", Hash, summary="Returns all fields of a hash.")
 def hkeys(fields: Hash, args: Args) -> Reply:
     fields = fields.without_expired(args)
     return Array(len(fields), fields.fields())
 
 
-@command("hvals", 2, "readonly", Hash, number=113)
+@command("hvals", 2, "readonly", Hash, summary="Returns all values of a hash.")
 def hvals(fields: Hash, args: Args) -> Reply:
     fields = fields.without_expired(args)
     return Array(len(fields), fields.values())
@@ -258,9 +284,9 @@ def hvals(fields: Hash, args: Args) -> Reply:
     -3,
     "readonly",
     Hash,
-    number=114,
     parse=lambda args: cursor_argument(args[0]),
     options="MATCH COUNT NOVALUES",
+    summary="Iterates over the fields of a hash.",
 )
 def hscan(fields: Hash, args: Args, cursor: int) -> Reply:
     pattern, count, no_values = scan_options(args)
@@ -275,10 +301,10 @@ def hscan(fields: Hash, args: Args, cursor: int) -> Reply:
     -2,
     "readonly",
     Hash,
-    number=115,
     parse=partial(parse_random_count, option=b"WITHVALUES"),
     random=True,
     options="WITHVALUES",
+    summary="Returns random fields of a hash.",
 )
 def hrandfield(fields: Hash, args: Args, parsed: tuple[int | None, bool]) -> Reply:
     fields, (count, with_values) = fields.without_expired(args), parsed

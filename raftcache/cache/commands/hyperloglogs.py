@@ -8,14 +8,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.context import WRONG_TYPE
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types import hyperloglog
 from raftcache.cache.types.meter import charge
 
-command = partial(commands.command, "hyperloglog")
+command = partial(CommandSpec, "hyperloglog")
 
 _HASHED_BYTES: Final = 8
 """Hashing this many bytes counts as one element toward ``MAX_COMMAND_ELEMENTS``."""
@@ -45,9 +45,9 @@ def _read(keys: Keys, name: bytes) -> bytes | None:
     -2,
     "write denyoom fast",
     Keys,
-    number=410,
     keys_at=(1, 1, 1),
     key_flags="RW insert",
+    summary="Adds elements to a HyperLogLog.",
 )
 def pfadd(keys: Keys, args: Args) -> int:
     name, *elements = args
@@ -68,7 +68,15 @@ def _read_all(keys: Keys, args: Args) -> list[bytes]:
     return values
 
 
-@command("pfcount", -2, "readonly", Keys, number=411, keys_at=(1, -1, 1), key_flags="RW access")
+@command(
+    "pfcount",
+    -2,
+    "readonly",
+    Keys,
+    keys_at=(1, -1, 1),
+    key_flags="RW access",
+    summary="Estimates the number of distinct elements in HyperLogLogs.",
+)
 def pfcount(keys: Keys, args: Args) -> int:
     """Execute ``PFCOUNT``. Unlike in Redis, it is read-only and does not cache the count in the
     value.
@@ -81,9 +89,9 @@ def pfcount(keys: Keys, args: Args) -> int:
     -2,
     "write denyoom",
     Keys,
-    number=412,
     keys_at=(1, -1, 1),
     key_flags="RW access insert, RO access",
+    summary="Merges HyperLogLogs into one key.",
 )
 def pfmerge(keys: Keys, args: Args) -> str:
     keys.store(args[0], hyperloglog.merge(_read_all(keys, args)), keep_expiry=True)

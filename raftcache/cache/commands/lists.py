@@ -7,16 +7,16 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
 from raftcache.cache.types.btree import Elements, walk
 from raftcache.cache.types.collection import Collection
 
-command = partial(commands.command, "list")
+command = partial(CommandSpec, "list")
 
 LISTPACK_BYTES: Final = 8192
 """Size up to which Redis stores a list as a single listpack."""
@@ -121,10 +121,22 @@ def is_left(arg: bytes) -> bool:
 _push_command = partial(command, key_flags="RW insert")
 
 
-@_push_command("lpush", -3, "write denyoom fast", List, number=200)
-@_push_command("rpush", -3, "write denyoom fast", List, number=201)
-@_push_command("lpushx", -3, "write denyoom fast", List, number=202)
-@_push_command("rpushx", -3, "write denyoom fast", List, number=203)
+@_push_command("lpush", -3, "write denyoom fast", List, summary="Prepends elements to a list.")
+@_push_command("rpush", -3, "write denyoom fast", List, summary="Appends elements to a list.")
+@_push_command(
+    "lpushx",
+    -3,
+    "write denyoom fast",
+    List,
+    summary="Prepends elements to a list if the list exists.",
+)
+@_push_command(
+    "rpushx",
+    -3,
+    "write denyoom fast",
+    List,
+    summary="Appends elements to a list if the list exists.",
+)
 def push(elements: List, args: Args) -> int:
     """Execute ``LPUSH`` or ``RPUSH``. ``LPUSHX`` and ``RPUSHX`` do not create a missing list."""
     if args.found or not args.name.endswith("x"):
@@ -146,8 +158,12 @@ def _parse_pop(args: Args) -> int | None:
 _pop_command = partial(command, parse=_parse_pop, options="count", key_flags="RW access delete")
 
 
-@_pop_command("lpop", -2, "write fast", List, number=204)
-@_pop_command("rpop", -2, "write fast", List, number=205)
+@_pop_command(
+    "lpop", -2, "write fast", List, summary="Removes and returns the first elements of a list."
+)
+@_pop_command(
+    "rpop", -2, "write fast", List, summary="Removes and returns the last elements of a list."
+)
 def pop(elements: List, args: Args, count: int | None) -> Reply:
     """Execute ``LPOP`` or ``RPOP``."""
     if not args.found:
@@ -186,11 +202,12 @@ def parse_mpop(argv: Sequence[bytes]) -> ListPopArgs:
     -4,
     "write movablekeys",
     Keys,
-    number=206,
-    keys=lambda argv: parse_mpop(argv).keys,
+    find_keys=lambda argv: parse_mpop(argv).keys,
     numkeys_at=1,
     options="LEFT RIGHT COUNT",
     key_flags="RW access delete",
+    cross_group="pop",
+    summary="Pops elements from the first non-empty list.",
 )
 def lmpop(keys: Keys, args: Args) -> Reply:
     """Pop from the first non-empty list."""
@@ -206,8 +223,23 @@ def lmpop(keys: Keys, args: Args) -> Reply:
 _move_command = partial(command, keys_at=(1, 2, 1), key_flags="RW access delete, RW insert")
 
 
-@_move_command("lmove", 5, "write denyoom", Keys, number=207, options="LEFT RIGHT")
-@_move_command("rpoplpush", 3, "write denyoom", Keys, number=208)
+@_move_command(
+    "lmove",
+    5,
+    "write denyoom",
+    Keys,
+    options="LEFT RIGHT",
+    cross_group="move",
+    summary="Moves an element from one list to another.",
+)
+@_move_command(
+    "rpoplpush",
+    3,
+    "write denyoom",
+    Keys,
+    cross_group="move",
+    summary="Moves the last element of a list to the start of another.",
+)
 def lmove(keys: Keys, args: Args) -> Reply:
     source, destination, *ends = args
     from_left, to_left = map(is_left, ends) if ends else (False, True)
@@ -223,18 +255,25 @@ def lmove(keys: Keys, args: Args) -> Reply:
 # -- access by index
 
 
-@command("llen", 2, "readonly fast", List, number=209, key_flags="RO")
+@command("llen", 2, "readonly fast", List, key_flags="RO", summary="Returns the length of a list.")
 def llen(elements: List, args: Args) -> int:
     return len(elements)
 
 
-@command("lindex", 3, "readonly", List, number=210)
+@command("lindex", 3, "readonly", List, summary="Returns the list element at an index.")
 def lindex(elements: List, args: Args) -> Reply:
     rank = elements.rank(integer_argument(args[0])) if args.found else None
     return None if rank is None else elements.items.at(rank)[0]
 
 
-@command("lset", 4, "write denyoom", List, number=211, key_flags="RW update")
+@command(
+    "lset",
+    4,
+    "write denyoom",
+    List,
+    key_flags="RW update",
+    summary="Replaces the list element at an index.",
+)
 def lset(elements: List, args: Args) -> Reply:
     if not args.found:
         raise RedisError("ERR no such key")
@@ -250,7 +289,9 @@ def _parse_indexes(args: Args) -> list[int]:
     return [integer_argument(index) for index in args]
 
 
-@command("lrange", 4, "readonly", List, number=212, parse=_parse_indexes)
+@command(
+    "lrange", 4, "readonly", List, parse=_parse_indexes, summary="Returns a range of list elements."
+)
 def lrange(elements: List, args: Args, indexes: list[int]) -> Reply:
     span = elements.span(*indexes)
     if not span:
@@ -258,7 +299,15 @@ def lrange(elements: List, args: Args, indexes: list[int]) -> Reply:
     return Array(len(span), (key for key, _ in walk(elements.items, span.start, span.stop)))
 
 
-@command("ltrim", 4, "write", List, number=213, parse=_parse_indexes, key_flags="RW delete")
+@command(
+    "ltrim",
+    4,
+    "write",
+    List,
+    parse=_parse_indexes,
+    key_flags="RW delete",
+    summary="Removes the list elements outside a range.",
+)
 def ltrim(elements: List, args: Args, indexes: list[int]) -> Reply:
     if args.found:
         kept = elements.span(*indexes) or range(0)
@@ -282,10 +331,10 @@ def _parse_after(args: Args) -> bool:
     5,
     "write denyoom",
     List,
-    number=214,
     parse=_parse_after,
     options="BEFORE AFTER",
     key_flags="RW insert",
+    summary="Inserts an element before or after another list element.",
 )
 def linsert(elements: List, args: Args, after: bool) -> int:
     if not args.found:
@@ -304,9 +353,9 @@ def linsert(elements: List, args: Args, after: bool) -> int:
     4,
     "write",
     List,
-    number=215,
     parse=lambda args: _parse_signed(args[0]),
     key_flags="RW delete",
+    summary="Removes occurrences of an element from a list.",
 )
 def lrem(elements: List, args: Args, count: int) -> int:
     """Remove ``count`` occurrences of an element: from the right if negative, or all if 0."""
@@ -354,9 +403,9 @@ def _parse_search(args: Args) -> _LposOptions:
     -3,
     "readonly",
     List,
-    number=216,
     parse=_parse_search,
     options="RANK COUNT MAXLEN",
+    summary="Returns the indexes of matching list elements.",
 )
 def lpos(elements: List, args: Args, search: _LposOptions) -> Reply:
     found = elements.search(args[0], args, search.rank < 0, search.maxlen)

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, options
 from raftcache.cache.commands.replies import Array, Members, Reply
@@ -18,6 +17,7 @@ from raftcache.cache.commands.sampling import (
     random_ranks,
     scan_options,
 )
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.btree import Element, Elements, walk
 from raftcache.cache.types.collection import Collection
@@ -25,7 +25,7 @@ from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.member_map import MemberMap
 from raftcache.cache.types.meter import charge
 
-command = partial(commands.command, "set")
+command = partial(CommandSpec, "set")
 
 MAX_INTSET_ENTRIES: Final = 512
 """Maximum size of an integer set that is stored in ascending order (Redis's
@@ -112,7 +112,9 @@ class Set(MemberMap, Collection, name="set", number=3):
 # -- single-set commands
 
 
-@command("sadd", -3, "write denyoom fast", Set, number=150, key_flags="RW insert")
+@command(
+    "sadd", -3, "write denyoom fast", Set, key_flags="RW insert", summary="Adds members to a set."
+)
 def sadd(members: Set, args: Args) -> int:
     added = sum(map(members.put, args))
     if added:
@@ -120,7 +122,9 @@ def sadd(members: Set, args: Args) -> int:
     return added
 
 
-@command("srem", -3, "write fast", Set, number=151, key_flags="RW delete")
+@command(
+    "srem", -3, "write fast", Set, key_flags="RW delete", summary="Removes members from a set."
+)
 def srem(members: Set, args: Args) -> int:
     removed = sum(map(members.discard, args))
     if removed:
@@ -128,22 +132,42 @@ def srem(members: Set, args: Args) -> int:
     return removed
 
 
-@command("scard", 2, "readonly fast", Set, number=152, key_flags="RO")
+@command(
+    "scard",
+    2,
+    "readonly fast",
+    Set,
+    key_flags="RO",
+    summary="Returns the number of members in a set.",
+)
 def scard(members: Set, args: Args) -> int:
     return len(members)
 
 
-@command("sismember", 3, "readonly fast", Set, number=153, key_flags="RO")
+@command(
+    "sismember",
+    3,
+    "readonly fast",
+    Set,
+    key_flags="RO",
+    summary="Checks whether a set contains a member.",
+)
 def sismember(members: Set, args: Args) -> int:
     return int(args[0] in members)
 
 
-@command("smismember", -3, "readonly fast", Set, number=154)
+@command(
+    "smismember",
+    -3,
+    "readonly fast",
+    Set,
+    summary="Checks whether a set contains each of several members.",
+)
 def smismember(members: Set, args: Args) -> Reply:
     return [int(member in members) for member in args]
 
 
-@command("smembers", 2, "readonly", Set, number=155)
+@command("smembers", 2, "readonly", Set, summary="Returns all members of a set.")
 def smembers(members: Set, args: Args) -> Reply:
     return Members(len(members), members)
 
@@ -153,9 +177,9 @@ def smembers(members: Set, args: Args) -> Reply:
     -3,
     "readonly",
     Set,
-    number=156,
     parse=lambda args: cursor_argument(args[0]),
     options="MATCH COUNT",
+    summary="Iterates over the members of a set.",
 )
 def sscan(members: Set, args: Args, cursor: int) -> Reply:
     pattern, count, _ = scan_options(args)
@@ -169,7 +193,15 @@ def _parse_random_count(args: Args) -> int | None:
     return parse_random_count(args)[0]
 
 
-@command("srandmember", -2, "readonly", Set, number=157, parse=_parse_random_count, random=True)
+@command(
+    "srandmember",
+    -2,
+    "readonly",
+    Set,
+    parse=_parse_random_count,
+    random=True,
+    summary="Returns random members of a set.",
+)
 def srandmember(members: Set, args: Args, count: int | None) -> Reply:
     if count is None:
         return members.at(args.random.below(len(members)))[0] if members else None
@@ -197,10 +229,10 @@ def _parse_pop_count(args: Args) -> int | None:
     -2,
     "write fast",
     Set,
-    number=158,
     parse=_parse_pop_count,
     random=True,
     key_flags="RW access delete",
+    summary="Removes and returns random members of a set.",
 )
 def spop(members: Set, args: Args, count: int | None) -> Reply:
     number, ranks = random_ranks(len(members), 1 if count is None else count, args)
@@ -223,9 +255,10 @@ def spop(members: Set, args: Args, count: int | None) -> Reply:
     4,
     "write fast",
     Keys,
-    number=159,
     keys_at=(1, 2, 1),
     key_flags="RW access delete, RW insert",
+    cross_group="smove",
+    summary="Moves a member from one set to another.",
 )
 def smove(keys: Keys, args: Args) -> int:
     source, destination, member = args
@@ -277,18 +310,20 @@ _store_command = partial(
 )
 
 
-@_read_command("sinter", number=160)
-@_read_command("sunion", number=161)
-@_read_command("sdiff", number=162)
+@_read_command("sinter", summary="Returns the intersection of sets.")
+@_read_command("sunion", summary="Returns the union of sets.")
+@_read_command("sdiff", summary="Returns the difference of sets.")
 def combine(keys: Keys, args: Args) -> Reply:
     """Execute ``SINTER``, ``SUNION`` or ``SDIFF``."""
     result = _combine_sets(keys, args, args)
     return Members(len(result), result)
 
 
-@_store_command("sinterstore", number=163, key_flags="RW update, RO access")
-@_store_command("sunionstore", number=164)
-@_store_command("sdiffstore", number=165)
+@_store_command(
+    "sinterstore", key_flags="RW update, RO access", summary="Stores the intersection of sets."
+)
+@_store_command("sunionstore", summary="Stores the union of sets.")
+@_store_command("sdiffstore", summary="Stores the difference of sets.")
 def combine_and_store(keys: Keys, args: Args) -> int:
     """Execute ``SINTERSTORE``, ``SUNIONSTORE`` or ``SDIFFSTORE``."""
     result = _combine_sets(keys, args[1:], args)
@@ -310,9 +345,9 @@ def _parse_numkeys(argv: Sequence[bytes]) -> list[bytes]:
     -3,
     "readonly movablekeys",
     Keys,
-    number=166,
-    keys=_parse_numkeys,
+    find_keys=_parse_numkeys,
     options="LIMIT",
+    summary="Returns the size of the intersection of sets.",
 )
 def sintercard(keys: Keys, args: Args) -> int:
     names, limit = _parse_numkeys(args), 0

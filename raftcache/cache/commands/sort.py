@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.context import require_type
@@ -21,12 +20,13 @@ from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.collection import Value
 from raftcache.cache.types.floats import parse_double
 from raftcache.cache.types.meter import charge
 
-command = partial(commands.command, "generic")
+command = partial(CommandSpec, "generic")
 
 LOOKUP_ELEMENTS: Final = 10
 """Reading one key for a ``BY`` or ``GET`` pattern counts as this many elements toward
@@ -180,21 +180,23 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
     -2,
     "write denyoom",
     Keys,
-    number=248,
-    keys=partial(_keys, True),
+    find_keys=partial(_keys, True),
     keys_at=(1, 1, 1),
     options="BY LIMIT GET ASC DESC ALPHA STORE",
     key_flags="RO access, OW update",
+    acl="-keyspace +set +sortedset +list +dangerous",
+    summary="Sorts a list, set or sorted set, and optionally stores the result.",
 )
 @command(
     "sort_ro",
     -2,
     "readonly",
     Keys,
-    number=249,
-    keys=partial(_keys, False),
+    find_keys=partial(_keys, False),
     keys_at=(1, 1, 1),
     options="BY LIMIT GET ASC DESC ALPHA",
+    acl="-keyspace +set +sortedset +list +dangerous",
+    summary="Returns the sorted elements of a list, set or sorted set.",
 )
 def sort(keys: Keys, args: Args) -> Reply:
     options = SortOptions.parse(args[1:], may_store=args.name == "sort")

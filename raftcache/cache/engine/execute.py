@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcache.cache.commands import COMMANDS_BY_NUMBER, DeclaredCommand, StringUpdate
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.cache.commands.context import (
     MAX_COMMAND_ELEMENTS,
     WRONG_TYPE,
@@ -105,18 +105,18 @@ EntryLookup = Callable[[bytes], Entry | None]
 # -- properties of a call
 
 
-def _stored_keys(declaration: DeclaredCommand, op: Call) -> dict[bytes, bytes]:
+def _stored_keys(declaration: CommandSpec, op: Call) -> dict[bytes, bytes]:
     """Map each key name in the arguments of a multi-key command to the key with its database
     prefix.
     """
-    assert declaration.keys is not None
+    assert declaration.find_keys is not None
     prefix = PREFIXES[database_of(op.key)]
-    return {name: prefix + name for name in declaration.keys(op.args)}
+    return {name: prefix + name for name in declaration.find_keys(op.args)}
 
 
 def _keys(op: Call) -> Sequence[bytes]:
-    declaration = COMMANDS_BY_NUMBER.get(op.number)
-    if declaration is None or declaration.keys is None:
+    declaration = COMMANDS_BY_NAME.get(op.name)
+    if declaration is None or declaration.find_keys is None:
         return (op.key,)
     try:
         return [*_stored_keys(declaration, op).values()]
@@ -125,17 +125,17 @@ def _keys(op: Call) -> Sequence[bytes]:
 
 
 def _needs_memory(op: Call) -> bool:
-    declaration = COMMANDS_BY_NUMBER.get(op.number)
+    declaration = COMMANDS_BY_NAME.get(op.name)
     return declaration is not None and "denyoom" in declaration.flags
 
 
 def _copies(op: Call) -> bool:
-    declaration = COMMANDS_BY_NUMBER.get(op.number)
+    declaration = COMMANDS_BY_NAME.get(op.name)
     return declaration is None or declaration.kind is bytes
 
 
 def _work(op: Call, length: Callable[[bytes], int]) -> int:
-    declaration = COMMANDS_BY_NUMBER.get(op.number)
+    declaration = COMMANDS_BY_NAME.get(op.name)
     if declaration is None or declaration.kind is bytes:
         return ENTRY_WORK + length(op.key)
     elements = len(op.args)
@@ -151,7 +151,7 @@ def _work(op: Call, length: Callable[[bytes], int]) -> int:
 # -- invocation
 
 
-def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[DeclaredCommand, Args]:
+def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
     """Return the declaration of the Redis command that ``op`` invokes, and the handler's ``Args``.
 
     Args:
@@ -161,18 +161,20 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[DeclaredCommand, Ar
     Raises:
         LookupError: ``op`` does not match any declared command.
     """
-    declaration, kind = COMMANDS_BY_NUMBER[op.number], type(op)
-    multi_key = declaration.keys is not None
+    declaration, kind = COMMANDS_BY_NAME[op.name], type(op)
+    multi_key = declaration.find_keys is not None
     expected_type = (ExecuteMany if multi_key else Execute) if declaration.writes else Query
-    if kind is not expected_type or not declaration.accepts(len(op.args) + 2 - multi_key):
-        raise LookupError(op.number)
+    if declaration.kind is None or kind is not expected_type:
+        raise LookupError(op.name)
+    if not declaration.accepts(len(op.args) + 2 - multi_key):
+        raise LookupError(op.name)
     args = Args(op.args)
     args.name, args.resp3, args.found, args.seed = declaration.name, not op.resp2, found, op.seed
     args.key, args.now_ms = name_of(op.key), op.at_ms or unix_ms
     return declaration, args
 
 
-def _call(declaration: DeclaredCommand, args: Args, value: Any) -> tuple[Any, Any]:
+def _call(declaration: CommandSpec, args: Args, value: Any) -> tuple[Any, Any]:
     """Call the command's handler.
 
     Args:
@@ -187,14 +189,14 @@ def _call(declaration: DeclaredCommand, args: Args, value: Any) -> tuple[Any, An
     if declaration.kind is bytes:
         if value is not None and type(value) is not bytes:
             raise RedisError(WRONG_TYPE)
-    elif declaration.kind is not Keys:
+    elif declaration.kind is not Keys and declaration.kind is not None:
         value = require_type(value, declaration.kind)
         if args.found and declaration.writes:
             value = value.copy()
-    return declaration.function(value, args, *parsed), value
+    return declaration.handler(value, args, *parsed), value
 
 
-def _keys_of(declaration: DeclaredCommand, op: Call, live: EntryLookup) -> Keys:
+def _keys_of(declaration: CommandSpec, op: Call, live: EntryLookup) -> Keys:
     """Return the ``Keys`` of a multi-key command, and count the key lookups toward the command's
     CPU limit.
     """
@@ -351,7 +353,7 @@ def _read(op: Query, live: EntryLookup, unix_ms: int) -> tuple[Reply, Args, int]
     version, value = (0, None) if entry is None else (entry.version, entry.value)
     declaration, args = _arguments(op, entry is not None, unix_ms)
     charge(0, sum(map(len, args)))  # a batch of reads has no other bound on their total
-    if declaration.keys is not None:
+    if declaration.find_keys is not None:
         value = _keys_of(declaration, op, live)
     return _call(declaration, args, value)[0], args, version
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftcache.cache.commands import COMMANDS_BY_NUMBER
+from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.replies import (
     CHUNK_ELEMENTS,
@@ -147,8 +147,8 @@ class ReplyLimit:
         # A random sample may repeat an element any number of times.
         if (
             type(op) is Query
-            and op.number in COMMANDS_BY_NUMBER
-            and not COMMANDS_BY_NUMBER[op.number].random
+            and op.name in COMMANDS_BY_NAME
+            and not COMMANDS_BY_NAME[op.name].random
         ):
             repeats = max(Counter(op.args).values(), default=1)  # as in HMGET key field field
             self._longest = repeats * sum(map(length, keys_used(op)))

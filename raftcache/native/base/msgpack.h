@@ -179,6 +179,26 @@ static inline int unpack_bin(Input *input, Span *span)
     return 1;
 }
 
+#define FIXSTR 0xa0
+
+/* Encode a string of at most 31 bytes. */
+static inline int pack_short_str(Buffer *out, const char *text)
+{
+    size_t length = strlen(text);
+    uint8_t header = (uint8_t)(FIXSTR | length);
+    return put_bytes(out, &header, 1) && put_bytes(out, text, length);
+}
+
+/* Decode a string of at most 31 bytes. */
+static inline int unpack_short_str(Input *input, Span *span)
+{
+    if (input->pos == input->end || (*input->pos & 0xe0) != FIXSTR || input->end - input->pos <= (*input->pos & 0x1f))
+        return 0;
+    *span = (Span){input->pos + 1, *input->pos & 0x1fu};
+    input->pos += 1 + span->length;
+    return 1;
+}
+
 #define NIL 0xc0
 #define FALSE_ 0xc2
 

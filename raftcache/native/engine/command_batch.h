@@ -244,7 +244,7 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
  * Returns false if out of memory. */
 static int pack_call(Buffer *out, const Operation *op, Record *record)
 {
-    int ok = pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_uint(out, CALLS[op->call].number)
+    int ok = pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_short_str(out, CALLS[op->call].name)
         && pack_bin(out, op->key);
     record->call = op->call, record->resp2 = op->resp2;
     record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
@@ -580,14 +580,14 @@ static int unpack_read_unchanged(Input *input, Record *record, const uint8_t *be
 static int unpack_call(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
-    uint64_t fields, code, number;
-    Span key;
+    uint64_t fields, code;
+    Span name, key;
     Call call;
     if (!unpack_array(&rest, &fields) || fields < 4 || fields > 7 || !unpack_uint(&rest, &code) || !is_call(code)
-        || !unpack_uint(&rest, &number) || !unpack_bin(&rest, &key))
+        || !unpack_short_str(&rest, &name) || !unpack_bin(&rest, &key))
         return 0;
     const CallSpec *spec = CALLS;
-    while (spec < CALLS + CALL_COUNT && spec->number != number)
+    while (spec < CALLS + CALL_COUNT && !same_spans(name, (Span){(const uint8_t *)spec->name, strlen(spec->name)}))
         spec++;
     Span encoded_args = {rest.pos, 0};
     if (spec == CALLS + CALL_COUNT || (spec->effect == READS) != (code == QUERY) || !unpack_args(&rest, &call)

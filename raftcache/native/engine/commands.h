@@ -538,8 +538,6 @@ enum { READS, REMOVES, ADDS };
 
 typedef struct {
     const char *name;
-    /* Command number, as declared in Python. */
-    uint16_t number;
     uint8_t type, effect;
     /* Returns whether the arguments have a natively supported form. */
     int (*is_supported)(const Call *);
@@ -548,18 +546,18 @@ typedef struct {
 
 static const CallSpec CALLS[] = {
     // clang-format off
-    {"hset", 100, HASH_TYPE, ADDS, has_pairs, call_hset},
-    {"hdel", 103, HASH_TYPE, REMOVES, has_args, call_hdel},
-    {"hget", 106, HASH_TYPE, READS, has_one_arg, call_hget},
-    {"sadd", 150, SET_TYPE, ADDS, has_args, call_sadd},
-    {"srem", 151, SET_TYPE, REMOVES, has_args, call_srem},
-    {"lpush", 200, LIST_TYPE, ADDS, has_args, call_lpush},
-    {"rpush", 201, LIST_TYPE, ADDS, has_args, call_rpush},
-    {"lpop", 204, LIST_TYPE, REMOVES, has_no_args, call_lpop},
-    {"rpop", 205, LIST_TYPE, REMOVES, has_no_args, call_rpop},
-    {"zadd", 250, ZSET_TYPE, ADDS, has_scored_members, call_zadd},
-    {"zrem", 252, ZSET_TYPE, REMOVES, has_args, call_zrem},
-    {"xadd", 330, STREAM_TYPE, ADDS, has_stream_entry, call_xadd},
+    {"hset", HASH_TYPE, ADDS, has_pairs, call_hset},
+    {"hdel", HASH_TYPE, REMOVES, has_args, call_hdel},
+    {"hget", HASH_TYPE, READS, has_one_arg, call_hget},
+    {"sadd", SET_TYPE, ADDS, has_args, call_sadd},
+    {"srem", SET_TYPE, REMOVES, has_args, call_srem},
+    {"lpush", LIST_TYPE, ADDS, has_args, call_lpush},
+    {"rpush", LIST_TYPE, ADDS, has_args, call_rpush},
+    {"lpop", LIST_TYPE, REMOVES, has_no_args, call_lpop},
+    {"rpop", LIST_TYPE, REMOVES, has_no_args, call_rpop},
+    {"zadd", ZSET_TYPE, ADDS, has_scored_members, call_zadd},
+    {"zrem", ZSET_TYPE, REMOVES, has_args, call_zrem},
+    {"xadd", STREAM_TYPE, ADDS, has_stream_entry, call_xadd},
     // clang-format on
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)

@@ -1,4 +1,4 @@
-/* Routines that process every byte of a value: ``BITOP`` and ``BITCOUNT`` (``server.resp.commands.bitmaps``), and the
+/* Routines that process every byte of a value: ``BITOP`` and ``BITCOUNT`` (``cache.commands.bitmaps``), and the
  * CRC-64 and LZF decompression of the ``DUMP`` format (``server.resp.rdb``). */
 
 #pragma once

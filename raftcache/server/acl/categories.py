@@ -10,19 +10,14 @@ from __future__ import annotations
 
 from typing import Final
 
-CATEGORIES: Final = (
-    *("keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap"),
-    *("hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous"),
-    *("connection", "transaction", "scripting"),
-)
-"""Redis's ACL categories, in the order in which Redis lists them."""
+from raftcache.cache.commands.spec import CATEGORIES as CATEGORIES
+from raftcache.cache.commands.spec import COMMAND_CATEGORIES as COMMAND_CATEGORIES
+
 ADMIN: Final = "admin dangerous slow"
-COMMAND_CATEGORIES: Final[dict[str, frozenset[str]]] = {}
-"""The categories of each command and subcommand."""
 
 
 def register(name: str, categories: str) -> None:
-    """Register a command name for use in rules. ``categories`` is a space-separated list."""
+    """Register a name that is not a declared command. ``categories`` is a space-separated list."""
     COMMAND_CATEGORIES[name] = frozenset(categories.split())
 
 

@@ -7,7 +7,6 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``parser``, ``replies``: request parsing, and encoding of replies and errors.
 - ``fastpath``: integration with the C fast path.
 - ``dispatch``: validates a command and returns its plan (its reply, or the work that produces it).
-- ``table``: command declarations.
 - ``plans``: the return types of command handlers.
 - ``session``: per-client state.
 - ``permissions``: the permissions that each command requires.

@@ -7,7 +7,6 @@ import hashlib
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import FinishCallback
@@ -157,13 +156,6 @@ class Backend:
             connection.fastpath_eligible = False
 
     # -- validation
-
-    def check_value(self, data: bytes) -> bytes:
-        """Return ``data`` unchanged, or raise ``LimitError`` if it exceeds ``max_value_bytes``."""
-        if len(data) > self.max_value_bytes:
-            limit = self.max_value_bytes
-            raise LimitError(f"ERR value of {len(data)} bytes exceeds max_value_bytes ({limit})")
-        return data
 
     def check_route(self, keys: Sequence[bytes], tls: bool) -> None:
         """Check that a Redis Cluster client, which routes commands itself, has chosen the right

@@ -20,6 +20,7 @@ from typing import Any, Final
 import structlog
 
 from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
@@ -44,7 +45,6 @@ from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.pause import Pause
 from raftcache.server.resp.commands.admin.slowlog import SlowLog
 from raftcache.server.resp.commands.pubsub import (
-    PUBLISH_COMMANDS,
     publish_after_commit,
     publish_messages,
     subscriptions_allowed,
@@ -73,14 +73,13 @@ from raftcache.server.resp.replies import (
 )
 from raftcache.server.resp.scripting.optimistic import JobScheduler
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE, Command
 
 MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
 MAX_BATCH_EDITS: Final = 16
 """Maximum number of commands per batch that modify part of a value, such as ``APPEND``.
 
-These commands have ``Command.edits`` set. They can be slow on large values, and all other clients
+These commands have the ``edits`` flag. They can be slow on large values, and all other clients
 of the group wait while the batch is applied.
 """
 REJECTIONS: Final = {
@@ -123,6 +122,11 @@ def _publish_steps(session: Session, messages: Sequence[tuple[Publication, bool]
     return b"".join(x for x, (_, muted) in zip(replies, messages, strict=True) if not muted)
 
 
+def _publishes(args: list[bytes]) -> bool:
+    command = TABLE.get(args[0].upper())
+    return command is not None and command.publishes
+
+
 def _reply_steps(ops_plan: OpsPlan) -> Steps:
     return ops_plan.reply((yield ops_plan.ops) if ops_plan.ops else ())
 
@@ -137,7 +141,7 @@ def _fastpath_denied_mask(rules: tuple[str, ...]) -> int:
     return sum(1 << index for index, name in enumerate(names) if not allows(name))
 
 
-def _is_allowed(session: Session, command: Command, args: list[bytes]) -> bool:
+def _is_allowed(session: Session, command: CommandSpec, args: list[bytes]) -> bool:
     try:
         if not command.accepts(len(args)):
             return False
@@ -263,7 +267,7 @@ class Connection(ClientConnection):
         """
         self._commands: list[list[bytes]] = []
         """Parsed commands that are queued behind the current batch."""
-        self._first_plan: tuple[Command | None, Plan] | None = None
+        self._first_plan: tuple[CommandSpec | None, Plan] | None = None
         """The declaration and plan (the handler's result) of the first command in ``_commands``, or
         None if its handler has not run yet.
 
@@ -484,7 +488,7 @@ class Connection(ClientConnection):
                     self._wait_for_unpause(pause, commands)
                     return
                 break
-            if messages and args[0].upper() not in PUBLISH_COMMANDS:
+            if messages and not _publishes(args):
                 break
             if self._first_plan is not None:
                 (command, plan), self._first_plan = self._first_plan, None

@@ -8,18 +8,16 @@ from typing import Any, Final
 
 import structlog
 
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
 from raftcache.cache.ops import Result, Status
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands import (
-    bitmaps,
     bitop,
     connection,
-    declared,
     lcs,
     pubsub,
-    strings,
     transactions,
 )
 from raftcache.server.resp.commands.admin import (
@@ -36,7 +34,6 @@ from raftcache.server.resp.commands.admin import (
 from raftcache.server.resp.commands.admin import command as introspection
 from raftcache.server.resp.commands.keyspace import dump, keys, scan, sort
 from raftcache.server.resp.commands.keyspace.blocking import plan_standalone
-from raftcache.server.resp.commands.keyspace.cross_group import CROSS_GROUP_COMMANDS
 from raftcache.server.resp.commands.transactions import (
     across_groups,
     describe_size_limit,
@@ -55,16 +52,12 @@ from raftcache.server.resp.replies import (
 )
 from raftcache.server.resp.scripting import functions, scripts
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS, PAIRS, TABLE, Command
 
 COMMAND_MODULES: Final = (
-    declared,
     sort,
-    bitmaps,
     bitop,
     dump,
     lcs,
-    strings,
     keys,
     memory,
     scan,
@@ -84,18 +77,12 @@ COMMAND_MODULES: Final = (
     sentinel,
 )
 """The command modules. Importing one registers its commands in ``TABLE``."""
-ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
-    {"ping", "quit", "reset"}
-    | {prefix + verb for prefix in ("", "p", "s") for verb in ("subscribe", "unsubscribe")}
-)
-"""Commands that a RESP2 client may run while it has subscriptions."""
 ADMIN_GROUPS: Final = frozenset({"server", "cluster"})
 """Command groups of the Redis documentation whose commands inspect or configure the node."""
 CLIENT_ADMIN_SUBCOMMANDS: Final = frozenset({b"LIST", b"KILL", b"PAUSE", b"UNPAUSE"})
 """``CLIENT`` subcommands that inspect or affect other clients."""
 MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
-ARITHMETIC_COMMANDS: Final = ("incrbyfloat", "bitfield", "bitfield_ro")
 MAX_QUEUED_ARITHMETIC: Final = 256
 """Maximum number of ``INCRBYFLOAT``, ``BITFIELD`` and ``BITFIELD_RO`` commands in a transaction.
 
@@ -106,7 +93,9 @@ instead limited by the size of the values (see ``cache.engine.transaction``).
 _log: Any = structlog.get_logger("raftcache.server.resp")
 
 
-def plan(session: Session, args: list[bytes], allowed: bool = False) -> tuple[Command | None, Plan]:
+def plan(
+    session: Session, args: list[bytes], allowed: bool = False
+) -> tuple[CommandSpec | None, Plan]:
     """Look up and validate a command, and build its plan (its reply, or the work that produces it).
 
     Args:
@@ -133,11 +122,7 @@ def plan(session: Session, args: list[bytes], allowed: bool = False) -> tuple[Co
                     permissions.check(session, command, args)
             if client.reserved:
                 _check_connection_slot(client, session, command, args)
-        if (
-            session.subscriber
-            and not session.resp3
-            and command.name not in ALLOWED_WHILE_SUBSCRIBED
-        ):
+        if session.subscriber and not session.resp3 and not command.while_subscribed:
             subcommand = f"|{args[1].decode().lower()}" if command.subcommands and args[1:] else ""
             raise RedisError(
                 f"ERR Can't execute '{command.name}{subcommand}': only (P|S)SUBSCRIBE /"
@@ -166,7 +151,7 @@ def plan(session: Session, args: list[bytes], allowed: bool = False) -> tuple[Co
         if session.queue is not None and command.queued:
             return command, _enqueue(session, command, args)
         planned = command.plan(session, args)
-        if command.name in CROSS_GROUP_COMMANDS:
+        if command.cross_group:
             planned = plan_standalone(session, args, planned)
         return command, across_groups(session, planned)
     except DelayedError as exc:
@@ -179,7 +164,7 @@ def plan(session: Session, args: list[bytes], allowed: bool = False) -> tuple[Co
 
 
 def _check_login(
-    connection: ClientConnection, session: Session, command: Command, args: list[bytes]
+    connection: ClientConnection, session: Session, command: CommandSpec, args: list[bytes]
 ) -> None:
     """Check that the client is authenticated and that the node can authorize the command.
 
@@ -200,14 +185,14 @@ def _check_login(
         raise RedisError("NOAUTH Authentication required.")
 
 
-def _plan_after_acl_check(session: Session, command: Command, args: list[bytes]) -> Steps:
+def _plan_after_acl_check(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
     user = session.user
     yield from permissions.check_in_chunks(session, command, args)
     return plan(session, args, allowed=session.user is user)[1]
 
 
 def _check_connection_slot(
-    connection: ClientConnection, session: Session, command: Command, args: list[bytes]
+    connection: ClientConnection, session: Session, command: CommandSpec, args: list[bytes]
 ) -> None:
     """Enforce ``max_clients`` for a client in a connection slot that is reserved for
     administrators.
@@ -244,7 +229,7 @@ def delayed_error(exc: DelayedError) -> Steps:
     return error(str(exc))
 
 
-def _enqueue(session: Session, command: Command, args: list[bytes]) -> bytes:
+def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
     """Queue a command until ``EXEC``, enforcing the transaction limits."""
     assert session.queue is not None
     if session.dirty:
@@ -252,7 +237,7 @@ def _enqueue(session: Session, command: Command, args: list[bytes]) -> bytes:
     session.queued_bytes += session.retain(args)
     session.queued_keys += max(1, len(command.keys(args)))
     session.queued_server_commands += not command.is_cheap
-    session.queued_arithmetic += command.name in ARITHMETIC_COMMANDS
+    session.queued_arithmetic += command.arithmetic
     limit = None
     if session.queued_keys > MAX_TRANSACTION_KEYS:
         limit = f"{MAX_TRANSACTION_KEYS} keys"
@@ -273,7 +258,7 @@ def _enqueue(session: Session, command: Command, args: list[bytes]) -> bytes:
     return QUEUED
 
 
-def _run_in_chunks(session: Session, command: Command, args: list[bytes]) -> Steps:
+def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
     """Run a command with many independent keys, such as ``DEL``, in chunks of ``CHUNK_KEYS`` keys.
 
     Other clients are served between chunks. All keys are validated before the first chunk runs. The
@@ -314,7 +299,7 @@ def _unknown_command_error(args: list[bytes]) -> RedisError:
     return RedisError(text.decode(errors="replace"))
 
 
-def _arity_error(session: Session, command: Command) -> RedisError:
+def _arity_error(session: Session, command: CommandSpec) -> RedisError:
     text = f"wrong number of arguments for '{command.name}' command"
     if command.name != "exec":
         return RedisError(f"ERR {text}")

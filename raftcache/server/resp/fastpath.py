@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import Result, Status
 from raftcache.native import core
@@ -19,7 +20,6 @@ from raftcache.server.resp.connection import Connection, PendingReply, PlannedCo
 from raftcache.server.resp.parser import Parser
 from raftcache.server.resp.plans import OpsPlan
 from raftcache.server.resp.replies import FAILURES, Rendered, join_chunks
-from raftcache.server.resp.table import TABLE
 
 DEFERRED_BYTES: Final = 16 * 1024
 """Value size above which a reply is rendered only when the client is ready to receive it.

@@ -9,14 +9,13 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.resp.connection import ReplyAllowance
 from raftcache.server.resp.replies import array, bulk
 from raftcache.server.resp.server import RespServer
-from raftcache.server.resp.table import TABLE
 
 _EXCLUDED_GROUPS: Final = frozenset(("connection", "server", "cluster", "transactions", "pubsub"))
-_ALLOWED_EXCEPTIONS: Final = frozenset(("publish", "spublish", "ping", "echo", "time", "acl"))
 _QUIT: Final = b"*1\r\n$4\r\nQUIT\r\n"
 
 
@@ -27,11 +26,7 @@ def is_supported(name: bytes) -> bool:
     excluded. Unknown commands are allowed, so that they produce Redis's unknown-command error.
     """
     command = TABLE.get(name.upper())
-    return (
-        command is None
-        or command.group not in _EXCLUDED_GROUPS
-        or command.name in _ALLOWED_EXCEPTIONS
-    )
+    return command is None or command.group not in _EXCLUDED_GROUPS or command.over_http
 
 
 def encode_request(args: Iterable[bytes]) -> bytes:

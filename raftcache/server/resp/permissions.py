@@ -10,38 +10,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from typing import Final, NoReturn
 
 from raftcache.cache.commands.arguments import database_argument
 from raftcache.cache.commands.sort import SortOptions
-from raftcache.cache.commands.sorted_sets.members import ADD_OPTIONS
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.server.acl import ALL_DATABASES, ANY, READ, WRITE, Denial, RequiredPermissions, User
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 from raftcache.server.acl.user import closest_denial
 from raftcache.server.resp.plans import CHUNK_KEYS
 from raftcache.server.resp.replies import RedisError
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import Command
 
 _READ_WRITE_FLAGS: Final = "RW access update"
 _DATA_CATEGORIES: Final = frozenset({"keyspace", "read", "write"})
 """Command categories that require access to the client's database."""
-_ALL_KEYS_COMMANDS: Final = {
-    "flushall": WRITE,
-    "flushdb": WRITE,
-    "randomkey": ANY,
-    "cluster|getkeysinslot": ANY,
-}
-"""Commands that have no key arguments but can access any key.
-
-Each command maps to the permission that the user must have on all keys. Redis, unlike raftcache,
-allows these commands regardless of the user's key patterns.
-"""
-_READ_WRITE_STREAM_COMMANDS: Final = frozenset({"xclaim", "xautoclaim", "xreadgroup"})
-"""Commands that return stream entries and modify the stream, and therefore need both read and write
-permission. Redis's key flags declare only one of these permissions.
-"""
+_ANY_KEY_MODES: Final = {"write": WRITE, "any": ANY}
 _KEYSPACE_CHANNELS: Final = (b"__keyspace@", b"__keyevent@")
 """Channel prefixes of keyspace notifications.
 
@@ -51,16 +36,14 @@ write all keys.
 _OBJECT_NAMES: Final = {"key": "a key", "channel": "a channel", "database": "database"}
 
 
-def key_flags(command: Command, args: Sequence[bytes] = ()) -> str:
+def key_flags(command: CommandSpec, args: Sequence[bytes] = ()) -> str:
     """Return a command's Redis key flags, such as ``RW access update``.
 
     If ``args`` is given, the flags also reflect options that change how the key is accessed, such
     as the ``GET`` option of ``SET``.
     """
-    if command.name == "set" and {b"GET", b"IFEQ", b"IFNE"} & {x[:5].upper() for x in args[3:]}:
-        return _READ_WRITE_FLAGS
-    if command.name == "bitfield" and args and not {b"SET", b"INCRBY"} & {*map(bytes.upper, args)}:
-        return "RO access"
+    if args and command.key_flags_for is not None and (flags := command.key_flags_for(args)):
+        return flags
     return command.key_flags or ("RO access" if command.reads else _READ_WRITE_FLAGS)
 
 
@@ -71,17 +54,23 @@ def _modes(flags: str) -> Sequence[int]:
     return [READ * ("access" in x) | WRITE * (not changes.isdisjoint(x)) for x in parts]
 
 
-def required_permissions(command: Command, args: list[bytes], database: int) -> RequiredPermissions:
+def required_permissions(
+    command: CommandSpec, args: list[bytes], database: int
+) -> RequiredPermissions:
     """Return the permissions required to run ``args`` in ``database``.
 
     The caller must have validated the number of arguments.
     """
     name, keys = command.full_name(args), command.keys(args)
     first, *others = _modes(key_flags(command, args))
-    if name in _READ_WRITE_STREAM_COMMANDS or (name == "zadd" and _has_incr_option(args[2:])):
+    if command.reveals(args) if callable(command.reveals) else command.reveals:
         first = READ | WRITE
     key_modes = ((first, keys[:1]), (others[0], keys[1:])) if others else ((first, keys),)
-    all_keys = _ALL_KEYS_COMMANDS.get(name)
+    all_keys = (
+        _ANY_KEY_MODES.get(command.any_key.get(name.partition("|")[2], ""))
+        if command.any_key
+        else None
+    )
     uses_database = (
         keys or all_keys is not None or not _DATA_CATEGORIES.isdisjoint(COMMAND_CATEGORIES[name])
     )
@@ -108,11 +97,6 @@ def required_permissions(command: Command, args: list[bytes], database: int) -> 
     return RequiredPermissions(name, key_modes, databases, channels, patterns, all_keys, argument)
 
 
-def _has_incr_option(args: Sequence[bytes]) -> bool:
-    """Return whether the ``ZADD`` options, which may repeat, include ``INCR``."""
-    return b"INCR" in takewhile(ADD_OPTIONS.__contains__, (arg[:5].upper() for arg in args))
-
-
 def _parse_databases(args: Sequence[bytes]) -> list[int]:
     """Parse database numbers, skipping invalid ones, which the command itself rejects."""
     found = []
@@ -122,12 +106,12 @@ def _parse_databases(args: Sequence[bytes]) -> list[int]:
     return found
 
 
-def database_after(command: Command, args: list[bytes], database: int) -> int:
+def database_after(command: CommandSpec, args: list[bytes], database: int) -> int:
     """Return the database that is selected after the command has run."""
     return (_parse_databases(args[1:]) or [database])[0] if command.name == "select" else database
 
 
-def denial_of(user: User, command: Command, args: list[bytes], database: int) -> Denial | None:
+def denial_of(user: User, command: CommandSpec, args: list[bytes], database: int) -> Denial | None:
     """Return the reason why ``user`` may not run the command, or None if it is allowed."""
     if user.unrestricted or command.no_auth:
         return None
@@ -162,14 +146,14 @@ def log_change(session: Session, action: str, **fields: bytes) -> None:
         )
 
 
-def check(session: Session, command: Command, args: list[bytes]) -> None:
+def check(session: Session, command: CommandSpec, args: list[bytes]) -> None:
     """Raise ``RedisError`` if the client's user may not run the command."""
     database = session.database if session.queue is None else session.queued_database
     if (denial := denial_of(session.user, command, args, database)) is not None:
         _deny(session, command, args, denial)
 
 
-def check_in_chunks(session: Session, command: Command, args: list[bytes]) -> Iterator[None]:
+def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Iterator[None]:
     """Check the permissions for a command with many keys, yielding between chunks of keys.
 
     The command must not be part of a transaction.
@@ -196,7 +180,7 @@ def check_in_chunks(session: Session, command: Command, args: list[bytes]) -> It
     _deny(session, command, args, closest_denial(denials))
 
 
-def _deny(session: Session, command: Command, args: list[bytes], denial: Denial) -> NoReturn:
+def _deny(session: Session, command: CommandSpec, args: list[bytes], denial: Denial) -> NoReturn:
     log_denial(session, denial, "toplevel" if session.queue is None else "multi")
     if denial == ("key", b"*") and command.name in ("sort", "sort_ro") and b"*" not in args[1:2]:
         option = "GET" if SortOptions.parse(args[2:], True).by is None else "BY"
@@ -208,7 +192,7 @@ def _deny(session: Session, command: Command, args: list[bytes], denial: Denial)
     raise RedisError(text)
 
 
-def requires_current_acls(command: Command, args: list[bytes]) -> bool:
+def requires_current_acls(command: CommandSpec, args: list[bytes]) -> bool:
     """Return whether a command may run only while this node's copy of the ACLs is up to date.
 
     This is true for commands on keys, channels, scripts or users. It is false for commands that
@@ -216,12 +200,8 @@ def requires_current_acls(command: Command, args: list[bytes]) -> bool:
     date.
     """
     if command.group in ("connection", "server", "sentinel", "cluster", "transactions"):
-        return command.full_name(args) in _REQUIRE_CURRENT_ACLS
+        required = command.current_acls
+        if isinstance(required, str):
+            return command.full_name(args).partition("|")[2] in required.split()
+        return required
     return True
-
-
-_REQUIRE_CURRENT_ACLS: Final = frozenset(
-    {"exec", "watch", "monitor", "slowlog|get", "config|set", "client|tracking"}
-    | {"cluster|getkeysinslot", "cluster|countkeysinslot"}
-    | {f"acl|{each}" for each in ("setuser", "deluser", "getuser", "list", "users", "dryrun")}
-)

@@ -5,48 +5,21 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Final, NamedTuple
 
+from raftcache.cache.commands.plans import OpsPlan as OpsPlan
+from raftcache.cache.commands.plans import Render as Render
 from raftcache.cache.engine.draft import Pattern, Workspace
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Atomic, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
 from raftcache.server.acl import Denial, User
-from raftcache.server.resp.replies import Rendered, error, exec_abort_error, join_chunks
+from raftcache.server.resp.replies import error, exec_abort_error
 
 ANONYMOUS_USER: Final = User(b"default")
 """A user without any permissions, for clients that have not authenticated."""
 
 CHUNK_KEYS: Final = 512
 """Number of keys that a large command processes before it yields to other clients."""
-
-Render = Callable[[Sequence[Result]], Rendered]
-"""A function that renders a reply from a command's results, or raises ``RedisError``."""
-
-
-class OpsPlan:
-    """The plan of a simple command: the operations to submit, and a function that builds the reply
-    from their results.
-
-    Most commands have such a plan. The operations of consecutive commands in a pipeline are
-    submitted together.
-    """
-
-    __slots__ = ("ops", "render")
-
-    def __init__(self, ops: tuple[Read | Write, ...], render: Render) -> None:
-        self.ops = ops
-        self.render = render
-
-    def reply(self, results: Sequence[Result]) -> bytes:
-        """Render the reply as a single byte string."""
-        return join_chunks(self.render(results))
-
-    def with_results(self, results: Sequence[Result]) -> OpsPlan:
-        """Return a plan that submits no operations and builds its reply from the given ``results``.
-
-        This postpones encoding the reply until the client is ready to receive it.
-        """
-        return OpsPlan((), lambda _: self.render(results))
 
 
 class InGroups(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from raftcache.cache.ops import Get, Inspect
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.net.connection import ClientConnection
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
     from raftcache.server.resp.commands.pubsub import Subscriber
     from raftcache.server.resp.commands.tracking import Tracker
-    from raftcache.server.resp.table import Command
 
 QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
@@ -45,6 +44,7 @@ class Session:
         "last_command",
         "library",
         "library_version",
+        "limits",
         "name",
         "queue",
         "queued_arithmetic",
@@ -65,7 +65,7 @@ class Session:
     )
 
     def __init__(self, backend: Backend, connection: ClientConnection | None = None) -> None:
-        self.backend, self.connection = backend, connection
+        self.backend, self.connection, self.limits = backend, connection, backend.limits
         self.effective_user = DEFAULT_USER
         """The ACL user for commands that do not come from a connection, such as those that a script
         calls.
@@ -103,7 +103,7 @@ class Session:
         self.database = 0
         """The database chosen with ``SELECT`` (see ``cache.databases``)."""
         self.resp3 = False
-        self.queue: list[tuple[Command, list[bytes]]] | None = None
+        self.queue: list[tuple[CommandSpec, list[bytes]]] | None = None
         """The commands queued since ``MULTI``, or None outside a transaction."""
         self.queued_bytes = self.queued_keys = self.queued_arithmetic = (
             self.queued_server_commands
@@ -160,6 +160,28 @@ class Session:
             if self.connection is None
             else self.connection.user or ANONYMOUS_USER
         )
+
+    def wall(self) -> float:
+        """Return the current Unix time in seconds."""
+        return self.backend.service.wall()
+
+    def random_int(self) -> int:
+        """Return a seed for the random numbers of one command."""
+        return self.backend.service.random_int()
+
+    def admit(self, name: str, cluster_version: int, keys: Sequence[bytes], reads: bool) -> None:
+        """Check the cluster version and, for a cluster-aware client, the routing of a command.
+
+        Raises:
+            RedisError: The command is rejected or redirected.
+        """
+        backend = self.backend
+        if cluster_version:
+            backend.require_cluster_version(cluster_version, name)
+        if self.cluster_aware and keys:
+            backend.counters.routed += len(keys)
+            if not (self.read_only and reads):
+                backend.check_route(keys, self.tls)
 
     def describe(self) -> str:
         """Return the client's line for ``CLIENT LIST``."""
@@ -223,15 +245,6 @@ class Session:
         commands such as ``DBSIZE`` to every node and sums the replies (see ``groups``).
         """
         return self.cluster_aware and not self.library
-
-    def inspect(self, key: bytes) -> Get | Inspect:
-        """Return the read operation for a command that needs only the metadata of ``key``, such as
-        ``TTL``.
-
-        In a transaction, this is ``Inspect``, because the value that ``Get`` returns would count
-        toward the reply size limit. Outside a transaction, it is ``Get``, which is faster.
-        """
-        return Inspect(key) if self.in_transaction else Get(key)
 
     def end_transaction(self) -> None:
         """Clear the transaction state after ``EXEC`` or ``DISCARD``."""

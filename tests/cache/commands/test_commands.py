@@ -6,12 +6,10 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.commands import (
-    COMMANDS,
-    COMMANDS_BY_NUMBER,
+    COMMANDS_BY_NAME,
     Args,
-    DeclaredCommand,
+    CommandSpec,
     StringUpdate,
-    command,
 )
 from raftcache.cache.ops import (
     Atomic,
@@ -24,8 +22,6 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-
-NUMBER = {each.name: each.number for each in COMMANDS}
 
 
 @pytest.fixture
@@ -40,7 +36,7 @@ def apply_ops(machine: Machine, *ops: Op) -> list[Result]:
 def call(machine: Machine, line: str) -> str:
     """Execute ``name key arguments...`` and return the reply on one line."""
     name, key, *args = line.encode().split()
-    (result,) = apply_ops(machine, Execute(NUMBER[name.decode()], key, tuple(args)))
+    (result,) = apply_ops(machine, Execute(name.decode(), key, tuple(args)))
     assert result.value is not None
     return result.value.decode().strip().replace("\r\n", " ")
 
@@ -97,7 +93,7 @@ def test_increx_enx_keeps_the_first_expiration(machine: Machine) -> None:
 
 
 def test_idempotent_retry_returns_first_reply(machine: Machine) -> None:
-    idempotent = Idempotent(b"session", 1, Execute(NUMBER["increx"], b"k"))
+    idempotent = Idempotent(b"session", 1, Execute("increx", b"k"))
     assert [apply_ops(machine, idempotent)[0].value for _ in range(2)] == [
         b"*2\r\n:1\r\n:1\r\n"
     ] * 2
@@ -107,29 +103,28 @@ def test_denyoom_command_is_rejected_when_memory_is_full(machine: Machine) -> No
     apply_ops(machine, Configure(400, "noeviction", 1000, 10), Set(b"full", bytes(200)))
     rejected, deleted, counted = apply_ops(
         machine,
-        Execute(NUMBER["increx"], b"k"),
-        Execute(NUMBER["delex"], b"full"),
-        Execute(NUMBER["increx"], b"k"),
+        Execute("increx", b"k"),
+        Execute("delex", b"full"),
+        Execute("increx", b"k"),
     )
     assert rejected == Result(Status.OUT_OF_MEMORY)
     assert deleted.value == b":1\r\n" and counted.status is Status.OK
 
 
 @pytest.fixture
-def double_command(monkeypatch: pytest.MonkeyPatch) -> int:
-    """Register a command that doubles a value starting with a digit, and return its number."""
+def double_command(monkeypatch: pytest.MonkeyPatch) -> str:
+    """Register a command that doubles a value starting with a digit, and return its name."""
 
     def double(value: bytes | None, args: Args) -> StringUpdate:
         assert value is not None
         return StringUpdate(int(value[:1]), value * 2)
 
-    number = 98
-    declared = DeclaredCommand("string", "double", 2, "write denyoom", double, number, {})
-    monkeypatch.setitem(COMMANDS_BY_NUMBER, number, declared)
-    return number
+    spec = CommandSpec("string", "double", 2, "write denyoom", bytes, summary="", handler=double)
+    monkeypatch.setitem(COMMANDS_BY_NAME, spec.name, spec)
+    return spec.name
 
 
-def test_handler_bug_does_not_crash_the_replica(machine: Machine, double_command: int) -> None:
+def test_handler_bug_does_not_crash_the_replica(machine: Machine, double_command: str) -> None:
     apply_ops(machine, Set(b"good", b"1"), Set(b"bad", b"x"))
     good, *others = apply_ops(
         machine,
@@ -137,24 +132,20 @@ def test_handler_bug_does_not_crash_the_replica(machine: Machine, double_command
         Execute(double_command, b"bad"),
         Execute(double_command, b"missing"),
         Execute(double_command, b"good", (b"more",)),
-        Execute(double_command + 1, b"good"),
+        Execute("get", b"good"),
     )
     assert good.value == b":1\r\n" and machine.read(b"good").value == b"11"
     assert {each.status for each in others} == {Status.INVALID}
     assert machine.read(b"bad").value == b"x"
 
 
-def test_transaction_copy_limit_aborts_the_batch(machine: Machine, double_command: int) -> None:
+def test_transaction_copy_limit_aborts_the_batch(machine: Machine, double_command: str) -> None:
     apply_ops(machine, Set(b"k", b"1" * 2**22))
     (result,) = apply_ops(machine, Atomic((Execute(double_command, b"k"),) * 10, independent=True))
     assert 2 < [part.status for part in result.parts].index(Status.LIMIT_EXCEEDED) < 6
     assert machine.read(b"k").value == b"1" * 2**22
 
 
-def test_command_number_is_required_and_unique() -> None:
-    with pytest.raises(ValueError, match="is already used by"):
-        command("string", "new", 2, "write", number=next(iter(COMMANDS_BY_NUMBER)))(
-            lambda value, args: None
-        )
-    with pytest.raises(ValueError, match="requires a command number"):
-        command("string", "new", 2, "write")(lambda value, args: None)
+def test_command_name_must_be_unique() -> None:
+    with pytest.raises(ValueError, match="is already declared"):
+        CommandSpec("string", "get", 2, "write", bytes, summary="")(lambda value, args: None)

@@ -48,7 +48,7 @@ def test_first_edit_and_edit_after_read_are_charged_for_a_copy() -> None:
 
 
 def test_declared_command_is_charged_for_the_whole_value() -> None:
-    command = Execute(1, b"long", (b"value",))
+    command = Execute("delifeq", b"long", (b"value",))
     assert work_of(append, command, append, command) == [LONG + 4, LONG + 4, LONG + 8, LONG + 8]
 
 

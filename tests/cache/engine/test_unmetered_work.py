@@ -44,7 +44,7 @@ def test_lazy_reply_copies_only_what_it_returns(
 ) -> None:
     fields, meter = Hash(), Meter()
     fields.set(field, value, 0)
-    meter.run(encode_reply, COMMANDS_BY_NAME[name].function(fields, Args(), *parsed))
+    meter.run(encode_reply, COMMANDS_BY_NAME[name].handler(fields, Args(), *parsed))
     assert meter.bytes < 1000
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.cache import COMMANDS
+from raftcache.cache.commands.spec import TABLE
 from tests.cache.same_as_valkey.comparison import GENERATORS, compare
 from tests.cache.same_as_valkey.families import FAMILIES
 from tests.support.valkey import Valkey, run_server
@@ -23,7 +23,7 @@ def valkey() -> Iterator[Valkey]:
 
 def test_every_declared_command_has_a_generator() -> None:
     """String commands are compared through a node instead, in ``tests/server/resp``."""
-    declared = {each.name for each in COMMANDS if each.kind is not bytes}
+    declared = {each.name for each in TABLE.values() if each.kind not in (None, bytes)}
     assert declared - set(GENERATORS) == set()
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.command_batch import total_value_bytes
-from raftcache.cache.commands import COMMANDS, operation_for
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import reply_limit, state_machine
 from raftcache.cache.ops import (
     Append,
@@ -248,7 +248,7 @@ def test_forwarded_values_are_limited_across_a_pipeline(
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 1)  # each HSET ends its log entry
     stage = Stage(groups=1, durable=False, max_response_bytes=len(value))
     stage.set(b"k", value)
-    hset = next(each for each in COMMANDS if each.name == "hset")
+    hset = COMMANDS_BY_NAME["hset"]
     ops = [Expire(b"k", 0, get=True), operation_for(hset, [b"h", b"f", b"v"], 0, False, 0)]
     results = stage.batch(ops * 30, stage.followers(0)[0])
     assert total_value_bytes(results) < 10 * len(value)

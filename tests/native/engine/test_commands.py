@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, decode_commands, encode_entry
-from raftcache.cache.commands import COMMANDS_BY_NAME, COMMANDS_BY_NUMBER, operation_for
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine import state_machine
 from raftcache.cache.keyspace.eviction import RULES
@@ -213,9 +214,9 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
     """The first queue is an exception, because it enables eviction protection in the cache."""
     machine, python_calls = Machine(), Counter[str]()
     apply(machine, 1, call("lpush", b"first", b"a"))
-    for number, known in COMMANDS_BY_NUMBER.items():
-        counting = known._replace(function=lambda _, args, *more: python_calls.update([args.name]))
-        monkeypatch.setitem(COMMANDS_BY_NUMBER, number, counting)
+    for name, known in COMMANDS_BY_NAME.items():
+        counting = replace(known, handler=lambda _, args, *more: python_calls.update([args.name]))
+        monkeypatch.setitem(COMMANDS_BY_NAME, name, counting)
     ops = [
         call(name, name[0].replace("r", "l").encode(), *args.encode().split())
         for name, args in NATIVE_COMMANDS.items()
@@ -226,7 +227,7 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
     assert {*NATIVE_COMMANDS} == {
         name
         for name in core.REDIS_COMMANDS
-        if name in COMMANDS_BY_NAME and COMMANDS_BY_NAME[name].takes_elements
+        if name in COMMANDS_BY_NAME and COMMANDS_BY_NAME[name].kind
     }
 
 

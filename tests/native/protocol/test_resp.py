@@ -12,6 +12,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cluster import batches
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica import replica
@@ -20,7 +21,6 @@ from raftcache.native import core
 from raftcache.runtime.tick import Tick
 from raftcache.server.resp.commands.admin.slowlog import SlowLog
 from raftcache.server.resp.parser import Parser
-from raftcache.server.resp.table import TABLE
 from tests.support.cluster.stage import Stage
 from tests.support.native.resp import GROUPS, replies, shared_server
 from tests.support.repetitions import EXAMPLES

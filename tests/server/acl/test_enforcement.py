@@ -13,6 +13,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.native import ENABLED
 from raftcache.server.acl import RequiredPermissions
 from raftcache.server.acl.user import DEFAULT_USER, Selector
@@ -26,7 +27,6 @@ from raftcache.server.memcached.permissions import PermissionChecker as Memcache
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.resp import permissions as resp_permissions
 from raftcache.server.resp.internal_client import InternalClient
-from raftcache.server.resp.table import TABLE
 from tests.support.acl import calls
 from tests.support.acl.code_paths import CALLS, CODE_PATHS, FIELDS, Attempt, run_attempt
 from tests.support.acl.oracle import MODES, ONLY_A, ModelPermissions, violations

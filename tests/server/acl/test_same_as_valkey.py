@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.server.acl import ANY, READ, WRITE
 from raftcache.server.acl.categories import CATEGORIES, COMMAND_CATEGORIES
-from raftcache.server.resp.table import TABLE
 from tests.support.acl.simulated_client import OK, Client, set_user, split_args
 from tests.support.cluster.stage import Stage
 from tests.support.valkey import Reply, Valkey, run_server

@@ -14,9 +14,9 @@ import pytest
 
 import raftcache
 from jepsen_like.simulation import cluster
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.server.net import limits as net_limits
 from raftcache.server.net.limits import ACCOUNTING_BYTES, ClientMemoryBudget
-from raftcache.server.resp.table import TABLE, Command
 from tests.support.acl.simulated_client import OK, Client
 from tests.support.cluster.stage import Stage
 
@@ -32,7 +32,7 @@ def new_name() -> str:
     return f"{next(_numbers):0>100}"
 
 
-def calls(spec: Command) -> Iterator[Callable[[], str]]:
+def calls(spec: CommandSpec) -> Iterator[Callable[[], str]]:
     """Yield, for each subcommand, a function that builds a call with many new names."""
     for part, arity in (spec.subcommands or {"": spec.arity}).items():
         head = [spec.name, part] if part else [spec.name]

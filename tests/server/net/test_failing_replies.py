@@ -20,7 +20,7 @@ READS = {
     ),
     RESP_PORT: (
         b"GET %b\r\n",
-        "raftcache.server.resp.commands.strings.value_or_null",
+        "raftcache.cache.commands.strings.value_or_null",
         b"-ERR internal error",
     ),
     MEMCACHED_PORT: (

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from raftcache.cache.commands.spec import MAX_OPTION_BYTES, TABLE, CommandSpec
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
 from raftcache.server.http.endpoint import ENDPOINTS
@@ -28,7 +29,6 @@ from raftcache.server.memcached.parser import length_of_value
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.resp import RespServer
-from raftcache.server.resp.table import MAX_OPTION_BYTES, TABLE, Command
 from tests.support.event_loop import TickMonitor, normalized_ms
 from tests.support.http.wire import request
 from tests.support.resp.dumps import bomb
@@ -114,7 +114,7 @@ HOSTILE: Final[tuple[Shape, ...]] = (
 )
 
 
-def shapes(command: Command) -> Iterator[Shape]:
+def shapes(command: CommandSpec) -> Iterator[Shape]:
     """Yield invocations of ``command`` with many short arguments and with a few long ones."""
     name = command.name.upper().encode()
     for subcommand, arity in (command.subcommands or {"": command.arity}).items():
@@ -136,7 +136,9 @@ def all_shapes() -> Iterable[Shape]:
     return dict.fromkeys(shape for each in TABLE.values() for shape in shapes(each))
 
 
-def _build_args(command: Command, head: Shape, count: int, filler: bytes, value: bytes) -> Shape:
+def _build_args(
+    command: CommandSpec, head: Shape, count: int, filler: bytes, value: bytes
+) -> Shape:
     args = [*head, *([filler] * count)]
     if command.numkeys_at:
         args[1:3] = b"return #KEYS + #ARGV", b"%d" % (count // 2)

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, MAX_KEYS, MAX_OPTION_BYTES, TABLE
 from raftcache.cache.ops import Clear, Delete, Result, Status
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp.plans import CHUNK_KEYS
 from raftcache.server.resp.replies import RedisError
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS, MAX_KEYS, MAX_OPTION_BYTES, TABLE
 from tests.support.resp.server import SMALL, Served
 
 MANY = 4 * CHUNK_KEYS + 10

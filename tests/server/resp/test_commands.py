@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.server.resp.table import TABLE
+from raftcache.cache.commands.spec import TABLE
 from tests.support.resp.server import Served
 
 

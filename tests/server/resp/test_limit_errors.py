@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 
 from raftcache.cache.commands import context, replies
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine import execute, reply_limit
 from raftcache.cache.keyspace import store
 from raftcache.cluster.txn import slices
@@ -19,7 +20,6 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.resp import RespServer, plans
 from raftcache.server.resp.commands import lcs, transactions
-from raftcache.server.resp.table import TABLE
 from tests.support.repetitions import nightly
 from tests.support.resp.server import SMALL, Served, free_port
 from tests.support.resp.wire import Wire, command

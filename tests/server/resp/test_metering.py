@@ -15,6 +15,7 @@ from typing import Any, Final
 import pytest
 
 from raftcache.cache import Machine
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine import state_machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import PIPELINE_FULL
@@ -26,7 +27,6 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.connection import Connection
-from raftcache.server.resp.table import TABLE
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire, command
 

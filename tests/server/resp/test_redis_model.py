@@ -23,7 +23,7 @@ from jepsen_like.simulation.commands.redis_model import (
     sha_of,
 )
 from jepsen_like.simulation.commands.resp import RespReader
-from raftcache.server.resp.table import TABLE
+from raftcache.cache.commands.spec import TABLE
 from tests.support.resp.wire import Wire
 
 pytestmark = pytest.mark.integration

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, Args, DeclaredCommand, operation_for
+from raftcache.cache.commands import COMMANDS_BY_NAME, Args, CommandSpec, operation_for
 from raftcache.cache.commands.context import WRONG_TYPE
 from raftcache.cache.commands.replies import encode_reply, resolve_placeholders
 from raftcache.cache.errors import RedisError
@@ -37,7 +37,7 @@ class Server:
         if not declaration.accepts(len(argv)):
             return b"-ERR wrong number of arguments for '%b' command\r\n" % name.lower()
         try:
-            if not declaration.number:
+            if declaration.kind is bytes and not declaration.writes:
                 return self._read_string(declaration, args)
             result = self.apply(operation_for(declaration, args, 0, self.resp3, next(self._seeds)))
         except RedisError as error:
@@ -47,9 +47,11 @@ class Server:
         assert result.value is not None, f"{result.status.name}: {argv}"
         return result.value
 
-    def _read_string(self, declaration: DeclaredCommand, args: list[bytes]) -> bytes:
+    def _read_string(self, declaration: CommandSpec, args: list[bytes]) -> bytes:
         """Evaluate a string read on the fetched value, as the receiving node does."""
         result = self.apply(Get(args[0]))
         if result.status is Status.WRONG_TYPE:
             raise RedisError(WRONG_TYPE)
-        return encode_reply(declaration.function(result.value, Args(args[1:])), self.resp3) or b""
+        rest = Args(args[1:])
+        parsed = () if declaration.parse is None else (declaration.parse(rest),)
+        return encode_reply(declaration.handler(result.value, rest, *parsed), self.resp3) or b""

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NUMBER
+from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.engine import state_machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.eviction import RULES
@@ -108,9 +108,10 @@ bit_fields = st.builds(
     BitField, keys, st.lists(integers, max_size=4).map(tuple), st.sampled_from([10, 1000])
 )
 options = st.sampled_from([b"IFNE", b"BYINT", b"PX", b"PXAT", b"ENX", b"SATURATE"])
+command_names = st.sampled_from([name for name, x in COMMANDS_BY_NAME.items() if x.kind])
 executes = st.builds(
     Execute,
-    st.sampled_from([*COMMANDS_BY_NUMBER]),
+    command_names,
     keys,
     st.lists(st.one_of(values, options), max_size=4).map(tuple),
 )
@@ -254,10 +255,8 @@ wild_writes = st.one_of(
     ),
     st.builds(Move, keys, keys, st.booleans(), st.booleans()),
     st.builds(DeleteMany, st.lists(keys, max_size=3).map(tuple)),
-    st.builds(Execute, wild_integers, keys, st.lists(wild_values, max_size=4).map(tuple)),
-    st.builds(
-        Execute, st.sampled_from([*COMMANDS_BY_NUMBER]), keys, st.lists(wild_values).map(tuple)
-    ),
+    st.builds(Execute, st.text(max_size=4), keys, st.lists(wild_values, max_size=4).map(tuple)),
+    st.builds(Execute, command_names, keys, st.lists(wild_values).map(tuple)),
     st.builds(
         SetMany, st.lists(st.tuples(keys, wild_values), max_size=3).map(tuple), st.booleans()
     ),

@@ -18,13 +18,13 @@ from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_
 from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import (
-    Decorator,
     Scored,
     SortedSet,
     command,
     members_reply,
     store,
 )
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 
 Aggregate = Callable[[float, float], float]
@@ -172,28 +172,30 @@ _OPTIONS: Final = {
 _COMBINE: Final = {"zunion": _union, "zinter": _intersection, "zdiff": _difference}
 
 
-def _read_command(name: str, number: int) -> Decorator:
+def _read_command(name: str, *, summary: str) -> CommandSpec:
     keys = partial(_parse_numkeys, name)
-    return command(name, -3, "readonly", Keys, number=number, keys=keys, options=_OPTIONS[name])
+    return command(
+        name, -3, "readonly", Keys, summary=summary, find_keys=keys, options=_OPTIONS[name]
+    )
 
 
-def _store_command(name: str, number: int) -> Decorator:
+def _store_command(name: str, *, summary: str) -> CommandSpec:
     return command(
         name,
         -4,
         "write denyoom",
         Keys,
-        number=number,
+        summary=summary,
         keys_at=(1, 1, 1),
-        keys=lambda argv: [argv[0], *_parse_numkeys(name, argv[1:])],
+        find_keys=lambda argv: [argv[0], *_parse_numkeys(name, argv[1:])],
         options=_OPTIONS[name],
         key_flags="OW update, RO access",
     )
 
 
-@_read_command("zunion", 290)
-@_read_command("zinter", 291)
-@_read_command("zdiff", 292)
+@_read_command("zunion", summary="Returns the union of sorted sets.")
+@_read_command("zinter", summary="Returns the intersection of sorted sets.")
+@_read_command("zdiff", summary="Returns the difference of sorted sets.")
 def combine(keys: Keys, args: Args) -> Reply:
     """Execute ``ZUNION``, ``ZINTER`` or ``ZDIFF``."""
     request = _parse_request(keys, args.name, args)
@@ -201,9 +203,9 @@ def combine(keys: Keys, args: Args) -> Reply:
     return members_reply(len(scored), scored, request.with_scores)
 
 
-@_store_command("zunionstore", 293)
-@_store_command("zinterstore", 294)
-@_store_command("zdiffstore", 295)
+@_store_command("zunionstore", summary="Stores the union of sorted sets.")
+@_store_command("zinterstore", summary="Stores the intersection of sorted sets.")
+@_store_command("zdiffstore", summary="Stores the difference of sorted sets.")
 def combine_and_store(keys: Keys, args: Args) -> int:
     """Execute ``ZUNIONSTORE``, ``ZINTERSTORE`` or ``ZDIFFSTORE``."""
     request = _parse_request(keys, args.name, args[1:])
@@ -211,7 +213,7 @@ def combine_and_store(keys: Keys, args: Args) -> int:
     return store(keys, args, args[0], scored, args.name)
 
 
-@_read_command("zintercard", 296)
+@_read_command("zintercard", summary="Returns the size of the intersection of sorted sets.")
 def zintercard(keys: Keys, args: Args) -> int:
     request = _parse_request(keys, args.name, args)
     return sum(1 for _ in islice(_intersection(request, args), request.limit or None))

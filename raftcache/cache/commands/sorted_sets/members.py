@@ -55,17 +55,30 @@ def _parse_zincrby(args: Args) -> ZaddArgs:
     return ZaddArgs(frozenset([b"INCR"]), [(args[1], double_argument(args[0]))])
 
 
+def _has_incr_option(args: Sequence[bytes]) -> bool:
+    """Return whether the ``ZADD`` options, which may repeat, include ``INCR``."""
+    return b"INCR" in takewhile(ADD_OPTIONS.__contains__, (arg[:5].upper() for arg in args[2:]))
+
+
 @command(
     "zadd",
     -4,
     "write denyoom fast",
     SortedSet,
-    number=250,
     parse=_parse_zadd,
     options="NX XX GT LT CH INCR",
     key_flags="RW update",
+    reveals=_has_incr_option,
+    summary="Adds members to a sorted set or updates their scores.",
 )
-@command("zincrby", 4, "write denyoom fast", SortedSet, number=251, parse=_parse_zincrby)
+@command(
+    "zincrby",
+    4,
+    "write denyoom fast",
+    SortedSet,
+    parse=_parse_zincrby,
+    summary="Increments the score of a member.",
+)
 def zadd(zset: SortedSet, args: Args, parsed: ZaddArgs) -> Reply:
     options, added, updated = parsed.options, 0, 0
     increments, score = b"INCR" in options, None
@@ -96,7 +109,14 @@ def _new_score(old: float | None, operand: float, options: frozenset[bytes]) -> 
     return None if rejected else score
 
 
-@command("zrem", -3, "write fast", SortedSet, number=252, key_flags="RW delete")
+@command(
+    "zrem",
+    -3,
+    "write fast",
+    SortedSet,
+    key_flags="RW delete",
+    summary="Removes members from a sorted set.",
+)
 def zrem(zset: SortedSet, args: Args) -> int:
     removed = sum(map(zset.remove, args))
     if removed:
@@ -104,17 +124,26 @@ def zrem(zset: SortedSet, args: Args) -> int:
     return removed
 
 
-@command("zcard", 2, "readonly fast", SortedSet, number=253, key_flags="RO")
+@command(
+    "zcard",
+    2,
+    "readonly fast",
+    SortedSet,
+    key_flags="RO",
+    summary="Returns the number of members in a sorted set.",
+)
 def zcard(zset: SortedSet, args: Args) -> int:
     return len(zset)
 
 
-@command("zscore", 3, "readonly fast", SortedSet, number=254)
+@command("zscore", 3, "readonly fast", SortedSet, summary="Returns the score of a member.")
 def zscore(zset: SortedSet, args: Args) -> Reply:
     return zset.score(args[0])
 
 
-@command("zmscore", -3, "readonly fast", SortedSet, number=255)
+@command(
+    "zmscore", -3, "readonly fast", SortedSet, summary="Returns the scores of several members."
+)
 def zmscore(zset: SortedSet, args: Args) -> Reply:
     return Array(len(args), map(zset.score, args))
 
@@ -130,8 +159,20 @@ def _parse_with_score(args: Args) -> bool:
 _rank_command = partial(command, parse=_parse_with_score, options="WITHSCORE")
 
 
-@_rank_command("zrank", -3, "readonly fast", SortedSet, number=256)
-@_rank_command("zrevrank", -3, "readonly fast", SortedSet, number=257)
+@_rank_command(
+    "zrank",
+    -3,
+    "readonly fast",
+    SortedSet,
+    summary="Returns the rank of a member by ascending score.",
+)
+@_rank_command(
+    "zrevrank",
+    -3,
+    "readonly fast",
+    SortedSet,
+    summary="Returns the rank of a member by descending score.",
+)
 def zrank(zset: SortedSet, args: Args, with_score: bool) -> Reply:
     score = zset.score(args[0])
     if score is None:
@@ -181,8 +222,22 @@ def _parse_count(args: Args) -> int:
 _pop_command = partial(command, key_flags="RW access delete")
 
 
-@_pop_command("zpopmin", -2, "write fast", SortedSet, number=258, parse=_parse_count)
-@_pop_command("zpopmax", -2, "write fast", SortedSet, number=259, parse=_parse_count)
+@_pop_command(
+    "zpopmin",
+    -2,
+    "write fast",
+    SortedSet,
+    parse=_parse_count,
+    summary="Removes and returns the members with the lowest scores.",
+)
+@_pop_command(
+    "zpopmax",
+    -2,
+    "write fast",
+    SortedSet,
+    parse=_parse_count,
+    summary="Removes and returns the members with the highest scores.",
+)
 def zpop(zset: SortedSet, args: Args, count: int) -> Reply:
     """Execute ``ZPOPMIN`` or ``ZPOPMAX``."""
     popped = pop(zset, args, count, highest=args.name == "zpopmax")
@@ -218,9 +273,10 @@ class SortedSetPopArgs(NamedTuple):
     -4,
     "write",
     Keys,
-    number=260,
-    keys=lambda argv: SortedSetPopArgs.parse(argv).names,
+    find_keys=lambda argv: SortedSetPopArgs.parse(argv).names,
     options="MIN MAX COUNT",
+    cross_group="pop",
+    summary="Pops members from the first non-empty sorted set.",
 )
 def zmpop(keys: Keys, args: Args) -> Reply:
     names, highest, limit = SortedSetPopArgs.parse(args)
@@ -238,10 +294,10 @@ def zmpop(keys: Keys, args: Args) -> Reply:
     -2,
     "readonly",
     SortedSet,
-    number=261,
     parse=partial(sampling.parse_random_count, option=b"WITHSCORES"),
     random=True,
     options="WITHSCORES",
+    summary="Returns random members of a sorted set.",
 )
 def zrandmember(zset: SortedSet, args: Args, parsed: tuple[int | None, bool]) -> Reply:
     count, with_scores = parsed
@@ -256,9 +312,9 @@ def zrandmember(zset: SortedSet, args: Args, parsed: tuple[int | None, bool]) ->
     -3,
     "readonly",
     SortedSet,
-    number=262,
     parse=lambda args: sampling.cursor_argument(args[0]),
     options="MATCH COUNT NOSCORES",
+    summary="Iterates over the members of a sorted set.",
 )
 def zscan(zset: SortedSet, args: Args, cursor: int) -> Reply:
     """Execute ``ZSCAN``. A small sorted set is returned in full, in score order."""

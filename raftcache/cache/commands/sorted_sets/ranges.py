@@ -10,11 +10,11 @@ from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.replies import Array, Pairs, Reply
 from raftcache.cache.commands.sorted_sets.sorted_set import (
-    Decorator,
     SortedSet,
     command,
     store,
 )
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.floats import parse_bound
 
@@ -150,21 +150,56 @@ def _parse_query(
 
 def _read_command(
     name: str,
-    number: int,
     options: str,
     kind: RangeParser | None = None,
     reverse: bool | None = None,
-) -> Decorator:
+    *,
+    summary: str,
+) -> CommandSpec:
     parse = partial(_parse_query, kind=kind, reverse=reverse)
-    return command(name, -4, "readonly", SortedSet, number=number, parse=parse, options=options)
+    return command(name, -4, "readonly", SortedSet, summary=summary, parse=parse, options=options)
 
 
-@_read_command("zrange", 270, "BYSCORE BYLEX REV LIMIT WITHSCORES")
-@_read_command("zrevrange", 271, "WITHSCORES", kind=by_rank, reverse=True)
-@_read_command("zrangebyscore", 272, "LIMIT WITHSCORES", kind=by_score, reverse=False)
-@_read_command("zrevrangebyscore", 273, "LIMIT WITHSCORES", kind=by_score, reverse=True)
-@_read_command("zrangebylex", 274, "LIMIT", kind=by_lex, reverse=False)
-@_read_command("zrevrangebylex", 275, "LIMIT", kind=by_lex, reverse=True)
+@_read_command(
+    "zrange",
+    "BYSCORE BYLEX REV LIMIT WITHSCORES",
+    summary="Returns a range of members of a sorted set.",
+)
+@_read_command(
+    "zrevrange",
+    "WITHSCORES",
+    kind=by_rank,
+    reverse=True,
+    summary="Returns the members in a range of ranks, in reverse order.",
+)
+@_read_command(
+    "zrangebyscore",
+    "LIMIT WITHSCORES",
+    kind=by_score,
+    reverse=False,
+    summary="Returns the members in a range of scores.",
+)
+@_read_command(
+    "zrevrangebyscore",
+    "LIMIT WITHSCORES",
+    kind=by_score,
+    reverse=True,
+    summary="Returns the members in a range of scores, in reverse order.",
+)
+@_read_command(
+    "zrangebylex",
+    "LIMIT",
+    kind=by_lex,
+    reverse=False,
+    summary="Returns the members in a lexicographic range.",
+)
+@_read_command(
+    "zrevrangebylex",
+    "LIMIT",
+    kind=by_lex,
+    reverse=True,
+    summary="Returns the members in a lexicographic range, in reverse order.",
+)
 def zrange(zset: SortedSet, args: Args, query: RangeQuery) -> Reply:
     ranks = query.ranks(zset)
     if query.with_scores:
@@ -177,10 +212,10 @@ def zrange(zset: SortedSet, args: Args, query: RangeQuery) -> Reply:
     -5,
     "write denyoom",
     Keys,
-    number=276,
     keys_at=(1, 2, 1),
     options="BYSCORE BYLEX REV LIMIT",
     key_flags="OW update, RO access",
+    summary="Stores a range of members of a sorted set.",
 )
 def zrangestore(keys: Keys, args: Args) -> int:
     query = _parse_query(args[2:], stored=True)
@@ -194,8 +229,22 @@ def _bounds_parser(kind: RangeParser) -> Callable[[Args], Range]:
     return lambda args: kind(args[0], args[1])
 
 
-@command("zcount", 4, "readonly fast", SortedSet, number=277, parse=_bounds_parser(by_score))
-@command("zlexcount", 4, "readonly fast", SortedSet, number=278, parse=_bounds_parser(by_lex))
+@command(
+    "zcount",
+    4,
+    "readonly fast",
+    SortedSet,
+    parse=_bounds_parser(by_score),
+    summary="Counts the members in a range of scores.",
+)
+@command(
+    "zlexcount",
+    4,
+    "readonly fast",
+    SortedSet,
+    parse=_bounds_parser(by_lex),
+    summary="Counts the members in a lexicographic range.",
+)
 def zcount(zset: SortedSet, args: Args, within: Range) -> int:
     return len(within(zset))
 
@@ -204,12 +253,29 @@ _remove_command = partial(command, key_flags="RW delete")
 
 
 @_remove_command(
-    "zremrangebyrank", 4, "write", SortedSet, number=279, parse=_bounds_parser(by_rank)
+    "zremrangebyrank",
+    4,
+    "write",
+    SortedSet,
+    parse=_bounds_parser(by_rank),
+    summary="Removes the members in a range of ranks.",
 )
 @_remove_command(
-    "zremrangebyscore", 4, "write", SortedSet, number=280, parse=_bounds_parser(by_score)
+    "zremrangebyscore",
+    4,
+    "write",
+    SortedSet,
+    parse=_bounds_parser(by_score),
+    summary="Removes the members in a range of scores.",
 )
-@_remove_command("zremrangebylex", 4, "write", SortedSet, number=281, parse=_bounds_parser(by_lex))
+@_remove_command(
+    "zremrangebylex",
+    4,
+    "write",
+    SortedSet,
+    parse=_bounds_parser(by_lex),
+    summary="Removes the members in a lexicographic range.",
+)
 def zremrange(zset: SortedSet, args: Args, within: Range) -> int:
     """Execute ``ZREMRANGEBYRANK``, ``ZREMRANGEBYSCORE`` or ``ZREMRANGEBYLEX``."""
     ranks = within(zset)

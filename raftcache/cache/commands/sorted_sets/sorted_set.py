@@ -8,17 +8,16 @@ from math import copysign
 from struct import Struct
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.replies import Array, Pairs, Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.types.btree import Elements, walk
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.member_map import SMALL_BYTES, scan_key
 from raftcache.cache.types.meter import charge
 
-command = partial(commands.command, "sorted-set")
+command = partial(CommandSpec, "sorted-set")
 
-Decorator = Callable[[Callable[..., Reply]], Callable[..., Reply]]
 Scored = tuple[bytes, float]
 """A member and its score."""
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.commands.replies import NULL_ARRAY, Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.ids import (
     INVALID,
     MAX_ID,
@@ -23,7 +23,7 @@ from raftcache.cache.commands.streams.ids import (
 from raftcache.cache.commands.streams.stream import ID_WORK, NODE_ENTRIES, Stream, StreamHeader
 from raftcache.cache.errors import RedisError
 
-command = partial(commands.command, "stream")
+command = partial(CommandSpec, "stream")
 
 DEFAULT_LIMIT: Final = 100 * NODE_ENTRIES
 """Default ``LIMIT`` of approximate trimming (``~``): the maximum number of entries to remove."""
@@ -130,10 +130,10 @@ def _next_id(last: int, parsed: _Options, now_ms: int) -> int:
     -5,
     "write denyoom fast",
     Stream,
-    number=330,
     parse=_parse_options,
     options="NOMKSTREAM MAXLEN MINID LIMIT",
     key_flags="RW update",
+    summary="Appends an entry to a stream.",
 )
 def xadd(stream: Stream, args: Args, parsed: _Options) -> Reply:
     if not args.found and not parsed.creates:
@@ -151,10 +151,10 @@ def xadd(stream: Stream, args: Args, parsed: _Options) -> Reply:
     -4,
     "write",
     Stream,
-    number=331,
     parse=_parse_options,
     options="MAXLEN MINID LIMIT",
     key_flags="RW delete",
+    summary="Removes the oldest entries of a stream.",
 )
 def xtrim(stream: Stream, args: Args, parsed: _Options) -> int:
     """Trim a stream and return the number of entries removed.
@@ -177,7 +177,14 @@ def xtrim(stream: Stream, args: Args, parsed: _Options) -> int:
     return count
 
 
-@command("xdel", -3, "write fast", Stream, number=332, key_flags="RW delete")
+@command(
+    "xdel",
+    -3,
+    "write fast",
+    Stream,
+    key_flags="RW delete",
+    summary="Removes entries from a stream.",
+)
 def xdel(stream: Stream, args: Args) -> int:
     args.spend(ID_WORK * len(args))
     ids = [parse_id(text) for text in args] if args.found else []
@@ -218,10 +225,10 @@ def _parse_header(args: Args) -> StreamHeader:
     -3,
     "write denyoom fast",
     Stream,
-    number=333,
     parse=_parse_header,
     options="ENTRIESADDED MAXDELETEDID",
     key_flags="RW update",
+    summary="Sets the last ID of a stream.",
 )
 def xsetid(stream: Stream, args: Args, parsed: StreamHeader) -> Reply:
     if not args.found:
@@ -242,7 +249,14 @@ def xsetid(stream: Stream, args: Args, parsed: StreamHeader) -> Reply:
     return "OK"
 
 
-@command("xlen", 2, "readonly fast", Stream, number=334, key_flags="RO")
+@command(
+    "xlen",
+    2,
+    "readonly fast",
+    Stream,
+    key_flags="RO",
+    summary="Returns the number of entries in a stream.",
+)
 def xlen(stream: Stream, args: Args) -> int:
     return len(stream)
 
@@ -258,8 +272,24 @@ def _parse_range(args: Args) -> tuple[int, int, int | None]:
     return start, end, count
 
 
-@command("xrange", -4, "readonly", Stream, number=335, parse=_parse_range, options="COUNT")
-@command("xrevrange", -4, "readonly", Stream, number=336, parse=_parse_range, options="COUNT")
+@command(
+    "xrange",
+    -4,
+    "readonly",
+    Stream,
+    parse=_parse_range,
+    options="COUNT",
+    summary="Returns the stream entries in a range of IDs.",
+)
+@command(
+    "xrevrange",
+    -4,
+    "readonly",
+    Stream,
+    parse=_parse_range,
+    options="COUNT",
+    summary="Returns the stream entries in a range of IDs, in reverse order.",
+)
 def xrange(stream: Stream, args: Args, parsed: tuple[int, int, int | None]) -> Reply:
     start, end, count = parsed
     if count == 0:

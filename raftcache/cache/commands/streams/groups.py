@@ -7,10 +7,10 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.replies import Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.ids import (
     format_id,
     id_or_none,
@@ -33,7 +33,7 @@ from raftcache.cache.commands.streams.stream import (
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 
-command = partial(commands.command, "stream")
+command = partial(CommandSpec, "stream")
 
 ATTEMPTS_FACTOR: Final = 10
 """Number of pending entries that ``XAUTOCLAIM`` scans per entry that it may claim, up to
@@ -79,11 +79,11 @@ def _group_options(args: Args) -> tuple[bool, int]:
     -2,
     "write denyoom",
     Keys,
-    number=339,
     keys_at=(2, 2, 1),
     subcommands={"create": -5, "createconsumer": 5, "delconsumer": 5, "destroy": 4, "setid": -5},
     options="MKSTREAM ENTRIESREAD",
     key_flags="RW update",
+    summary="Manages the consumer groups of a stream.",
 )
 def xgroup(keys: Keys, args: Args) -> Reply:
     creates, entries_read = _group_options(args)
@@ -157,7 +157,14 @@ def _delete_consumer(group: ConsumerGroup, args: Args) -> int:
     return pending
 
 
-@command("xack", -4, "write fast", Stream, number=340, key_flags="RW update")
+@command(
+    "xack",
+    -4,
+    "write fast",
+    Stream,
+    key_flags="RW update",
+    summary="Acknowledges entries that were delivered to a consumer group.",
+)
 def xack(stream: Stream, args: Args) -> int:
     args.spend(ID_WORK * len(args[1:]))
     group = stream.group(args[0])
@@ -228,9 +235,10 @@ def _claim_options(claim: _Claim, argv: list[bytes], now_ms: int) -> tuple[bool,
     -6,
     "write fast",
     Stream,
-    number=341,
     options="IDLE TIME RETRYCOUNT FORCE JUSTID LASTID",
     key_flags="RW update",
+    reveals=True,
+    summary="Transfers pending entries to another consumer.",
 )
 def xclaim(stream: Stream, args: Args) -> Reply:
     """Execute ``XCLAIM``. Entries that were deleted from the stream are dropped from the pending
@@ -276,10 +284,11 @@ def _parse_autoclaim(args: Args) -> tuple[_Claim, int, int]:
     -6,
     "write fast",
     Stream,
-    number=342,
     parse=_parse_autoclaim,
     options="COUNT JUSTID",
     key_flags="RW delete",
+    reveals=True,
+    summary="Transfers idle pending entries to another consumer.",
 )
 def xautoclaim(stream: Stream, args: Args, parsed: tuple[_Claim, int, int]) -> Reply:
     """Execute ``XAUTOCLAIM``. Return the next cursor, the claimed entries and the deleted IDs."""

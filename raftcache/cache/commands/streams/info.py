@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.groups import named_group, subcommand_error
 from raftcache.cache.commands.streams.ids import format_id, parse_end, parse_start
 from raftcache.cache.commands.streams.stream import (
@@ -21,7 +21,7 @@ from raftcache.cache.commands.streams.stream import (
 )
 from raftcache.cache.errors import RedisError
 
-command = partial(commands.command, "stream")
+command = partial(CommandSpec, "stream")
 
 FULL_COUNT: Final = 10
 """Default ``COUNT`` of ``XINFO STREAM FULL``."""
@@ -56,7 +56,15 @@ def _parse_selection(args: Args) -> _PendingFilter | None:
     return _PendingFilter(min_idle_ms, limit, parse_start(argv[0]), parse_end(argv[1]), consumer)
 
 
-@command("xpending", -3, "readonly", Stream, number=343, parse=_parse_selection, options="IDLE")
+@command(
+    "xpending",
+    -3,
+    "readonly",
+    Stream,
+    parse=_parse_selection,
+    options="IDLE",
+    summary="Returns the pending entries of a consumer group.",
+)
 def xpending(stream: Stream, args: Args, selection: _PendingFilter | None) -> Reply:
     group, now_ms = existing_group(stream, args.key, args[0]), args.now_ms
     if selection is None:
@@ -99,10 +107,10 @@ def _summary(group: ConsumerGroup, args: Args) -> Reply:
     -2,
     "readonly",
     Keys,
-    number=344,
     keys_at=(2, 2, 1),
     subcommands={"consumers": 4, "groups": 3, "stream": -3},
     options="FULL COUNT",
+    summary="Describes a stream, its groups or their consumers.",
 )
 def xinfo(keys: Keys, args: Args) -> Reply:
     stream = keys.read(args[1], Stream)

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftcache.cache import commands
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.replies import NULL_ARRAY, Map, Reply
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.ids import MAX_ID, parse_id, unpack_id
 from raftcache.cache.commands.streams.stream import (
     DELIVERY_WORK,
@@ -24,7 +24,7 @@ from raftcache.cache.commands.streams.stream import (
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.btree import walk
 
-command = partial(commands.command, "stream")
+command = partial(CommandSpec, "stream")
 
 MAX_DELIVERED: Final = 1000
 MAX_DELIVERED_FIELDS: Final = 5000
@@ -119,9 +119,10 @@ def _start_id(stream: Stream, text: bytes) -> int:
     -4,
     "readonly blocking movablekeys",
     Keys,
-    number=337,
-    keys=lambda argv: parse_read("xread", argv).keys,
+    find_keys=lambda argv: parse_read("xread", argv).keys,
     options="COUNT BLOCK",
+    cross_group="streams",
+    summary="Returns the entries after an ID from streams, optionally blocking.",
 )
 def xread(keys: Keys, args: Args) -> Reply:
     read, found = parse_read("xread", args), []
@@ -152,10 +153,12 @@ def _history_start(text: bytes) -> int:
     -7,
     "write blocking movablekeys",
     Keys,
-    number=338,
-    keys=lambda argv: parse_read("xreadgroup", argv).keys,
+    find_keys=lambda argv: parse_read("xreadgroup", argv).keys,
     options="COUNT BLOCK NOACK",
     key_flags="RO access",
+    reveals=True,
+    cross_group="streams",
+    summary="Delivers stream entries to a consumer of a group, optionally blocking.",
 )
 def xreadgroup(keys: Keys, args: Args) -> Reply:
     read, found = parse_read("xreadgroup", args), []

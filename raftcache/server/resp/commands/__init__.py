@@ -1,7 +1,8 @@
-"""Handlers of Redis commands.
+"""Handlers of the Redis commands that need a connection, the node or several groups.
 
-- ``declared``: adapts the commands that ``cache.commands`` declares. New commands belong there.
-- ``strings``, ``bitmaps``, ``bitop``, ``lcs``: string and bitmap commands.
+All other commands are in ``cache.commands``.
+
+- ``bitop``, ``lcs``: the commands of the same names.
 - ``transactions``: ``MULTI``, ``EXEC`` and ``WATCH``.
 - ``pubsub``: Pub/Sub.
 - ``tracking``: client-side caching (``CLIENT TRACKING``).

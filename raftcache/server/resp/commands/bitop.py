@@ -10,6 +10,7 @@ from operator import and_, or_, xor
 from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX
+from raftcache.cache.commands.spec import MAX_NAMES, WRITE, CommandSpec
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Delete, Get, Set, Simple
@@ -17,9 +18,8 @@ from raftcache.native import ENABLED, core
 from raftcache.server.resp.plans import Job, JobBudget, Plan
 from raftcache.server.resp.replies import RedisError, checked, error, integer
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_NAMES, WRITE, declare
 
-_command = partial(declare, "bitmap")
+_command = partial(CommandSpec, "bitmap")
 
 CalculationOutcome = tuple[bytes, Simple | None]
 """The encoded reply of a command such as ``BITOP`` or ``LCS``, and the write to apply, if any."""
@@ -86,7 +86,15 @@ def combine_in_python(name: bytes, values: list[bytes]) -> bytes:
 combine = core.combine if ENABLED else combine_in_python
 
 
-@_command("bitop", -4, WRITE, (2, -1, 1), max_args=MAX_NAMES, key_flags="OW update, RO access")
+@_command(
+    "bitop",
+    -4,
+    WRITE,
+    keys_at=(2, -1, 1),
+    max_args=MAX_NAMES,
+    key_flags="OW update, RO access",
+    summary="Stores the result of a bitwise operation on strings.",
+)
 def bitop(session: Session, args: list[bytes]) -> Plan:
     """Handle ``BITOP AND | OR | XOR | NOT destkey key [key ...]``."""
     name, destination, keys = args[1].upper(), args[2], args[3:]

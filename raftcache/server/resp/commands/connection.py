@@ -8,6 +8,13 @@ from itertools import islice
 from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX, database_argument, integer_argument, options
+from raftcache.cache.commands.spec import (
+    CONNECTION,
+    MAX_NAMES,
+    MAX_OPTION_BYTES,
+    SERVER,
+    CommandSpec,
+)
 from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Topic
@@ -33,9 +40,8 @@ from raftcache.server.resp.replies import (
     verbatim,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import CONNECTION, MAX_NAMES, MAX_OPTION_BYTES, SERVER, declare
 
-_command = partial(declare, "connection")
+_command = partial(CommandSpec, "connection")
 
 _NO_PASSWORD: Final = (
     "ERR AUTH <password> called without any password configured for the default user. Are you sure"
@@ -61,7 +67,15 @@ ClientFilter = Callable[[Session], bool]
 """A predicate that implements one filter of ``CLIENT LIST`` or ``CLIENT KILL``."""
 
 
-@_command("ping", -1, "fast", values=1)
+@_command(
+    "ping",
+    -1,
+    "fast",
+    values=1,
+    while_subscribed=True,
+    over_http=True,
+    summary="Checks that the connection is alive.",
+)
 def ping(session: Session, args: list[bytes]) -> Plan:
     if len(args) > 2:
         raise RedisError("ERR wrong number of arguments for 'ping' command")
@@ -70,24 +84,38 @@ def ping(session: Session, args: list[bytes]) -> Plan:
     return bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
 
-@_command("echo", 2, "fast", values=1)
+@_command("echo", 2, "fast", values=1, over_http=True, summary="Returns its argument.")
 def echo(session: Session, args: list[bytes]) -> Plan:
     return bulk(args[1])
 
 
-@_command("select", 2, CONNECTION)
+@_command("select", 2, CONNECTION, summary="Selects a database.")
 def select(session: Session, args: list[bytes]) -> Plan:
     session.database = database_argument(args[1])
     return OK
 
 
-@_command("quit", -1, f"{CONNECTION} no_auth", queued=False)
+@_command(
+    "quit",
+    -1,
+    f"{CONNECTION} no_auth",
+    queued=False,
+    while_subscribed=True,
+    summary="Closes the connection.",
+)
 def quit_(session: Session, args: list[bytes]) -> Plan:
     session.closing = True
     return OK
 
 
-@_command("reset", 1, f"{CONNECTION} no_auth", queued=False)
+@_command(
+    "reset",
+    1,
+    f"{CONNECTION} no_auth",
+    queued=False,
+    while_subscribed=True,
+    summary="Resets the state of the connection.",
+)
 def reset(session: Session, args: list[bytes]) -> Plan:
     session.reset()
     session.name = b""
@@ -95,7 +123,14 @@ def reset(session: Session, args: list[bytes]) -> Plan:
     return simple("RESET")
 
 
-@_command("auth", -2, f"{CONNECTION} no_auth", values=1, secret_at=1)
+@_command(
+    "auth",
+    -2,
+    f"{CONNECTION} no_auth",
+    values=1,
+    secret_at=1,
+    summary="Authenticates the connection.",
+)
 def auth(session: Session, args: list[bytes]) -> Plan:
     """Handle ``AUTH [username] password``."""
     if len(args) > 3:
@@ -153,7 +188,14 @@ def _log_in(
     return verify_password() if outcome is None else reply(outcome)
 
 
-@_command("hello", -1, f"{CONNECTION} no_auth", values=1, secret_at=2)
+@_command(
+    "hello",
+    -1,
+    f"{CONNECTION} no_auth",
+    values=1,
+    secret_at=2,
+    summary="Selects the protocol version, and optionally authenticates.",
+)
 def hello(session: Session, args: list[bytes]) -> Plan:
     """Handle ``HELLO [protover [AUTH username password] [SETNAME name]]``."""
     version, name = 3 if session.resp3 else 2, None
@@ -232,6 +274,8 @@ def _checked_name(name: bytes) -> bytes:
         "unpause": 2,
     },
     admin="kill list no-evict pause unblock unpause",
+    current_acls="tracking",
+    summary="Inspects and configures client connections.",
 )
 def client(session: Session, args: list[bytes]) -> Plan:
     """Dispatch the ``CLIENT`` subcommands."""
@@ -328,7 +372,9 @@ def _set_reply_mode(session: Session, mode: bytes) -> bytes:
     raise RedisError(SYNTAX)
 
 
-@_command("wait", 3, "noscript")
+@_command(
+    "wait", 3, "noscript", summary="Returns the number of replicas that acknowledge each write."
+)
 def wait(session: Session, args: list[bytes]) -> Plan:
     """Handle ``WAIT``.
 
@@ -341,20 +387,20 @@ def wait(session: Session, args: list[bytes]) -> Plan:
     return integer(session.backend.min_write_replicas())
 
 
-@_command("readonly", 1, CONNECTION)
+@_command("readonly", 1, CONNECTION, summary="Allows stale reads from the local replica.")
 def readonly(session: Session, args: list[bytes]) -> Plan:
     """Handle ``READONLY``: allow local replicas to serve reads, within the maximum staleness."""
     session.read_only, session.cluster_aware = session.tracker is None, True
     return OK
 
 
-@_command("readwrite", 1, CONNECTION)
+@_command("readwrite", 1, CONNECTION, summary="Restores linearizable reads.")
 def readwrite(session: Session, args: list[bytes]) -> Plan:
     session.read_only = False
     return OK
 
 
-@_command("asking", 1, "fast")
+@_command("asking", 1, "fast", summary="Has no effect, and is accepted for cluster clients.")
 def asking(session: Session, args: list[bytes]) -> Plan:
     session.cluster_aware = True
     return OK

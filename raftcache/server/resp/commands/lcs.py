@@ -11,17 +11,17 @@ the next row takes one addition (Hyyrö, "Bit-Parallel LCS-length Computation Re
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import partial, reduce
+from functools import reduce
 from operator import and_
 from typing import Final, NamedTuple
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.spec import TWO_KEYS, CommandSpec
 from raftcache.cache.errors import LimitError
 from raftcache.server.resp.commands.bitop import Calculation, CalculationOutcome
 from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import RedisError, array, bulk, integer, mapping
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TWO_KEYS, declare
 
 MAX_CELLS: Final = 128 * 1024 * 1024
 """Maximum number of cells in the dynamic programming table of ``LCS``.
@@ -50,7 +50,14 @@ class LcsMatch(NamedTuple):
     size: int
 
 
-@partial(declare, "string")("lcs", -3, "readonly", TWO_KEYS)
+@CommandSpec(
+    "string",
+    "lcs",
+    -3,
+    "readonly",
+    keys_at=TWO_KEYS,
+    summary="Finds the longest common subsequence of two strings.",
+)
 def lcs(session: Session, args: list[bytes]) -> Plan:
     """Handle ``LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]``."""
     options: set[bytes] = set()

@@ -13,6 +13,8 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from raftcache.cache.commands.plans import check_value
+from raftcache.cache.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, Glob
 from raftcache.cache.keyspace.notifications import notifications_enabled
@@ -47,9 +49,8 @@ from raftcache.server.resp.replies import (
     push_message,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
-_command = partial(declare, "pubsub")
+_command = partial(CommandSpec, "pubsub")
 
 MAX_SUBSCRIPTIONS: Final = 32_768
 """Maximum number of channels and patterns per client."""
@@ -62,7 +63,6 @@ SUBSCRIPTION_BYTES: Final = {Topic.CHANNEL: 450, Topic.PATTERN: 900, Topic.SHARD
 """Memory overhead of a subscription, excluding its name and its compiled pattern."""
 BATCH_BYTES: Final = 512 * 1024
 """Maximum size of a batch of messages. A larger message is sent in a batch of its own."""
-PUBLISH_COMMANDS: Final = (b"PUBLISH", b"SPUBLISH")
 INVALIDATIONS: Final = b"__redis__:invalidate"
 RESERVED_CHANNELS: Final = EVENT_CHANNELS | {INVALIDATIONS}
 """Channels on which clients may not publish: Sentinel events and ``CLIENT TRACKING``
@@ -291,6 +291,7 @@ def _confirmation(
 
 for _topic, _prefix in _PREFIXES.items():
     _max_args = MAX_PATTERNS_PER_COMMAND if _topic is Topic.PATTERN else MAX_NAMES
+    _subject = _topic.name.lower().replace("_", " ") + "s"
     _channels = None if _topic is Topic.PATTERN else slice(1, None)
     _command(
         f"{_prefix.decode()}subscribe",
@@ -299,9 +300,17 @@ for _topic, _prefix in _PREFIXES.items():
         max_args=_max_args,
         values=1,
         channels=_channels,
+        while_subscribed=True,
+        summary=f"Subscribes to {_subject}.",
     )(partial(_subscribe, _topic))
     _command(
-        f"{_prefix.decode()}unsubscribe", -1, f"pubsub {SERVER}", max_args=MAX_NAMES, values=1
+        f"{_prefix.decode()}unsubscribe",
+        -1,
+        f"pubsub {SERVER}",
+        max_args=MAX_NAMES,
+        values=1,
+        while_subscribed=True,
+        summary=f"Unsubscribes from {_subject}.",
     )(partial(_unsubscribe, _topic))
 
 
@@ -310,10 +319,26 @@ for _topic, _prefix in _PREFIXES.items():
 
 
 @_command(
-    "publish", 3, "pubsub loading stale fast", values=1, cluster_version=1, channels=slice(1, 2)
+    "publish",
+    3,
+    "pubsub loading stale fast",
+    values=1,
+    cluster_version=1,
+    channels=slice(1, 2),
+    publishes=True,
+    over_http=True,
+    summary="Publishes a message to a channel.",
 )
 @_command(
-    "spublish", 3, "pubsub loading stale fast", values=1, cluster_version=1, channels=slice(1, 2)
+    "spublish",
+    3,
+    "pubsub loading stale fast",
+    values=1,
+    cluster_version=1,
+    channels=slice(1, 2),
+    publishes=True,
+    over_http=True,
+    summary="Publishes a message to a shard channel.",
 )
 def publish(session: Session, args: list[bytes]) -> Plan:
     if args[1] in RESERVED_CHANNELS:
@@ -321,9 +346,7 @@ def publish(session: Session, args: list[bytes]) -> Plan:
             f"ERR channel '{args[1].decode()}' is reserved for messages from the server."
             " Publish on another channel."
         )
-    return Publication(
-        args[1], session.backend.check_value(args[2]), args[0].upper() == b"SPUBLISH"
-    )
+    return Publication(args[1], check_value(session, args[2]), args[0].upper() == b"SPUBLISH")
 
 
 def publish_messages(
@@ -404,6 +427,8 @@ class QueuedMessages:
         "shardchannels": -2,
         "shardnumsub": -2,
     },
+    subcommand_acl={"help": "-pubsub"},
+    summary="Describes channels and their subscribers.",
 )
 def pubsub(session: Session, args: list[bytes]) -> Steps:
     """Handle the ``PUBSUB`` subcommands, which cover the clients of all nodes."""

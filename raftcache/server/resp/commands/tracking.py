@@ -26,6 +26,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import (
     Append,
@@ -57,7 +58,6 @@ from raftcache.server.resp.replies import (
     push_message,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS, Command
 
 MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
 """Maximum memory for the keys tracked on a node, further capped at 25% of ``max_memory_clients``.
@@ -230,7 +230,7 @@ class Tracker:
 
         If so, its keys are tracked in ``OPTIN`` mode, and are not tracked in ``OPTOUT`` mode.
         """
-        self._queued: list[tuple[Command, list[bytes]]] = []
+        self._queued: list[tuple[CommandSpec, list[bytes]]] = []
         self._reading: dict[bytes, bool] = {}
         """The keys that the client's commands in progress are reading.
 
@@ -281,7 +281,7 @@ class Tracker:
 
     # -- command hooks
 
-    def before_command(self, command: Command, args: list[bytes], plan: Plan) -> None:
+    def before_command(self, command: CommandSpec, args: list[bytes], plan: Plan) -> None:
         """Record which keys a command reads or writes, before the command is executed."""
         if plan == QUEUED:
             if not self.session.dirty:
@@ -296,7 +296,7 @@ class Tracker:
                     self._register_keys(each[0], each[0].keys(each[1]))
         self.caching = False
 
-    def _register_keys(self, command: Command, names: Sequence[bytes]) -> None:
+    def _register_keys(self, command: CommandSpec, names: Sequence[bytes]) -> None:
         client_id = self.session.client_id
         if len(self._reading) + len(self._writing) + len(names) > MAX_ATOMIC_KEYS:
             self._untracked = True

@@ -9,9 +9,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raftcache.cache.commands.spec import (
+    ALL_KEYS,
+    CONNECTION,
+    MAX_ATOMIC_KEYS,
+    PAIRS,
+    CommandSpec,
+)
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used
@@ -39,7 +47,7 @@ from raftcache.cluster.txn.slices import can_be_split
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.pubsub import PUBLISH_COMMANDS, QueuedMessages
+from raftcache.server.resp.commands.pubsub import QueuedMessages
 from raftcache.server.resp.plans import (
     CHUNK_KEYS,
     AcrossGroups,
@@ -67,16 +75,8 @@ from raftcache.server.resp.replies import (
     join_chunks,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import (
-    ALL_KEYS,
-    CONNECTION,
-    MAX_ATOMIC_KEYS,
-    PAIRS,
-    Command,
-    declare,
-)
 
-_command = partial(declare, "transactions")
+_command = partial(CommandSpec, "transactions")
 CHUNK_ARGS: Final = 2048
 """Number of arguments that a large command processes before it yields to other clients."""
 WATCHED_KEY_BYTES: Final = 128
@@ -93,14 +93,16 @@ _DENIAL_SUFFIXES: Final = {
     "channel": " to access one of the channels used as arguments",
     "database": "",
 }
-_DENIED_COMMAND: Final = Command("transactions", "", 2, "", lambda _, args: error(args[1].decode()))
+_DENIED_COMMAND: Final = CommandSpec(
+    "transactions", "", 2, "", summary="", handler=lambda _, args: error(args[1].decode())
+)
 """A stand-in for a command that was queued by ``MULTI`` but fails the ACL check at ``EXEC``.
 
 Its only argument is the error with which it replies.
 """
 
 
-@_command("multi", 1, CONNECTION, queued=False)
+@_command("multi", 1, CONNECTION, queued=False, summary="Starts a transaction.")
 def multi(session: Session, args: list[bytes]) -> Plan:
     if session.queue is not None:
         raise RedisError("ERR MULTI calls can not be nested")
@@ -108,7 +110,7 @@ def multi(session: Session, args: list[bytes]) -> Plan:
     return OK
 
 
-@_command("discard", 1, CONNECTION, queued=False)
+@_command("discard", 1, CONNECTION, queued=False, summary="Discards a transaction.")
 def discard(session: Session, args: list[bytes]) -> Plan:
     if session.queue is None:
         raise RedisError("ERR DISCARD without MULTI")
@@ -116,7 +118,17 @@ def discard(session: Session, args: list[bytes]) -> Plan:
     return OK
 
 
-@_command("watch", -2, CONNECTION, ALL_KEYS, max_args=MAX_ATOMIC_KEYS, queued=False, key_flags="RO")
+@_command(
+    "watch",
+    -2,
+    CONNECTION,
+    keys_at=ALL_KEYS,
+    max_args=MAX_ATOMIC_KEYS,
+    queued=False,
+    key_flags="RO",
+    current_acls=True,
+    summary="Makes the next transaction conditional on unchanged keys.",
+)
 def watch(session: Session, args: list[bytes]) -> Plan:
     if session.queue is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
@@ -141,13 +153,20 @@ def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
     return OK
 
 
-@_command("unwatch", 1, CONNECTION)
+@_command("unwatch", 1, CONNECTION, summary="Stops watching all keys.")
 def unwatch(session: Session, args: list[bytes]) -> Plan:
     session.unwatch_all()
     return OK
 
 
-@_command("exec", 1, "noscript loading stale skip_slowlog", queued=False)
+@_command(
+    "exec",
+    1,
+    "noscript loading stale skip_slowlog",
+    queued=False,
+    current_acls=True,
+    summary="Executes the commands of a transaction.",
+)
 def exec_(session: Session, args: list[bytes]) -> Plan:
     queue, watched, dirty = session.queue, tuple(session.watched.items()), session.dirty
     is_large = session.queued_keys > MAX_ATOMIC_OPERATIONS
@@ -161,7 +180,7 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
     if session.queued_user is not session.user and not session.user.unrestricted:
         queue = [*_recheck_permissions(session, queue)]
-    if not any(args[0].upper() in PUBLISH_COMMANDS for _, args in queue):
+    if not any(command.publishes for command, _ in queue):
         return _plan_exec(session, queue, watched, is_large)
     messages = QueuedMessages(session)
     queue = [(_defer_publish(command, messages), args) for command, args in queue]
@@ -169,8 +188,8 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
 
 
 def _recheck_permissions(
-    session: Session, queue: Sequence[tuple[Command, list[bytes]]]
-) -> Iterator[tuple[Command, list[bytes]]]:
+    session: Session, queue: Sequence[tuple[CommandSpec, list[bytes]]]
+) -> Iterator[tuple[CommandSpec, list[bytes]]]:
     """Check the permissions for the queued commands again, and yield each command with its
     arguments.
 
@@ -190,21 +209,21 @@ def _recheck_permissions(
             )
 
 
-def _defer_publish(command: Command, messages: QueuedMessages) -> Command:
+def _defer_publish(command: CommandSpec, messages: QueuedMessages) -> CommandSpec:
     """Return ``command``, wrapped so that any message it publishes is held until the commit."""
-    if command.name.upper().encode() not in PUBLISH_COMMANDS:
+    if not command.publishes:
         return command
 
     def defer(session: Session, args: list[bytes]) -> Plan:
-        plan = command.handler(session, args)
+        plan: Plan = command.handler(session, args)
         return messages.placeholder(plan) if isinstance(plan, Publication) else plan
 
-    return command._replace(handler=defer)
+    return replace(command, handler=defer)
 
 
 def _plan_exec(
     session: Session,
-    queue: Sequence[tuple[Command, list[bytes]]],
+    queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
     is_large: bool,
 ) -> Plan:
@@ -221,7 +240,7 @@ def _plan_exec(
 
 def _plan_queue(
     session: Session,
-    queue: Sequence[tuple[Command, list[bytes]]],
+    queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
 ) -> Steps:
     """Build the plan (the work to execute) of each command queued since ``MULTI``.
@@ -268,7 +287,7 @@ def _plan_queue(
     )
 
 
-def plan_for_reply(session: Session, calls: Sequence[tuple[Command, list[bytes]]]) -> Plan:
+def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:
     """Return a plan (a command handler's result) that builds the ``EXEC`` reply from a
     transaction's results.
 
@@ -335,7 +354,7 @@ def _results_of(
 
 def _exec_in_chunks(
     session: Session,
-    queue: Sequence[tuple[Command, list[bytes]]],
+    queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
 ) -> Steps:
     """Execute a transaction with thousands of keys.
@@ -346,7 +365,7 @@ def _exec_in_chunks(
     resp3, settings, limits = session.resp3, session.settings, session.backend.limits
     tick, remaining = session.backend.tick, limits.max_payload_bytes
     ops: list[Simple] = []
-    parts: list[tuple[Command | None, bytes | tuple[int, OpsPlan]]] = []
+    parts: list[tuple[CommandSpec | None, bytes | tuple[int, OpsPlan]]] = []
     """One ``(command, part)`` pair per chunk. A command with many keys is split into several chunks
     of arguments; any other command is a single chunk.
 
@@ -416,8 +435,8 @@ def _exec_in_chunks(
 
 
 def _split_commands(
-    queue: Sequence[tuple[Command, list[bytes]]],
-) -> Iterator[tuple[Command, list[bytes], bool]]:
+    queue: Sequence[tuple[CommandSpec, list[bytes]]],
+) -> Iterator[tuple[CommandSpec, list[bytes], bool]]:
     """Yield the queued commands, splitting those with many keys into equivalent chunks.
 
     Each item is the command, the arguments of one chunk, and whether that chunk is the last.
@@ -431,7 +450,7 @@ def _split_commands(
             yield command, chunk, start + CHUNK_ARGS >= len(arguments)
 
 
-def mset_in_chunks(session: Session, command: Command, args: list[bytes]) -> Steps:
+def mset_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
     """Execute a large ``MSET`` or ``MSETNX``, yielding to other clients periodically."""
     items: list[tuple[bytes, bytes]] = []
     last: tuple[OpsPlan, SetMany] | None = None
@@ -513,7 +532,7 @@ def _has_cross_group_dependency(session: Session, plan: bytes | OpsPlan) -> bool
 
 
 def plan_queued_command(
-    session: Session, command: Command, arguments: list[bytes]
+    session: Session, command: CommandSpec, arguments: list[bytes]
 ) -> bytes | OpsPlan | Job:
     """Return the work to execute for one command of a transaction, or its reply if already known.
 

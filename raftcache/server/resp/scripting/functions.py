@@ -15,6 +15,7 @@ import msgspec
 
 from raftcache.cache.commands.arguments import check_flush
 from raftcache.cache.commands.replies import Members, encode_reply
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, matches
 from raftcache.cache.ops import Result, Status
@@ -40,9 +41,8 @@ from raftcache.server.resp.scripting.scripts import (
     check_numkeys,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS, declare
 
-_command = partial(declare, "scripting")
+_command = partial(CommandSpec, "scripting")
 _FCALL_FIELDS: Final[dict[str, Any]] = {
     "numkeys_at": 2,
     "max_args": 2 * MAX_ATOMIC_KEYS,
@@ -78,8 +78,10 @@ class FunctionCall(ScriptCall):
         raise RedisError("ERR Function not found")
 
 
-@_command("fcall", -3, EVAL_FLAGS, **_FCALL_FIELDS)
-@_command("fcall_ro", -3, f"readonly {EVAL_FLAGS}", **_FCALL_FIELDS)
+@_command("fcall", -3, EVAL_FLAGS, **_FCALL_FIELDS, summary="Calls a function.")
+@_command(
+    "fcall_ro", -3, f"readonly {EVAL_FLAGS}", **_FCALL_FIELDS, summary="Calls a read-only function."
+)
 def fcall(session: Session, args: list[bytes]) -> Plan:
     count = parse_integer(args[2])
     if count is None:
@@ -103,6 +105,8 @@ def fcall(session: Session, args: list[bytes]) -> Plan:
         "stats": 2,
     },
     options="LOAD LIST DELETE FLUSH DUMP RESTORE STATS KILL",
+    subcommand_acl=dict.fromkeys(("load", "delete", "flush", "restore"), "+write"),
+    summary="Manages libraries of functions.",
 )
 def function(session: Session, args: list[bytes]) -> Plan:
     backend = session.backend

@@ -28,6 +28,7 @@ from typing import Any, Final
 
 import structlog
 
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS
 from raftcache.cache.databases import name_of
 from raftcache.cache.engine.draft import KeyCopy, Pattern, Workspace
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
@@ -43,7 +44,6 @@ from raftcache.server.resp.plans import Job, JobBudget
 from raftcache.server.resp.replies import INTERNAL_ERROR, UNAVAILABLE, RedisError, checked, error
 from raftcache.server.resp.scripting.libraries import LibraryCache
 from raftcache.server.resp.scripting.shipping import JobForwarder
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS
 
 MAX_RERUNS: Final = 32
 """Maximum number of times that a script or command is rerun to fetch more keys.

@@ -7,7 +7,7 @@ replicas do not have to run them.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,6 +16,13 @@ import msgspec
 import structlog
 
 from raftcache.cache.commands.arguments import check_flush, integer_argument
+from raftcache.cache.commands.plans import stored_key
+from raftcache.cache.commands.spec import (
+    MAX_ATOMIC_KEYS,
+    MAX_NAMES,
+    TABLE,
+    CommandSpec,
+)
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Get, Status
@@ -37,16 +44,8 @@ from raftcache.server.resp.replies import (
     integer,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import (
-    MAX_ATOMIC_KEYS,
-    MAX_NAMES,
-    TABLE,
-    Handler,
-    declare,
-    stored_key,
-)
 
-_command = partial(declare, "scripting")
+_command = partial(CommandSpec, "scripting")
 EVAL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _FLAGS: Final = frozenset(
     (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
@@ -485,14 +484,18 @@ def _parse_script(source: bytes, sha: bytes) -> Script:
 # -- commands
 
 
-def _eval_command(name: str, flags: str) -> Callable[[Handler], Handler]:
-    return _command(name, -3, flags, numkeys_at=2, max_args=2 * MAX_ATOMIC_KEYS, values=1)
+def _eval_command(name: str, flags: str, *, summary: str) -> CommandSpec:
+    return _command(
+        name, -3, flags, numkeys_at=2, max_args=2 * MAX_ATOMIC_KEYS, values=1, summary=summary
+    )
 
 
-@_eval_command("eval", EVAL_FLAGS)
-@_eval_command("eval_ro", f"readonly {EVAL_FLAGS}")
-@_eval_command("evalsha", EVAL_FLAGS)
-@_eval_command("evalsha_ro", f"readonly {EVAL_FLAGS}")
+@_eval_command("eval", EVAL_FLAGS, summary="Runs a Lua script.")
+@_eval_command("eval_ro", f"readonly {EVAL_FLAGS}", summary="Runs a read-only Lua script.")
+@_eval_command("evalsha", EVAL_FLAGS, summary="Runs a cached Lua script.")
+@_eval_command(
+    "evalsha_ro", f"readonly {EVAL_FLAGS}", summary="Runs a cached read-only Lua script."
+)
 def eval_(session: Session, args: list[bytes]) -> Plan:
     return ScriptCall(session, args, check_numkeys(integer_argument(args[2]), args))
 
@@ -514,6 +517,7 @@ def check_numkeys(count: int, args: list[bytes]) -> int:
     values=2,
     subcommands={"exists": -3, "flush": -2, "kill": 2, "load": 3},
     options="LOAD EXISTS FLUSH KILL",
+    summary="Manages the cache of Lua scripts.",
 )
 def script(session: Session, args: list[bytes]) -> Plan:
     """Handle ``SCRIPT LOAD | EXISTS | FLUSH | KILL``."""

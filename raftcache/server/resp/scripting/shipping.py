@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import Results
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Result, RunScript, Status
 from raftcache.cluster.batches import Batch
@@ -29,7 +30,6 @@ from raftcache.server.resp.plans import Invocation, Job, OpsPlan
 from raftcache.server.resp.replies import RedisError, checked, error, exec_abort_error
 from raftcache.server.resp.scripting.scripts import ScriptEngine
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE
 
 
 class ForwardedJob(msgspec.Struct, array_like=True, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.server.resp.commands.bitmaps import count_bits, count_in_python, find_bit
+from raftcache.cache.commands.bitmaps import count_bits, count_in_python, find_bit
 
 fills = st.builds(
     lambda byte, size: byte * size,

@@ -84,7 +84,7 @@ _CONSTANTS: Final = {
         "server.resp.commands.keyspace.blocking:MAX_BLOCKING_KEYS": "Keys in a blocking command",
         "cache.commands.sampling:MAX_REPEATED": "Elements that `SRANDMEMBER`, `HRANDFIELD` or"
         " `ZRANDMEMBER` returns for a negative count",
-        "server.resp.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
+        "cache.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
         "server.resp.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
         "cache.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
         " delivers",

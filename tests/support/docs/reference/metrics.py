@@ -30,6 +30,7 @@ _SECTIONS: Final = {
     "Requests": "request|recache|resp",
     "Watches": "watch",
     "Raft groups": "group",
+    "Cross-group transactions": "sequencer",
     "Security": "auth|certificate|logins|administrative|acl",
 }
 """The metrics of each section, as a pattern for the start of the name after ``raftcache_``."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.server.acl.categories import CATEGORIES
 from raftcache.server.resp.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.server.resp.dispatch import TABLE
-from raftcache.server.resp.table import Command
 from tests.support.docs.reference.markdown import codes, join, table, wrap
 
 _INTRODUCTION: Final = (
@@ -45,7 +45,7 @@ _REJECTED_COMMANDS: Final = ("shutdown",)
 
 def render() -> str:
     """Return the Markdown of the page."""
-    rows: dict[str, list[tuple[str, str, str]]] = {group: [] for group in _GROUPS}
+    rows: dict[str, list[tuple[str, str, str, str]]] = {group: [] for group in _GROUPS}
     commands = [x for x in TABLE.values() if x.name not in _REJECTED_COMMANDS]
     for command in sorted(commands, key=lambda command: command.name):
         rows[command.group].append(_row(command))
@@ -53,7 +53,7 @@ def render() -> str:
         join(
             f"## {title}",
             f"See also the [differences from Redis]({link}).",
-            table(("Command", "Subcommands and options", "ACL categories"), rows[group]),
+            table(("Command", "Summary", "Subcommands and options", "ACL categories"), rows[group]),
         )
         for group, (title, link) in _GROUPS.items()
     )
@@ -61,13 +61,14 @@ def render() -> str:
     return join("# Redis commands", introduction, *sections, _unsupported())
 
 
-def _row(command: Command) -> tuple[str, str, str]:
+def _row(command: CommandSpec) -> tuple[str, str, str, str]:
     subcommands = [x for x in sorted(command.subcommands) if f"{command.name}|{x}" not in _REJECTED]
     arguments = dict.fromkeys([*map(str.upper, subcommands), *command.options.split()])
     found = command.categories(command.name)
     categories = codes((f"@{name}" for name in CATEGORIES if name in found), " ")
     return (
         f"`{command.name.upper()}`",
+        command.summary,
         codes(arguments, " "),
         "Depends on the subcommand" if subcommands else categories,
     )

@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from raftcache.cache.commands.arguments import integer_argument
+from raftcache.cache.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.users import MAX_BYTES, UserTable
@@ -40,7 +41,6 @@ from raftcache.server.resp.replies import (
     mapping,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
 MAX_PASSWORD_BITS: Final = 4096
 USERS_PER_TICK: Final = 128
@@ -57,8 +57,10 @@ _FROM_FILE: Final = (
 _log = structlog.get_logger("raftcache.server.resp")
 
 
-@declare(
-    "server",
+_command = partial(CommandSpec, "server")
+
+
+@_command(
     "acl",
     -2,
     SERVER,
@@ -80,6 +82,9 @@ _log = structlog.get_logger("raftcache.server.resp")
         "whoami": 2,
     },
     admin="deluser dryrun getuser list load log save setuser users",
+    current_acls="setuser deluser getuser list users dryrun",
+    over_http=True,
+    summary="Manages users and their permissions.",
 )
 def acl(session: Session, args: list[bytes]) -> Plan:
     users = session.backend.context.access.users

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.commands.arguments import integer_argument
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cluster.service import ClusterStatus, Service
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.keyspace import scan as iteration
@@ -31,9 +32,8 @@ from raftcache.server.resp.replies import (
     verbatim,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import declare
 
-_command = partial(declare, "cluster")
+_command = partial(CommandSpec, "cluster")
 
 SLOTS: Final = 16384
 _STACKEXCHANGE_REDIS: Final = b"SE.Redis"
@@ -59,6 +59,9 @@ databases other than 0.
         "shards": 2,
         "slots": 2,
     },
+    any_key={"getkeysinslot": "any"},
+    current_acls="getkeysinslot countkeysinslot",
+    summary="Describes the nodes and slots of the cluster.",
 )
 def cluster(session: Session, args: list[bytes]) -> Plan:
     name = args[1].upper()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 
 from raftcache.cache.commands.arguments import SYNTAX
+from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, TABLE, CommandSpec
 from raftcache.cache.keyspace.glob import glob
 from raftcache.server.acl.categories import CATEGORIES, COMMAND_CATEGORIES
 from raftcache.server.resp.permissions import key_flags
@@ -20,9 +21,8 @@ from raftcache.server.resp.replies import (
     simple,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_ATOMIC_KEYS, TABLE, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 
 @_command(
@@ -40,6 +40,8 @@ _command = partial(declare, "server")
         "info": -2,
         "list": -2,
     },
+    acl="+connection",
+    summary="Describes the supported commands.",
 )
 def command(session: Session, args: list[bytes]) -> Plan:
     """Handle ``COMMAND [COUNT | LIST | INFO | DOCS | GETKEYS | GETKEYSANDFLAGS]``."""
@@ -58,7 +60,9 @@ def command(session: Session, args: list[bytes]) -> Plan:
         )
     if name == b"DOCS":
         specs = [TABLE[each] for each in (names or TABLE) if each in TABLE]
-        docs: dict[str, Reply] = {each.name: {"group": each.group} for each in specs}
+        docs: dict[str, Reply] = {
+            each.name: {"summary": each.summary, "group": each.group} for each in specs
+        }
         return encode(docs, session.resp3)
     return _keys_of(args[2:], with_flags=name == b"GETKEYSANDFLAGS")
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from raftcache.cache.commands.spec import SERVER, CommandSpec
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.glob import glob
@@ -28,9 +29,8 @@ from raftcache.server.resp.permissions import log_change
 from raftcache.server.resp.plans import InGroups, Plan, Steps
 from raftcache.server.resp.replies import OK, RedisError, Reply, encode
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import SERVER, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 POLL_INTERVAL_S: Final = 0.005
 """Interval at which ``CONFIG SET`` checks whether the local replicas have applied a change."""
@@ -111,6 +111,8 @@ IMMUTABLE_SETTINGS: Final = {
     f"admin {SERVER}",
     secret_at=3,
     subcommands={"get": -3, "resetstat": 2, "rewrite": 2, "set": -4},
+    current_acls="set",
+    summary="Reads and changes settings.",
 )
 def config(session: Session, args: list[bytes]) -> Plan:
     backend, name = session.backend, args[1].upper()

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftcache import __version__
+from raftcache.cache.commands.spec import CONNECTION, SERVER, CommandSpec
 from raftcache.cluster.messages import Topic
 from raftcache.cluster.service import GroupStatus
 from raftcache.native import ENABLED
@@ -30,9 +31,8 @@ from raftcache.server.resp.replies import (
     verbatim,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import CONNECTION, SERVER, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 NON_DEFAULT_SECTIONS: Final = ("Commandstats", "Latencystats")
 """Sections that are included only if requested by name or with ``all``."""
@@ -41,7 +41,13 @@ RATE_WINDOW_S: Final = 1.0
 """Minimum window over which rates such as ``instantaneous_ops_per_sec`` are measured."""
 
 
-@_command("info", -1, "loading stale")
+@_command(
+    "info",
+    -1,
+    "loading stale",
+    acl="+dangerous",
+    summary="Returns information and statistics about the node.",
+)
 def info(session: Session, args: list[bytes]) -> Plan:
     requested = {arg.decode(errors="replace").lower() for arg in args[1:]}
     include_defaults = not requested or "default" in requested
@@ -285,7 +291,7 @@ def _keyspace(groups: Sequence[GroupStatus]) -> dict[str, object]:
     }
 
 
-@_command("time", 1, "loading stale fast")
+@_command("time", 1, "loading stale fast", over_http=True, summary="Returns the current Unix time.")
 def time_(session: Session, args: list[bytes]) -> Plan:
     service = session.backend.service
     if service.is_isolated():
@@ -310,7 +316,13 @@ def _replication(session: Session) -> dict[str, object]:
     }
 
 
-@_command("role", 1, CONNECTION)
+@_command(
+    "role",
+    1,
+    CONNECTION,
+    acl="+admin +dangerous",
+    summary="Returns the replication role of the node.",
+)
 def role_(session: Session, args: list[bytes]) -> Plan:
     name, host, port = role(session)
     if name == "master":
@@ -318,11 +330,22 @@ def role_(session: Session, args: list[bytes]) -> Plan:
     return encode([name, host, port, "connect", -1], session.resp3)
 
 
-@_command("lastsave", 1, "loading stale fast")
+@_command(
+    "lastsave",
+    1,
+    "loading stale fast",
+    acl="+admin +dangerous",
+    summary="Returns the Unix time of the last save.",
+)
 def lastsave(session: Session, args: list[bytes]) -> Plan:
     return integer(int(session.backend.service.wall()))
 
 
-@_command("shutdown", -1, f"admin {SERVER}")
+@_command(
+    "shutdown",
+    -1,
+    f"admin {SERVER}",
+    summary="Returns an error, because clients cannot stop a node.",
+)
 def shutdown(session: Session, args: list[bytes]) -> Plan:
     raise RedisError("ERR SHUTDOWN is not supported; send SIGTERM to the node's process instead")

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.spec import KEY_OF_SUBCOMMAND, CommandSpec
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.service import GroupStatus
@@ -24,9 +25,8 @@ from raftcache.server.resp.replies import (
     verbatim,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import KEY_OF_SUBCOMMAND, declare
 
-_command = partial(declare, "generic")
+_command = partial(CommandSpec, "generic")
 
 FULL_THRESHOLD: Final = 0.95
 """Fraction of a group's memory budget above which ``MEMORY DOCTOR`` reports it as full."""
@@ -36,8 +36,11 @@ FULL_THRESHOLD: Final = 0.95
     "memory",
     -2,
     "readonly",
-    KEY_OF_SUBCOMMAND,
+    keys_at=KEY_OF_SUBCOMMAND,
     subcommands={"doctor": 2, "malloc-stats": 2, "purge": 2, "stats": 2, "usage": -3},
+    acl="-keyspace -read",
+    subcommand_acl={"usage": "-keyspace"},
+    summary="Reports memory usage.",
 )
 def memory(session: Session, args: list[bytes]) -> Plan:
     match args[1].upper():

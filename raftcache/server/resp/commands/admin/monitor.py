@@ -9,14 +9,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from raftcache.cache.commands.spec import SERVER, TABLE, CommandSpec
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.slowlog import summarize
 from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import OK, RedisError
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import SERVER, TABLE, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 MAX_MONITORS: Final = 16
 """Maximum number of monitoring clients per node."""
@@ -97,7 +97,13 @@ class Monitors:
                 session.connection.push(output)
 
 
-@_command("monitor", 1, f"admin {SERVER}")
+@_command(
+    "monitor",
+    1,
+    f"admin {SERVER}",
+    current_acls=True,
+    summary="Streams the commands that the node receives.",
+)
 def monitor(session: Session, args: list[bytes]) -> Plan:
     """Handle ``MONITOR``: stream the commands of all other Redis clients of this node."""
     session.backend.shared(Monitors).add(session)

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE
 
 MAX_PAUSE_MS: Final = 24 * 60 * 60 * 1000
 

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from raftcache.cache.commands.spec import CONNECTION, CommandSpec
 from raftcache.cache.ops import Count, Result, Status
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.service import submit_to_groups
@@ -31,9 +32,8 @@ from raftcache.server.resp.replies import (
     simple,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import CONNECTION, declare
 
-_command = partial(declare, "sentinel")
+_command = partial(CommandSpec, "sentinel")
 
 DEFAULT_NAME: Final = "mymaster"
 """Default service name in ``SENTINEL MASTERS``, as used in most examples."""
@@ -229,6 +229,7 @@ def _describe_instance(
         "ckquorum": 3,
         "myid": 2,
     },
+    summary="Describes the cluster to Sentinel clients.",
 )
 def sentinel(session: Session, args: list[bytes]) -> Plan:
     backend, subcommand = session.backend, args[1].upper()

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from raftcache.cache.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.runtime.counters import Histogram
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.plans import Plan
@@ -26,9 +27,8 @@ from raftcache.server.resp.replies import (
     verbatim,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import MAX_NAMES, SERVER, TABLE, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 SLOWER_THAN_S: Final = 0.01
 DEFAULT_MAX_ENTRIES: Final = 128
@@ -125,7 +125,14 @@ def summarize(command: list[bytes], max_bytes: int) -> list[bytes]:
     return summarized
 
 
-@_command("slowlog", -2, "admin loading stale", subcommands={"get": -2, "len": 2, "reset": 2})
+@_command(
+    "slowlog",
+    -2,
+    "admin loading stale",
+    subcommands={"get": -2, "len": 2, "reset": 2},
+    current_acls="get",
+    summary="Reads or resets the log of slow commands.",
+)
 def slowlog(session: Session, args: list[bytes]) -> Plan:
     """Handle ``SLOWLOG GET [count] | LEN | RESET``."""
     log, name = session.backend.shared(SlowLog), args[1].upper()
@@ -176,6 +183,7 @@ def _encode_entry(entry: SlowLogEntry) -> bytes:
     f"admin {SERVER}",
     max_args=MAX_NAMES,
     subcommands={"doctor": 2, "graph": 3, "histogram": -2, "history": 3, "latest": 2, "reset": -2},
+    summary="Reports command latencies.",
 )
 def latency(session: Session, args: list[bytes]) -> Plan:
     """Handle ``LATENCY``. Only ``HISTOGRAM`` has data, because latency events are not recorded."""

@@ -5,15 +5,15 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from raftcache.cache.commands.spec import SERVER, CommandSpec
 from raftcache.server.resp.plans import Plan
 from raftcache.server.resp.replies import (
     EMPTY,
     RedisError,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import SERVER, declare
 
-_command = partial(declare, "server")
+_command = partial(CommandSpec, "server")
 
 UNSUPPORTED_REASONS: Final = {
     name: reason
@@ -45,6 +45,7 @@ def unsupported_hint(name: bytes) -> str:
     secret_at=2,
     subcommands={"list": 2, "load": -3, "loadex": -3, "unload": 3},
     admin="list load loadex unload",
+    summary="Lists the loaded modules, of which there are none.",
 )
 def module(session: Session, args: list[bytes]) -> Plan:
     """Handle ``MODULE``. ``LIST`` returns an empty array, and other subcommands fail."""

@@ -1,6 +1,6 @@
 """Commands on keys of any type, and cross-group commands.
 
-- ``keys``: existence, expiration, renaming and deletion.
+- ``keys``: ``DEL``, ``DBSIZE``, ``FLUSHDB`` and ``OBJECT``.
 - ``scan``: ``SCAN``, ``KEYS`` and other keyspace-wide commands.
 - ``dump``: ``DUMP`` and ``RESTORE``.
 - ``sort``: ``SORT`` with patterns.

@@ -18,11 +18,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, DeclaredCommand
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
 from raftcache.cache.commands.blocking import WaitCondition, timeout_ms
 from raftcache.cache.commands.lists import List, is_left, parse_mpop
 from raftcache.cache.commands.sorted_sets.members import SortedSetPopArgs
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.commands.streams.ids import pack_id, parse_id
 from raftcache.cache.commands.streams.reading import MAX_DELIVERED, parse_read
 from raftcache.cache.commands.streams.stream import Stream
@@ -31,7 +32,6 @@ from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.blocking.wait_queues import memory_of
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands.keyspace.cross_group import (
-    CROSS_GROUP_COMMANDS,
     NULL_REPLIES,
     CommandAttempt,
     SubSteps,
@@ -39,7 +39,6 @@ from raftcache.server.resp.commands.keyspace.cross_group import (
 from raftcache.server.resp.plans import DeferredPlan, Plan, Steps
 from raftcache.server.resp.replies import NULL_ARRAY, UNAVAILABLE, RedisError, error
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE
 
 MAX_BLOCKING_KEYS: Final = 1024
 """Maximum number of keys in a blocking command."""
@@ -86,7 +85,7 @@ class _BlockCondition(NamedTuple):
     takes: int = 1
 
 
-def _block_condition(spec: DeclaredCommand, arguments: Sequence[bytes]) -> _BlockCondition | None:
+def _block_condition(spec: CommandSpec, arguments: Sequence[bytes]) -> _BlockCondition | None:
     """Return what the command waits for, or None if it does not block."""
     match spec.name:
         case "xread" | "xreadgroup":
@@ -121,7 +120,7 @@ class BlockedCommand:
     def __init__(
         self,
         session: Session,
-        spec: DeclaredCommand,
+        spec: CommandSpec,
         arguments: list[bytes],
         condition: _BlockCondition,
     ) -> None:
@@ -272,7 +271,7 @@ class BlockedCommand:
     def _awaited(self) -> list[WaitCondition]:
         keys, kind = self._attempt().keys, self._condition.kind
         if kind != Stream.number:
-            moves = CROSS_GROUP_COMMANDS[self._spec.name] is CommandAttempt.move_element
+            moves = self._spec.cross_group == "move"
             return [WaitCondition(key, kind) for key in (keys[:1] if moves else keys)]
         read = parse_read(self._spec.name, self._arguments)
         if self._spec.writes:
@@ -321,7 +320,7 @@ class _BlockedAttempt(CommandAttempt):
         self,
         blocked: BlockedCommand,
         session: Session,
-        spec: DeclaredCommand,
+        spec: CommandSpec,
         arguments: Sequence[bytes],
     ) -> None:
         super().__init__(session, spec, arguments)

@@ -13,17 +13,17 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, DeclaredCommand, operation_for
-from raftcache.cache.commands.blocking import EXPECT, MOVE_CONFLICT
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
+from raftcache.cache.commands.blocking import MOVE_CONFLICT
 from raftcache.cache.commands.context import WRONG_TYPE
 from raftcache.cache.commands.lists import is_left
+from raftcache.cache.commands.plans import render_call, stored_key
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.streams.reading import parse_read
 from raftcache.cache.ops import Atomic, Get, Query, Result, Simple, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.declared import render_call
 from raftcache.server.resp.plans import DeferredPlan
 from raftcache.server.resp.replies import (
     NULL,
@@ -37,7 +37,6 @@ from raftcache.server.resp.replies import (
     join_chunks,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import stored_key
 
 NULL_REPLIES: Final = frozenset((*NULL, *NULL_ARRAY))
 """The null replies, which mean that a command found no elements."""
@@ -56,11 +55,11 @@ class CommandAttempt:
         arguments: The arguments after the command name.
     """
 
-    def __init__(self, session: Session, spec: DeclaredCommand, arguments: Sequence[bytes]) -> None:
-        assert spec.keys is not None
+    def __init__(self, session: Session, spec: CommandSpec, arguments: Sequence[bytes]) -> None:
+        assert spec.find_keys is not None
         self._session, self._backend = session, session.backend
         self._spec, self._arguments = spec, arguments
-        self._names = spec.keys(arguments)
+        self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
         self._deadline = self._backend.deadline()
 
@@ -76,12 +75,12 @@ class CommandAttempt:
             return join_chunks(
                 render_call((yield from self._execute(self._make_op(*self._arguments))))
             )
-        return (yield from CROSS_GROUP_COMMANDS[self._spec.name](self))
+        return (yield from _CROSS_GROUP_METHODS[self._spec.cross_group](self))
 
     # -- operations
 
     def _make_op(self, *arguments: bytes, name: str = "") -> Simple:
-        spec = EXPECT if name == EXPECT.name else COMMANDS_BY_NAME[name] if name else self._spec
+        spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
     def read(self, ops: Sequence[Get | Query]) -> SubSteps[Sequence[Result]]:
@@ -274,11 +273,10 @@ class _MoveLocks:
             del self._waiting[key]
 
 
-CROSS_GROUP_COMMANDS: Final[dict[str, Callable[[CommandAttempt], SubSteps[bytes]]]] = {
-    **dict.fromkeys(("lmpop", "blmpop", "blpop", "brpop"), CommandAttempt.pop_first),
-    **dict.fromkeys(("zmpop", "bzmpop", "bzpopmin", "bzpopmax"), CommandAttempt.pop_first),
-    **dict.fromkeys(("lmove", "blmove", "rpoplpush", "brpoplpush"), CommandAttempt.move_element),
-    **dict.fromkeys(("xread", "xreadgroup"), CommandAttempt.read_streams),
+_CROSS_GROUP_METHODS: Final[dict[str, Callable[[CommandAttempt], SubSteps[bytes]]]] = {
+    "pop": CommandAttempt.pop_first,
+    "move": CommandAttempt.move_element,
     "smove": CommandAttempt.move_member,
+    "streams": CommandAttempt.read_streams,
 }
-"""The cross-group implementation of each command, by name."""
+"""The implementation of each value of ``CommandSpec.cross_group``."""

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX, expiry, integer_argument
+from raftcache.cache.commands.spec import ONE_KEY, WRITE, CommandSpec
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Condition, Export, Get, Import, Match, Result, Set, Status
@@ -33,9 +34,8 @@ from raftcache.server.resp.replies import (
     error,
 )
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import ONE_KEY, WRITE, declare
 
-_command = partial(declare, "generic")
+_command = partial(CommandSpec, "generic")
 SMALL_BYTES: Final = 4096
 MAX_EXPANSION_FACTOR: Final = 8
 """Thresholds above which a ``RESTORE`` payload is too expensive to decode as soon as the command is
@@ -52,7 +52,7 @@ applies to:
 _BUSY_KEY: Final = "BUSYKEY Target key name already exists."
 
 
-@_command("dump", 2, "readonly", ONE_KEY)
+@_command("dump", 2, "readonly", keys_at=ONE_KEY, summary="Serializes the value of a key.")
 def dump(session: Session, args: list[bytes]) -> Plan:
     resp3 = session.resp3
 
@@ -69,7 +69,16 @@ def dump(session: Session, args: list[bytes]) -> Plan:
     return OpsPlan((Export(args[1]),), render)
 
 
-@_command("restore", -4, WRITE, ONE_KEY, values=3, key_flags="OW update")
+@_command(
+    "restore",
+    -4,
+    WRITE,
+    keys_at=ONE_KEY,
+    values=3,
+    key_flags="OW update",
+    acl="+dangerous",
+    summary="Creates a key from a serialized value.",
+)
 def restore(session: Session, args: list[bytes]) -> Plan:
     """Handle ``RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ count]``.
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.cache.commands.sampling import cursor_argument
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import Delete, RandomKey, Result, Scan, Status, decode_keys
 from raftcache.cluster.replica.scans import MAX_COUNT
@@ -29,9 +30,8 @@ from raftcache.server.net.scan import VisibleScan
 from raftcache.server.resp.plans import CHUNK_KEYS, InGroups, Plan, Steps
 from raftcache.server.resp.replies import NULL, OK, RedisError, array, bulk, checked, integer
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import declare
 
-_command = partial(declare, "generic")
+_command = partial(CommandSpec, "generic")
 
 POSITION_BITS: Final = 52
 GROUP_BITS: Final = 10
@@ -49,7 +49,13 @@ PAGE_SIZE: Final = 5_000
 """Number of keys that ``KEYS`` examines in one read of a group."""
 
 
-@_command("scan", -2, "readonly", options="MATCH COUNT TYPE")
+@_command(
+    "scan",
+    -2,
+    "readonly",
+    options="MATCH COUNT TYPE",
+    summary="Iterates over the keys in the database.",
+)
 def scan(session: Session, args: list[bytes]) -> Plan:
     """Handle ``SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]``."""
     cursor = cursor_argument(args[1])
@@ -192,7 +198,7 @@ def _collect_keys(
     return total, b"".join(found)
 
 
-@_command("keys", 2, "readonly")
+@_command("keys", 2, "readonly", acl="+dangerous", summary="Returns the keys that match a pattern.")
 def keys(session: Session, args: list[bytes]) -> Plan:
     return _keys(session, session.groups(), args[1])
 
@@ -236,7 +242,7 @@ def keys_in_slot(session: Session, slot: int, count: bytes) -> Plan:
     return _keys(session, [session.backend.group_of_slot(slot)], None, slot, limit)
 
 
-@_command("randomkey", 1, "readonly")
+@_command("randomkey", 1, "readonly", any_key={"": "any"}, summary="Returns a random key.")
 def random_key(session: Session, args: list[bytes]) -> Steps:
     """Handle ``RANDOMKEY``.
 

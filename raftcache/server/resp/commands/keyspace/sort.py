@@ -6,21 +6,23 @@ entries, as a script does, and is retried if any of those entries changes before
 
 from __future__ import annotations
 
+from dataclasses import fields
 from functools import partial
+from typing import Any
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, Args, DeclaredCommand, operation_for
+from raftcache.cache.commands import COMMANDS_BY_NAME, Args, CommandSpec, operation_for
+from raftcache.cache.commands.plans import OpsPlan, render_call, stored_key
 from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.commands.sort import SortOptions, as_list
+from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.databases import PREFIXES, database_of
 from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Delete, Get, Import, Status
 from raftcache.cache.types.collection import pack
-from raftcache.server.resp.commands.declared import plan_call
 from raftcache.server.resp.plans import Job, JobBudget, Plan
 from raftcache.server.resp.replies import RedisError, checked, error, integer
 from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import TABLE, stored_key
 
 
 class SortJob(Job):
@@ -75,14 +77,15 @@ class SortJob(Job):
         return value
 
 
-def _plan(spec: DeclaredCommand, session: Session, args: list[bytes]) -> Plan:
-    sorting = SortOptions.parse(args[2:], may_store=spec.writes)
-    if not sorting.has_patterns:
-        return plan_call(spec, session, args)
-    return SortJob(session, TABLE[args[0].upper()].keys(args), sorting)
+class _SortSpec(CommandSpec):
+    def plan(self, caller: Any, args: list[bytes]) -> Plan:
+        sorting = SortOptions.parse(args[2:], may_store=self.writes)
+        if not sorting.has_patterns:
+            return OpsPlan((self.operation(caller, args),), render_call)
+        return SortJob(caller, self.keys(args), sorting)
 
 
 for _name in (b"SORT", b"SORT_RO"):
-    TABLE[_name] = TABLE[_name]._replace(
-        handler=partial(_plan, COMMANDS_BY_NAME[_name.decode().lower()])
+    TABLE[_name] = _SortSpec(
+        **{x.name: getattr(TABLE[_name], x.name) for x in fields(CommandSpec) if x.init}
     )

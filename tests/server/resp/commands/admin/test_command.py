@@ -7,9 +7,9 @@ from itertools import groupby
 import hiredis
 import pytest
 
+from raftcache.cache.commands.spec import TABLE
 from raftcache.server.resp.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.server.resp.permissions import key_flags
-from raftcache.server.resp.table import TABLE
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire
 

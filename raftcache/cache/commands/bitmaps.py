@@ -10,6 +10,16 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
+from raftcache.cache.commands.plans import Caller, OpsPlan
+from raftcache.cache.commands.rendering import (
+    NULL,
+    TOO_LONG,
+    array,
+    checked,
+    integer,
+)
+from raftcache.cache.commands.spec import ONE_KEY, READ, WRITE, CommandSpec
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     BitField,
     BitFieldAction,
@@ -22,19 +32,8 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.bitfield import read_integer
 from raftcache.cache.types.integers import parse_integer
 from raftcache.native import ENABLED, core
-from raftcache.server.resp.plans import OpsPlan, Plan
-from raftcache.server.resp.replies import (
-    NULL,
-    TOO_LONG,
-    RedisError,
-    array,
-    checked,
-    integer,
-)
-from raftcache.server.resp.session import Session
-from raftcache.server.resp.table import ONE_KEY, READ, WRITE, declare
 
-_command = partial(declare, "bitmap")
+command = partial(CommandSpec, "bitmap")
 MAX_BITS: Final = 2**32
 """Number of bits in Redis's largest string. ``max_value_bytes`` imposes a lower limit."""
 MAX_BITFIELD_ARGS: Final = 256
@@ -68,23 +67,25 @@ def _parse_offset(text: bytes, size: int = 0) -> int:
     return offset
 
 
-@_command("getbit", 3, READ, ONE_KEY)
-def getbit(session: Session, args: list[bytes]) -> Plan:
+@command("getbit", 3, READ, keys_at=ONE_KEY, summary="Returns the bit at an offset.")
+def getbit(caller: Caller, args: list[bytes]) -> OpsPlan:
     field = BitFieldOp(_parse_offset(args[2]), 1)
     return OpsPlan(
         (Get(args[1]),), lambda r: integer(read_integer(checked(r[0]).value or b"", field))
     )
 
 
-@_command("setbit", 4, WRITE, ONE_KEY, edits=True)
-def setbit(session: Session, args: list[bytes]) -> Plan:
+@command(
+    "setbit", 4, WRITE, keys_at=ONE_KEY, edits=True, summary="Sets or clears the bit at an offset."
+)
+def setbit(caller: Caller, args: list[bytes]) -> OpsPlan:
     offset, bit = _parse_offset(args[2]), integer_argument(args[3], _INVALID_BIT)
     if bit not in (0, 1):
         raise RedisError(_INVALID_BIT)
     write = BitField(
         args[1],
         (BitFieldOp(offset, 1, False, BitFieldAction.SET, bit),),
-        session.backend.limits.max_value_bytes,
+        caller.limits.max_value_bytes,
     )
     return OpsPlan((write,), lambda r: integer(checked(r[0], TOO_LARGE=TOO_LONG).parts[0].number))
 
@@ -92,15 +93,38 @@ def setbit(session: Session, args: list[bytes]) -> Plan:
 # -- bit fields
 
 
-@_command("bitfield", -2, WRITE, ONE_KEY, max_args=MAX_BITFIELD_ARGS, edits=True)
-@_command("bitfield_ro", -2, READ, ONE_KEY, max_args=MAX_BITFIELD_ARGS, edits=True)
-def bitfield(session: Session, args: list[bytes]) -> Plan:
+def _bitfield_key_flags(args: Sequence[bytes]) -> str | None:
+    return None if {b"SET", b"INCRBY"} & {*map(bytes.upper, args)} else "RO access"
+
+
+@command(
+    "bitfield",
+    -2,
+    WRITE,
+    keys_at=ONE_KEY,
+    key_flags_for=_bitfield_key_flags,
+    max_args=MAX_BITFIELD_ARGS,
+    edits=True,
+    arithmetic=True,
+    summary="Reads and modifies integers of any width within a string.",
+)
+@command(
+    "bitfield_ro",
+    -2,
+    READ,
+    keys_at=ONE_KEY,
+    max_args=MAX_BITFIELD_ARGS,
+    edits=True,
+    arithmetic=True,
+    summary="Reads integers of any width within a string.",
+)
+def bitfield(caller: Caller, args: list[bytes]) -> OpsPlan:
     """Handle ``BITFIELD`` and ``BITFIELD_RO``.
 
     Syntax: ``BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET | INCRBY type offset
     number] ...``
     """
-    fields, resp3 = _parse_fields(args), session.resp3
+    fields, resp3 = _parse_fields(args), caller.resp3
 
     def render_field(result: Result) -> bytes:
         return NULL[resp3] if result.status is Status.OVERFLOW else integer(result.number)
@@ -108,7 +132,7 @@ def bitfield(session: Session, args: list[bytes]) -> Plan:
     if any(each.action for each in fields):
         if args[0].upper() == b"BITFIELD_RO":
             raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
-        write = BitField(args[1], fields, session.backend.limits.max_value_bytes)
+        write = BitField(args[1], fields, caller.limits.max_value_bytes)
         return OpsPlan(
             (write,), lambda r: array(map(render_field, checked(r[0], TOO_LARGE=TOO_LONG).parts))
         )
@@ -230,8 +254,8 @@ def find_bit(value: bytes, bit: int, first: int, stop: int) -> int:
     return -1
 
 
-@_command("bitcount", -2, "readonly", ONE_KEY)
-def bitcount(session: Session, args: list[bytes]) -> Plan:
+@command("bitcount", -2, "readonly", keys_at=ONE_KEY, summary="Counts the set bits in a string.")
+def bitcount(caller: Caller, args: list[bytes]) -> OpsPlan:
     if len(args) == 3:
         raise RedisError(SYNTAX)
     bounds = _Range(args[2:])
@@ -245,8 +269,14 @@ def bitcount(session: Session, args: list[bytes]) -> Plan:
     return OpsPlan((Get(args[1]),), count)
 
 
-@_command("bitpos", -3, "readonly", ONE_KEY)
-def bitpos(session: Session, args: list[bytes]) -> Plan:
+@command(
+    "bitpos",
+    -3,
+    "readonly",
+    keys_at=ONE_KEY,
+    summary="Finds the first set or clear bit in a string.",
+)
+def bitpos(caller: Caller, args: list[bytes]) -> OpsPlan:
     bit = integer_argument(args[2])
     if bit not in (0, 1):
         raise RedisError("ERR The bit argument must be 1 or 0.")
