@@ -174,7 +174,7 @@ class EntryGenerator:
             if rng.random() < 0.2:
                 argv = self._collections.expand(rng.choice(FIELD_TTL_COMMANDS), KEYS)
             # ``RENAME`` and similar commands have dedicated operations
-            if COMMANDS_BY_NAME[argv[0].lower()].kind is not None:
+            if getattr(COMMANDS_BY_NAME.get(argv[0].lower()), "kind", None) is not None:
                 return operation_for(
                     COMMANDS_BY_NAME[argv[0].lower()], [arg.encode() for arg in argv[1:]]
                 )

@@ -23,6 +23,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
   objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches patterns. See
   ``cache.keyspace``.
 - ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
+  ``journal.h`` records their changes for replication;
   ``meter.h`` measures the CPU cost of operations on them; ``bitops.h`` implements ``BITOP``,
   ``BITCOUNT`` and parts of the ``DUMP`` format.
 - ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.

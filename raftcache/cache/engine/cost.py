@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.cache.engine.registry import OPERATIONS, copies
-from raftcache.cache.ops import Atomic, Decide, Idempotent, Move, Prepare, Query
+from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare, Query
 
 ENTRY_WORK: Final = 4096
 """Estimated cost of changing one cache entry.
@@ -95,6 +95,8 @@ class WorkEstimator:
             case Atomic():
                 self._unshared.clear()  # a transaction may fail, so it works on copies
                 return ENTRY_WORK * len(op.watched) + sum(map(self.estimate, op.ops))
+            case Effects():
+                return ENTRY_WORK * (1 + len(op.changes))
             case Idempotent():
                 return self.estimate(op.op)
             case Prepare():

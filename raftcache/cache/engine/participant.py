@@ -19,15 +19,17 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from raftcache.cache.engine import effects
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.sessions import Sessions, fingerprint
-from raftcache.cache.engine.transaction import Transaction, apply_changes, evaluate
+from raftcache.cache.engine.transaction import Transaction, apply_changes, evaluate, sizes_of
 from raftcache.cache.keyspace.notifications import Event
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import (
     Atomic,
     Decide,
+    Effects,
     Forget,
     Idempotent,
     Prepare,
@@ -158,7 +160,7 @@ class Participant:
             return self._vote_no(op, Result(Status.ABORTED, number=now_ms))
         session = None
         if op.session is not None:
-            session = *op.session, fingerprint(op.part)
+            session = *op.session, op.evaluated[1] if op.evaluated else fingerprint(op.part)
             cached = sessions.check_retry(cache, *session)
             if cached is not None:
                 succeeded = cached.status is Status.OK
@@ -166,9 +168,12 @@ class Participant:
                     op, replace(cached, status=Status.CREATED) if succeeded else cached
                 )
         writes = Transaction(cache)
-        result = evaluate(writes, op.part, reply_bytes=op.reply_bytes)
-        if result.status is Status.OK and not writes.reserve():
-            result = Result(Status.OUT_OF_MEMORY)
+        if isinstance(op.part, Effects):
+            result = _prepare_effects(writes, sessions, op.part, op.evaluated)
+        else:
+            result = evaluate(writes, op.part, reply_bytes=op.reply_bytes)
+            if result.status is Status.OK and not writes.reserve():
+                result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
             return self._vote_no(op, result)
         self.prepared[op.txn] = PreparedTransaction(
@@ -291,6 +296,28 @@ class Participant:
         self.bytes += 0 if transaction.committed else transaction.cost
 
 
+def _prepare_effects(
+    writes: Transaction, sessions: Sessions, op: Effects, evaluated: tuple[Result, bytes] | None
+) -> Result:
+    """Validate the effects in a ``Prepare``, buffer them in ``writes`` and return the vote."""
+    cache = writes.cache
+    if not effects.is_current(cache, sessions, op):
+        return Result(Status.ABORTED, number=cache.time_ms)
+    result = Result(Status.OK) if evaluated is None else evaluated[0]
+    if result.status is not Status.OK:
+        return result
+    changes = None if op.sessions or op.entries >= 0 else effects.build_changes(cache, op)
+    if changes is None:
+        return Result(Status.INVALID)
+    if not writes.adopt(changes, op.events):
+        return Result(Status.TOO_LARGE)
+    if not cache.has_capacity(sizes_of(changes), renames=not op.needs_memory):
+        return Result(Status.OUT_OF_MEMORY)
+    result = effects.rebase(result, op.version, cache.table.version - op.version)
+    effects.reserve(cache, op)
+    return result
+
+
 def all_keys(op: Any) -> Sequence[bytes]:
     """Return every key that ``op`` or its nested operations read or write."""
     if type(op) is Atomic:
@@ -299,6 +326,8 @@ def all_keys(op: Any) -> Sequence[bytes]:
         return all_keys(op.op)
     if type(op) is Prepare:
         return all_keys(op.part)
+    if type(op) is Effects:
+        return effects.keys_of(op)
     if type(op) is ReadUnchanged:
         return op.keys
     return keys_used(op)
@@ -312,6 +341,8 @@ def locks_of(op: Any) -> Sequence[Lockable]:
     if type(op) is Prepare and op.session is not None:
         session = op.session[0]
     keys = all_keys(op)
+    if type(op) is Effects:
+        return [*keys, *(session_lock(use.session) for use in op.sessions)]
     return keys if session is None else [*keys, session_lock(session)]
 
 

@@ -23,10 +23,11 @@ from typing import Any, Final
 import mmh3
 import msgspec
 
+from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import ENTRY_BYTES, Cache
 from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
-from raftcache.cache.ops import INT64_MAX, Atomic, Configure, Result, Status
+from raftcache.cache.ops import INT64_MAX, Atomic, Configure, Result, SessionUse, Status
 
 BYTES_PER_SESSION: Final = 1024
 BUDGET_DIVISOR: Final = 8
@@ -40,6 +41,7 @@ entry.
 _MAX_DROPS: Final = 1024
 """Maximum number of idempotency sessions that one call of ``remember`` or ``expire_some`` drops."""
 
+_REJECTIONS: Final = (Status.INVALID, Status.STALE_SEQUENCE, Status.SESSION_MISMATCH)
 _RECORD_HEAD: Final = struct.Struct("<q16s")
 """The sequence number and the operation's hash, which precede the result in a record."""
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -71,6 +73,12 @@ def fingerprint(op: msgspec.Struct) -> bytes:
     encoded = _encode((op.__struct_config__.tag, *_significant_fields(op)))
     digest: bytes = mmh3.mmh3_x64_128_digest(encoded)
     return digest
+
+
+def is_repeatable(op: Any) -> bool:
+    """Return whether an ``Idempotent`` may wrap ``op``."""
+    spec = OPERATIONS.get(type(op))
+    return type(op) is Atomic if spec is None else not spec.reads
 
 
 def _encode_record(seq: int, digest: bytes, result: Result) -> bytes:
@@ -120,20 +128,37 @@ class Sessions:
         Args:
             digest: The hash of the operation, from ``fingerprint``.
         """
-        if not 0 <= seq <= INT64_MAX or len(session) > MAX_KEY_BYTES:
+        result = self.peek(cache.time_ms, SessionUse(session, seq, digest, None))
+        if result is not None and result.status not in _REJECTIONS:
+            entry = self.table.find(session)
+            assert entry is not None
+            self._store(cache, session, entry.value)
+        return result
+
+    def peek(
+        self, now_ms: int, use: SessionUse, earlier: SessionUse | None = None
+    ) -> Result | None:
+        """Return what ``check_retry`` would at ``now_ms``, without modifying the session.
+
+        Args:
+            earlier: A use of the same session whose result has not been stored yet.
+        """
+        if not 0 <= use.seq <= INT64_MAX or len(use.session) > MAX_KEY_BYTES:
             return Result(Status.INVALID)
-        entry = self.table.find(session)
-        if entry is None or entry.version + self.ttl_ms <= cache.time_ms:
-            return None
-        record = entry.value
+        if earlier is not None and earlier.result is not None and self.ttl_ms:
+            record = _encode_record(earlier.seq, earlier.digest, earlier.result)
+        else:
+            entry = self.table.find(use.session)
+            if entry is None or entry.version + self.ttl_ms <= now_ms:
+                return None
+            record = entry.value
         last_seq, last_digest = _RECORD_HEAD.unpack_from(record)
-        if seq > last_seq:
+        if use.seq > last_seq:
             return None
-        if seq < last_seq:
+        if use.seq < last_seq:
             return Result(Status.STALE_SEQUENCE)
-        if digest != last_digest:
+        if use.digest != last_digest:
             return Result(Status.SESSION_MISMATCH)
-        self._store(cache, session, record)
         result: Result = _decode_result(memoryview(record)[_RECORD_HEAD.size :])
         return result
 

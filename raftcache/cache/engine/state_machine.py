@@ -13,7 +13,7 @@ resubmits them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -22,6 +22,8 @@ from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, decode_e
 from raftcache.cache.commands.replies import LongReplies
 from raftcache.cache.engine import execute, records, snapshot  # noqa: F401 (``records`` has an operation)
 from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
+from raftcache.cache.engine.effects import install
+from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import Participant
 from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory, spec_of
 from raftcache.cache.engine.reply_limit import (
@@ -29,7 +31,7 @@ from raftcache.cache.engine.reply_limit import (
     charge_entry,
     entry_has_capacity,
 )
-from raftcache.cache.engine.sessions import Sessions, fingerprint
+from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
 from raftcache.cache.engine.transaction import Transaction, limit_result, run_atomic
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
@@ -39,6 +41,7 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table
 from raftcache.cache.ops import (
     DIGEST_BYTES,
     INT64_MAX,
+    MAX_RAISED_VERSION,
     MAX_TTL_MS,
     POSTPONED,
     Atomic,
@@ -47,6 +50,7 @@ from raftcache.cache.ops import (
     Configure,
     Count,
     Decide,
+    Effects,
     Expire,
     Export,
     Forget,
@@ -302,15 +306,19 @@ class Machine:
         if entry is None:
             raise ValueError("cannot decode the log entry")
         now_ms, touched, commands, epoch_ms, min_version = entry
-        self._begin(now_ms, epoch_ms, touched, min_version)
+        first = commands[0] if commands.heavy else None
+        early = self._begin(now_ms, epoch_ms, touched, min_version, first)
         if proposed is None:
-            self._apply_range(commands, 0, len(commands), None)
+            self._apply_range(commands, len(early), len(commands), None)
             return []
         batch_results: list[Results] = []
         index = 0
         for batch in proposed:
-            results = Results()
-            self._apply_range(commands, index, index + len(batch), results)
+            results, start = Results(), index
+            if early and len(batch):
+                results.append(early.pop())
+                start += 1
+            self._apply_range(commands, start, index + len(batch), results)
             batch_results.append(results)
             index += len(batch)
         return batch_results
@@ -321,8 +329,34 @@ class Machine:
         An entry without operations only advances the time. This method is for tests; nodes use
         ``apply_payload``.
         """
-        self._begin(command.now_ms, command.epoch_ms, command.touched, command.min_version)
-        return [self._execute_or_postpone(op, needed=True) for op in command.ops]
+        ops, first = command.ops, command.ops[0] if command.ops else None
+        early = self._begin(
+            command.now_ms, command.epoch_ms, command.touched, command.min_version, first
+        )
+        return early + [self._execute_or_postpone(op, needed=True) for op in ops[len(early) :]]
+
+    def overlay(
+        self,
+        now_ms: int,
+        epoch_ms: int = 0,
+        min_version: int = 0,
+        owns: Callable[[bytes], bool] = lambda key: True,
+    ) -> Overlay:
+        """Return an overlay on which to evaluate operations for the next log entry.
+
+        ``now_ms``, ``epoch_ms`` and ``min_version`` are the fields of that entry (``LogCommand``).
+        ``owns`` returns whether a key belongs to this group.
+        """
+        cache = self.cache
+        return Overlay(
+            cache,
+            self.sessions,
+            self.participant.locks,
+            max(cache.time_ms, min(now_ms, MAX_TIME_MS)),
+            self._next_epoch(epoch_ms),
+            max(cache.table.version, min(min_version, MAX_RAISED_VERSION)),
+            owns,
+        )
 
     def _apply_range(
         self, commands: CommandBatch, index: int, stop: int, results: Results | None
@@ -353,13 +387,17 @@ class Machine:
                 index += 1
 
     def _begin(
-        self, now_ms: int, epoch_ms: int, touched: tuple[bytes, ...], min_version: int
-    ) -> None:
+        self, now_ms: int, epoch_ms: int, touched: tuple[bytes, ...], min_version: int, first: Any
+    ) -> list[Result]:
         """Prepare to apply a log entry.
 
         Reset the CPU cost counters, advance the state machine's clock to the entry's timestamp,
         remove expired data, and update the eviction order for the recently read keys in
         ``touched``.
+
+        If ``first``, the entry's first operation, contains effects, apply it before the cleanup and
+        return its result in a list. The cleanup changes the version of a hash whose fields have
+        expired, so effects on such a hash might otherwise never pass validation.
         """
         cache = self.cache
         cache.meter, self.read_meter, self.postponed = Meter(), Meter(), 0
@@ -369,12 +407,27 @@ class Machine:
         if min_version:
             cache.raise_version(min_version)
         cache.reply_bytes = 0
-        if now_ms > cache.time_ms:
-            cache.table.time_ms = min(now_ms, MAX_TIME_MS)
-        if abs(epoch_ms - cache.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
-            cache.epoch_ms = epoch_ms
+        cache.epoch_ms = self._next_epoch(epoch_ms)
+        early: list[Result] = []
+        effects = first.part if type(first) is Prepare else first
+        if type(effects) is Effects:
+            self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
+            early.append(self._execute_or_postpone(first, needed=True))
+        self._advance(now_ms)
         self._expire_some()
         cache.touch(touched)
+        return early
+
+    def _advance(self, now_ms: int) -> None:
+        table = self.cache.table
+        if now_ms > table.time_ms:
+            table.time_ms = min(now_ms, MAX_TIME_MS)
+
+    def _next_epoch(self, epoch_ms: int) -> int:
+        """Return ``Cache.epoch_ms`` as it is after a log entry that carries ``epoch_ms``."""
+        current = self.cache.epoch_ms
+        changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS
+        return epoch_ms if changed else current
 
     def _expire_some(self) -> None:
         """Remove a bounded number of expired cache entries and idempotency sessions."""
@@ -516,6 +569,8 @@ class Machine:
         on a single cache entry, such as ``Clear``.
         """
         match op:
+            case Effects():
+                return install(self.cache, self.sessions, op)
             case Atomic():
                 return self._atomic(op, self.long_replies)
             case Idempotent():
@@ -578,8 +633,7 @@ class Machine:
         return result
 
     def _execute_idempotent(self, op: Idempotent) -> Result:
-        allowed = type(op.op) is Atomic or (type(op.op) in OPERATIONS and not spec_of(op.op).reads)
-        if not allowed:
+        if not is_repeatable(op.op):
             return Result(Status.INVALID)
         sessions, digest = self.sessions, fingerprint(op.op)
         cached = sessions.check_retry(self.cache, op.session, op.seq, digest)

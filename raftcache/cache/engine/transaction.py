@@ -249,12 +249,22 @@ class Transaction:
         ``entries`` maps each key to its new entry, or to None for a deletion. Return False, and
         buffer nothing, if the transaction's new entries would exceed the memory budget.
         """
-        if not self._account(_sizes(entries)):
+        if not self._account(sizes_of(entries)):
             return False
         for key, entry in entries.items():
             self._edited.pop(key, None)
             self._changed.pop(key, None)
             self._changed[key] = entry
+        return True
+
+    def adopt(self, changed: dict[bytes, Entry | Edit | None], events: Sequence[Event]) -> bool:
+        """Buffer changes that were evaluated elsewhere, in a transaction that has none yet.
+
+        Return False, and buffer nothing, if the new entries would exceed the memory budget.
+        """
+        if not self._account(sizes_of(changed)):
+            return False
+        self._changed, self.events = changed, [*events]
         return True
 
     def _edit(self, key: bytes, edit: Edit) -> bool:
@@ -320,7 +330,7 @@ class Transaction:
         """
         cache = self.cache
         if cache.has_pinned and not cache.has_capacity(
-            _sizes(self._changed), renames=not self._needs_memory
+            sizes_of(self._changed), renames=not self._needs_memory
         ):
             return False
         cache.table.version = self._version
@@ -344,7 +354,7 @@ def limit_result(error: LimitError) -> Result:
     return Result(Status.LIMIT_EXCEEDED, value=str(error).encode())
 
 
-def _sizes(changed: Mapping[bytes, Entry | Edit | None]) -> dict[bytes, int | None]:
+def sizes_of(changed: Mapping[bytes, Entry | Edit | None]) -> dict[bytes, int | None]:
     """Map each changed key to the length of its new value. Deleted keys map to None."""
     return {key: None if new is None else size_of(new) for key, new in changed.items()}
 

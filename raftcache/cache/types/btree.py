@@ -11,6 +11,12 @@ process.
 Methods count their CPU cost toward the running command's limit (see ``meter``). If the limit would
 be exceeded, they raise ``LimitError`` before they copy or change anything.
 
+A *tracked* copy records its changes in a journal, as *splices*, so that other replicas can repeat
+them on the original (see ``cache.engine.overlay``). A splice is a sequence of LEB128 numbers: a
+rank, the number of elements to remove there, and 0 if nothing is inserted. Otherwise, the third
+number is the length of the new key plus 1, followed by the length of the value, the key and the
+value.
+
 ``native`` provides an equivalent in C that needs about 1/6 of the memory. Nodes use it if it is
 built.
 """
@@ -39,6 +45,12 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 An element that exceeds the byte limit is copied on its own.
 """
+
+
+ALL_ELEMENTS: Final = 2**32
+"""Number of elements that a splice removes in order to empty a container."""
+_SPLICE_BYTES: Final = 6
+"""Approximate encoded size of a splice, beyond its key and value."""
 
 
 class _Node:
@@ -102,6 +114,27 @@ def _size_of(elements: list[Element]) -> int:
     return sum(map(len, chain.from_iterable(elements)))
 
 
+def _encode_splice(start: int, removed: int, new: Element | None) -> bytes:
+    numbers = (start, removed, *((0,) if new is None else (len(new[0]) + 1, len(new[1]))))
+    encoded = bytearray()
+    for number in numbers:
+        while number > 127:
+            encoded.append(number & 127 | 128)
+            number >>= 7
+        encoded.append(number)
+    return b"".join((encoded, *(new or ())))
+
+
+def _decode_number(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the LEB128 number of at most 5 bytes at ``offset``, and the offset after it."""
+    number = 0
+    for index, byte in enumerate(data[offset : offset + 5]):
+        number |= (byte & 127) << 7 * index
+        if byte < 128:
+            return number, offset + index + 1
+    raise ValueError("invalid splice")
+
+
 class PythonElements:
     """An ordered sequence of (key, value) pairs of bytes.
 
@@ -109,12 +142,19 @@ class PythonElements:
     range of ranks is clamped to the end.
     """
 
-    __slots__ = ("_root", "changed")
+    __slots__ = ("_journal", "_root", "changed", "origin")
 
     def __init__(self) -> None:
         self._root = _EMPTY
         self.changed = False
         """Whether this object has been modified since it was created."""
+        self.origin: bytes | None = None
+        """The name given to ``tracked``, or None if changes are not recorded.
+
+        Recording stops once the journal is larger than the elements.
+        """
+        self._journal: tuple[Any, bytes, int] | None = None
+        """A linked list that copies share: the earlier splices, the last one and the size."""
 
     def __len__(self) -> int:
         return self._root.count
@@ -127,8 +167,63 @@ class PythonElements:
     def copy(self) -> PythonElements:
         """Return an independent copy in constant time."""
         copy = type(self)()
-        copy._root = self._root
+        copy._root, copy.origin, copy._journal = self._root, self.origin, self._journal
         return copy
+
+    # -- journal
+
+    def tracked(self, origin: bytes, /) -> PythonElements:
+        """Return a copy that records its changes and those of its own copies."""
+        copy = self.copy()
+        copy.origin, copy._journal = origin, None
+        return copy
+
+    def splices(self, origin: bytes | None, /) -> bytes:
+        """Return the splices that turn the container that was tracked as ``origin`` into this one.
+
+        If there is no such journal, the splices replace all elements of any container.
+        """
+        if origin is None or origin != self.origin:
+            elements = enumerate(self._between(0, maxsize))
+            inserts = [_encode_splice(rank, 0, element) for rank, element in elements]
+            return b"".join((_encode_splice(0, ALL_ELEMENTS, None), *inserts))
+        latest_first, journal = [], self._journal
+        while journal is not None:
+            journal, splice, _ = journal
+            latest_first.append(splice)
+        return b"".join(reversed(latest_first))
+
+    def patch(self, splices: bytes, offset: int = 0, limit: int = maxsize, /) -> int:
+        """Apply up to ``limit`` splices, starting at the byte ``offset``, and return the offset of
+        the next one. The work is not metered.
+
+        Raises:
+            ValueError: A splice is malformed. The splices before it have been applied.
+        """
+        while offset < len(splices) and limit > 0:
+            start, offset = _decode_number(splices, offset)
+            removed, offset = _decode_number(splices, offset)
+            key_bytes, offset = _decode_number(splices, offset)
+            new = []
+            if key_bytes:
+                value_bytes, offset = _decode_number(splices, offset)
+                middle = offset + key_bytes - 1
+                new.append((splices[offset:middle], splices[middle : middle + value_bytes]))
+                offset = middle + value_bytes
+            if start > len(self) or offset > len(splices) or (new and removed > 1):
+                raise ValueError("invalid splice")
+            stop, limit = min(start + removed, len(self)), limit - 1
+            if new or start < stop:
+                self._splice(start, stop, new)
+        return offset
+
+    def _record(self, start: int, removed: int, new: Element | None, count: int, size: int) -> None:
+        """Record a splice, after which there are ``count`` elements of ``size`` bytes."""
+        splice = _encode_splice(start, removed, new)
+        total = len(splice) + (0 if self._journal is None else self._journal[2])
+        self._journal = self._journal, splice, total
+        if total > size + _SPLICE_BYTES * count:
+            self.origin = self._journal = None
 
     # -- access by key, for elements sorted by key
 
@@ -287,6 +382,13 @@ class PythonElements:
         while not root.leaf and len(root.parts) == 1:
             root = root.parts[0]
         self._root, self.changed = root, True
+        count, size = root.count - len(new), root.size - _size_of(new)
+        for index, element in enumerate(new or (None,)):
+            if self.origin is None:
+                break
+            if element is not None:
+                count, size = count + 1, size + len(element[0]) + len(element[1])
+            self._record(start + index, stop - start, element, count, size)
 
 
 if TYPE_CHECKING or ENABLED:

@@ -9,7 +9,7 @@ is unobservable.)
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, ClassVar, Final, Self
 
 import msgspec
@@ -133,6 +133,39 @@ class Collection:
         for slot in self.__slots__:
             setattr(other, slot, getattr(self, slot).copy())
         return other
+
+    def tracked(self, key: bytes) -> Self:
+        """Return a copy of the collection at ``key`` that records its changes for ``splices``."""
+        other = object.__new__(type(self))
+        for slot in self.__slots__:
+            setattr(other, slot, getattr(self, slot).tracked(key))
+        return other
+
+    @property
+    def origin(self) -> bytes | None:
+        """The key given to ``tracked``, or None if no changes are recorded."""
+        for slot in self.__slots__:
+            origin: bytes | None = getattr(self, slot).origin
+            if origin is not None:
+                return origin
+        return None
+
+    def splices(self, origin: bytes | None) -> tuple[bytes, ...]:
+        """Return the changes that turn the collection stored at ``origin`` into this one.
+
+        If ``origin`` is None, the changes start from an empty collection.
+        """
+        return tuple([getattr(self, slot).splices(origin) for slot in self.__slots__])
+
+    def patch(self, splices: Sequence[bytes]) -> None:
+        """Apply the output of ``splices``.
+
+        Raises:
+            ValueError: ``splices`` is malformed.
+        """
+        for slot, each in zip(self.__slots__, splices, strict=True):
+            if each:
+                getattr(self, slot).patch(each)
 
     def convert_to_python(self) -> None:
         """Convert the collection's C containers, if any, to their pure Python equivalents.

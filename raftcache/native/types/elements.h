@@ -4,12 +4,16 @@
 
 #include "../keyspace/objects.h"
 #include "btree.h"
+#include "journal.h"
 #include "meter.h"
 
 typedef struct {
     PyObject_HEAD
     Tree tree;
     char changed;
+    /* ``Elements.origin``, or NULL if changes are not recorded. */
+    PyObject *origin;
+    Journal journal;
 } Elements;
 
 static PyTypeObject ElementsType;
@@ -81,17 +85,32 @@ static PyObject *pair_object(Element element)
     return pair;
 }
 
+/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL, and record the change if the
+ * container is tracked. Returns false on a Python error. */
+static int splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
+{
+    if (!splice_tree(&self->tree, start, stop, new))
+        return PyErr_NoMemory() != NULL;
+    self->changed = 1;
+    if (self->origin == NULL)
+        return 1;
+    /* Without a journal, all elements are logged, so running out of memory here is not an error. */
+    size_t limit = self->tree.bytes + SPLICE_BYTES * self->tree.count;
+    if (!record_splice(&self->journal, start, stop - start, new, limit)) {
+        Py_CLEAR(self->origin);
+        drop_journal(&self->journal);
+    }
+    return 1;
+}
+
 /* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL, and
  * return ``result``. Steals the reference to ``result``. */
 static PyObject *splice_and_return(Elements *self, size_t start, size_t stop, const Element *new, PyObject *result)
 {
     if (result == NULL || (start == stop && new == NULL))
         return result;
-    if (!splice_tree(&self->tree, start, stop, new)) {
-        Py_DECREF(result);
-        return PyErr_NoMemory();
-    }
-    self->changed = 1;
+    if (!splice_elements(self, start, stop, new))
+        Py_CLEAR(result);
     return result;
 }
 
@@ -107,6 +126,8 @@ static PyObject *elements_new(PyTypeObject *type, PyObject *args, PyObject *keyw
 static void elements_dealloc(Elements *self)
 {
     drop_tree(&self->tree);
+    Py_XDECREF(self->origin);
+    drop_journal(&self->journal);
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
@@ -118,9 +139,47 @@ static Py_ssize_t elements_length(Elements *self)
 static PyObject *elements_copy(Elements *self, PyObject *unused)
 {
     Elements *copy = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
-    if (copy != NULL)
+    if (copy != NULL) {
         copy->tree = share_tree(&self->tree);
+        copy->origin = Py_XNewRef(self->origin), copy->journal = share_journal(&self->journal);
+    }
     return (PyObject *)copy;
+}
+
+static PyObject *elements_tracked(Elements *self, PyObject *origin)
+{
+    if (!PyBytes_CheckExact(origin))
+        return PyErr_Format(PyExc_TypeError, "the origin must be bytes");
+    Elements *copy = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
+    if (copy != NULL)
+        copy->tree = share_tree(&self->tree), copy->origin = Py_NewRef(origin);
+    return (PyObject *)copy;
+}
+
+static PyObject *elements_splices(Elements *self, PyObject *origin)
+{
+    int tracked = self->origin == NULL ? 0 : PyObject_RichCompareBool(self->origin, origin, Py_EQ);
+    return tracked < 0 ? NULL : tracked ? journal_bytes(&self->journal) : tree_as_splices(&self->tree);
+}
+
+static PyObject *elements_patch(Elements *self, PyObject *const *args, Py_ssize_t count)
+{
+    Span data;
+    size_t offset = 0, limit = SIZE_MAX;
+    if (!check_arg_range(1, 3, count) || !as_key(args[0], &data) || (count > 1 && !as_rank(args[1], SIZE_MAX, &offset))
+        || (count > 2 && !as_rank(args[2], SIZE_MAX, &limit)))
+        return NULL;
+    for (; offset < data.length && limit > 0; limit--) {
+        Splice splice;
+        if (!read_splice(data, &offset, &splice) || splice.start > self->tree.count)
+            return PyErr_Format(PyExc_ValueError, "invalid splice");
+        size_t start = (size_t)splice.start, rest = self->tree.count - start;
+        size_t stop = start + (splice.removed < rest ? (size_t)splice.removed : rest);
+        if ((splice.inserts || start < stop)
+            && !splice_elements(self, start, stop, splice.inserts ? &splice.new : NULL))
+            return NULL;
+    }
+    return PyLong_FromSize_t(offset);
 }
 
 static PyObject *elements_get(Elements *self, PyObject *object)
@@ -257,11 +316,8 @@ static PyObject *elements_extend(Elements *self, PyObject *const *args, Py_ssize
         if ((ok = as_element_of(keys, values, i, &new)))
             bytes += element_bytes(&new);
     ok = ok && charge((uint64_t)PyTuple_GET_SIZE(keys), bytes);
-    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(keys); i++) {
-        ok = as_element_of(keys, values, i, &new)
-            && (splice_tree(&self->tree, self->tree.count, self->tree.count, &new) || PyErr_NoMemory() != NULL);
-        self->changed |= (char)ok;
-    }
+    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(keys); i++)
+        ok = as_element_of(keys, values, i, &new) && splice_elements(self, self->tree.count, self->tree.count, &new);
     Py_XDECREF(keys);
     Py_XDECREF(values);
     return ok ? Py_NewRef(Py_None) : NULL;
@@ -361,6 +417,9 @@ static PySequenceMethods elements_as_sequence = {.sq_length = (lenfunc)elements_
 
 static PyMethodDef elements_methods[] = {
     {"copy", (PyCFunction)elements_copy, METH_NOARGS, NULL},
+    {"tracked", (PyCFunction)elements_tracked, METH_O, NULL},
+    {"splices", (PyCFunction)elements_splices, METH_O, NULL},
+    {"patch", FAST(elements_patch), NULL},
     {"get", (PyCFunction)elements_get, METH_O, NULL},
     {"has", (PyCFunction)elements_has, METH_O, NULL},
     {"assign", FAST(elements_assign), NULL},
@@ -383,6 +442,7 @@ static PyMethodDef elements_methods[] = {
 
 static PyMemberDef elements_members[] = {
     {"size", T_PYSSIZET, offsetof(Elements, tree.bytes), READONLY, NULL},
+    {"origin", T_OBJECT, offsetof(Elements, origin), READONLY, NULL},
     {"changed", T_BOOL, offsetof(Elements, changed), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };

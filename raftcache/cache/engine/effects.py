@@ -1,0 +1,234 @@
+"""Validation and installation of ``Effects``, the logged outcome of an ``Overlay``.
+
+Every replica runs this code, and none runs the commands that produced the effects. The leader
+normally evaluates while no log entry is in flight, so validation succeeds. Safety does not depend
+on that: effects that were computed from an outdated state change nothing.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.engine.apply import MAX_FLAGS
+from raftcache.cache.engine.cost import ENTRY_WORK
+from raftcache.cache.engine.sessions import Sessions
+from raftcache.cache.engine.transaction import apply_changes, sizes_of
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, Edit, Entry, overwrite
+from raftcache.cache.ops import (
+    INT64_MAX,
+    KEEP_TTL,
+    MAX_TTL_MS,
+    Change,
+    Effects,
+    Result,
+    Status,
+    unchanged,
+)
+from raftcache.cache.types.collection import TYPES
+
+MAX_STEPS: Final = 2**32
+"""Upper bound for the counters in a valid ``Effects``."""
+MAX_EDIT_OFFSET: Final = 2**30
+"""Upper bound for the offset of an edit, which is the length of the longest possible string."""
+READ_WORK: Final = ENTRY_WORK // 8
+"""Estimated cost of validating one key, expressed in bytes copied (see ``engine.cost``)."""
+SPLICE_WORK: Final = 8
+"""Estimated cost of applying one byte of splices, expressed in bytes copied."""
+
+Changes = dict[bytes, Entry | Edit | None]
+"""New entries by key, with an ``Edit`` for a partial overwrite and None for a deletion."""
+
+_OK: Final = Result(Status.OK)
+_OUTDATED: Final = Result(Status.PRECONDITION_FAILED)
+
+
+def install(cache: Cache, sessions: Sessions, op: Effects) -> Result:
+    """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks."""
+    if not is_current(cache, sessions, op):
+        return _OUTDATED
+    changes = build_changes(cache, op)
+    if changes is None:
+        return Result(Status.INVALID)
+    table = cache.table
+    shift = table.version - op.version
+    # The overlay checked the memory budget, but other writes have used memory since.
+    if shift and not cache.has_capacity(sizes_of(changes), renames=True):
+        return _OUTDATED
+    reserve(cache, op)
+    if changes:
+        apply_changes(cache, changes)
+        if table.used > table.budget:  # the changes alone may exceed the budget
+            table.evict(len(changes))
+    if op.events:
+        cache.emit_events(op.events)
+    for use in op.sessions:
+        if use.result is None:
+            sessions.check_retry(cache, use.session, use.seq, use.digest)
+        else:
+            result = rebase(use.result, op.version, shift)
+            sessions.remember(cache, use.session, use.seq, use.digest, result)
+    return Result(Status.OK, number=shift) if shift else _OK
+
+
+def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
+    """Return whether the state from which ``op`` was computed is unchanged."""
+    table, get = cache.table, cache.table.get
+    if op.time_ms is not None and op.time_ms > table.time_ms:
+        return False
+    # Without a new version, entries can only be removed, so their number reveals an eviction.
+    group = table.version, table.time_ms, len(table)
+    if op.entries >= 0 and group != (op.version, op.time_ms, op.entries):
+        return False
+    unix_ms = table.time_ms + cache.epoch_ms
+    later = unix_ms > op.unix_ms
+    if later and op.entries >= 0:
+        return False
+    for key, token in (*[(each.key, each.before) for each in op.changes], *op.reads):
+        entry = get(key)
+        if entry is None:
+            if token and not unchanged(token, 0, table.missing_since(key)):
+                return False
+        elif entry.version != token or (later and _lost_members(entry.value, op.unix_ms, unix_ms)):
+            return False
+    for key, token in op.leases:
+        if (cache.refresh_leases.token(key, table.time_ms) or 0) != token:
+            return False
+    for use in op.sessions:
+        if use.result is not None and sessions.peek(table.time_ms, use) is not None:
+            return False
+    return True
+
+
+def _lost_members(value: Any, since_ms: int, now_ms: int) -> bool:
+    """Return whether a member of ``value`` has expired between two Unix times."""
+    if type(value) is bytes or not 0 < value.next_expiry_ms() <= now_ms:
+        return False
+    return bool(value.expired(now_ms) > value.expired(max(since_ms, 0)))
+
+
+def build_changes(cache: Cache, op: Effects) -> Changes | None:
+    """Return the new entries that ``op`` describes, or None if it is malformed.
+
+    The cost counts toward the CPU budget of the log entry. The cache is not modified.
+    """
+    if not (0 <= op.steps <= MAX_STEPS and 0 <= op.hits <= MAX_STEPS >= op.misses >= 0):
+        return None
+    if not 0 <= op.version <= INT64_MAX or (op.time_ms or 0) < 0:
+        return None
+    changes: Changes = {}
+    work = ENTRY_WORK * len(op.changes) + READ_WORK * len(op.reads)
+    try:
+        for change in op.changes:
+            if not change.step:
+                changes[change.key] = None
+                continue
+            changes[change.key] = _build(cache, op, change)
+            if change.kind:
+                work += SPLICE_WORK * sum(map(len, change.splices))
+            elif change.edits:
+                work += cache.size(change.source or b"")
+    except (LookupError, ValueError, struct.error):
+        return None
+    cache.add_work(work)
+    return changes
+
+
+def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
+    """Return the new entry for a ``change`` that is not a deletion.
+
+    Raises:
+        LookupError, ValueError, struct.error: ``change`` is malformed.
+    """
+    table, key, source, token = cache.table, change.key, change.source, change.token
+    if token > op.version:
+        token += table.version - op.version
+    if not (
+        0 < change.step <= op.steps
+        and 0 <= change.flags <= MAX_FLAGS
+        and 0 <= token <= table.version + op.steps
+        and len(key) <= MAX_KEY_BYTES
+    ):
+        raise ValueError(key)
+    version = table.version + change.step
+    deadline, date = _expiration(cache, op, change) if change.ttl_ms or change.at_ms else (0, 0)
+    old = None if source is None else table.get(source)
+    kind: Any = TYPES[change.kind] if change.kind else bytes
+    if source is not None and (old is None or type(old.value) is not kind):
+        raise ValueError(source)
+    if change.kind:
+        value = kind() if old is None else old.value.copy()
+        value.patch(change.splices)
+        if not value.exists or not 0 <= value.next_expiry_ms() <= INT64_MAX:
+            raise ValueError(key)
+        return Entry(value, version, deadline, change.flags, date, token)
+    value = change.value if old is None else old.value
+    if change.edits:
+        if not all(0 <= offset <= MAX_EDIT_OFFSET for offset, _ in change.edits):
+            raise ValueError(key)
+        if (
+            source == key
+            and old is not None
+            and (*old[2:5], 0) == (deadline, change.flags, date, token)
+        ):
+            size = max(len(value), *(offset + len(new) for offset, new in change.edits))
+            return Edit(change.edits, size, version)
+        edited = {key: Entry(value, 0)}
+        overwrite(edited, key, change.edits, 0)
+        value = edited[key].value
+    return Entry(value, version, deadline, change.flags, date, token)
+
+
+def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
+    """Return ``Entry.deadline`` and ``Entry.date`` for a ``change`` with an expiration."""
+    ttl_ms, at_ms, now_ms = change.ttl_ms, change.at_ms, cache.time_ms
+    old = cache.table.get(change.key) if ttl_ms == KEEP_TTL else None
+    if old is not None:
+        return old.deadline, old.date
+    if not (0 <= ttl_ms <= MAX_TTL_MS and 0 <= at_ms <= INT64_MAX):
+        raise ValueError(change.key)
+    if ttl_ms:
+        return (now_ms if op.time_ms is None else op.time_ms) + ttl_ms, at_ms
+    return max(1, min(at_ms - cache.epoch_ms, now_ms + MAX_TTL_MS)), at_ms
+
+
+def reserve(cache: Cache, op: Effects) -> None:
+    """Apply the parts of ``op`` that precede its changes: reserve the key versions, revoke the
+    refresh leases, and record the reads.
+    """
+    table, leases = cache.table, cache.refresh_leases
+    table.version += op.steps
+    table.hits += op.hits
+    table.misses += op.misses
+    if leases.table:
+        for key in (*op.missed, *(each.key for each in op.changes if not each.keeps_lease)):
+            leases.revoke(key)
+    if op.reads:
+        cache.touch([key for key, token in op.reads if token > 0])
+
+
+def keys_of(op: Effects) -> Sequence[bytes]:
+    """Return every key that ``op`` validates or changes."""
+    return [*(each.key for each in op.changes), *(key for key, _ in op.reads)]
+
+
+def rebase(result: Result, version: int, shift: int) -> Result:
+    """Correct the key versions in a result of an ``Overlay`` after its effects were installed.
+
+    Args:
+        version: ``Effects.version``.
+        shift: The ``number`` in the result of the ``Effects``. It is 0 unless the group applied
+            other changes between the evaluation and the installation.
+    """
+    if not shift:
+        return result
+    return replace(
+        result,
+        version=result.version + shift * (result.version > version),
+        token=result.token + shift * (result.token > version),
+        parts=tuple(rebase(part, version, shift) for part in result.parts),
+    )

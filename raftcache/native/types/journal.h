@@ -1,0 +1,165 @@
+/* The journal in which a tracked ``Elements`` records its splices. ``cache/types/btree.py`` describes the encoding.
+ *
+ * Copies of a container share the journal. The copy that has seen all of a segment appends to it in place. Any other
+ * copy, such as one that a rollback has restored, starts a new segment. */
+
+#pragma once
+
+#include "../base/msgpack.h"
+#include "btree.h"
+
+/* Must match ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
+#define ALL_ELEMENTS ((uint64_t)1 << 32)
+#define SPLICE_BYTES 6
+/* Maximum encoded size of the four numbers of a splice. */
+#define MAX_SPLICE_HEADER 40
+
+typedef struct {
+    /* The last segment, or NULL if the journal is empty. */
+    struct Segment *last;
+    /* Total size of the splices. The last segment may contain further ones, which belong to another copy. */
+    size_t bytes;
+} Journal;
+
+typedef struct Segment {
+    size_t references;
+    Journal before;
+    Buffer data;
+} Segment;
+
+typedef struct {
+    uint64_t start, removed;
+    int inserts;
+    Element new;
+} Splice;
+
+static inline Journal share_journal(const Journal *journal)
+{
+    if (journal->last != NULL)
+        journal->last->references++;
+    return *journal;
+}
+
+static void drop_journal(Journal *journal)
+{
+    Segment *segment = journal->last;
+    while (segment != NULL && --segment->references == 0) {
+        Segment *before = segment->before.last;
+        free_buffer(&segment->data);
+        raw_free(segment);
+        segment = before;
+    }
+    *journal = (Journal){0};
+}
+
+/* -- encoding */
+
+static inline size_t write_leb128(uint8_t *out, uint64_t number)
+{
+    size_t length = 0;
+    for (; number > 127; number >>= 7)
+        out[length++] = (uint8_t)(number | 128);
+    out[length++] = (uint8_t)number;
+    return length;
+}
+
+/* Write the numbers of a splice to ``out``, and return their size. */
+static size_t write_splice_header(uint8_t *out, uint64_t start, uint64_t removed, const Element *new)
+{
+    size_t length = write_leb128(out, start);
+    length += write_leb128(out + length, removed);
+    length += write_leb128(out + length, new == NULL ? 0 : new->key.length + 1);
+    return new == NULL ? length : length + write_leb128(out + length, new->value.length);
+}
+
+/* Append a splice to ``out``. Returns false, and appends nothing, if out of memory. */
+static int put_splice(Buffer *out, uint64_t start, uint64_t removed, const Element *new)
+{
+    uint8_t *end = (uint8_t *)buffer_reserve(out, MAX_SPLICE_HEADER + element_bytes(new));
+    if (end == NULL)
+        return 0;
+    out->used += write_splice_header(end, start, removed, new);
+    return new == NULL
+        || (put_bytes(out, new->key.data, new->key.length) && put_bytes(out, new->value.data, new->value.length));
+}
+
+/* Add a splice to a journal. Returns false if the journal would exceed ``limit`` bytes, or if out of memory. */
+static int record_splice(Journal *journal, size_t start, size_t removed, const Element *new, size_t limit)
+{
+    uint8_t header[MAX_SPLICE_HEADER];
+    size_t bytes = write_splice_header(header, start, removed, new) + element_bytes(new);
+    if (journal->bytes + bytes > limit)
+        return 0;
+    Segment *last = journal->last;
+    if (last == NULL || last->before.bytes + last->data.used != journal->bytes) {
+        if ((last = raw_malloc(sizeof *last)) == NULL)
+            return 0;
+        *last = (Segment){.references = 1, .before = *journal};
+        journal->last = last;
+    }
+    if (!put_splice(&last->data, start, removed, new))
+        return 0;
+    journal->bytes += bytes;
+    return 1;
+}
+
+/* Return the splices in a journal as ``bytes``, or NULL on a Python error. */
+static PyObject *journal_bytes(const Journal *journal)
+{
+    PyObject *all = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)journal->bytes);
+    for (; all != NULL && journal->last != NULL; journal = &journal->last->before) {
+        size_t offset = journal->last->before.bytes;
+        memcpy(PyBytes_AS_STRING(all) + offset, journal->last->data.bytes, journal->bytes - offset);
+    }
+    return all;
+}
+
+/* Return splices that replace the contents of any tree with those of ``tree``, or NULL on a Python error. */
+static PyObject *tree_as_splices(const Tree *tree)
+{
+    Buffer out = {0};
+    int ok = put_splice(&out, 0, ALL_ELEMENTS, NULL);
+    for (size_t rank = 0; ok && rank < tree->count;) {
+        size_t i = rank;
+        const Leaf *leaf = leaf_containing(tree, &i);
+        for (; ok && i < leaf->node.count; i++, rank++) {
+            Element element = element_in(leaf, i);
+            ok = put_splice(&out, rank, 0, &element);
+        }
+    }
+    PyObject *all = ok ? PyBytes_FromStringAndSize(out.bytes, (Py_ssize_t)out.used) : PyErr_NoMemory();
+    free_buffer(&out);
+    return all;
+}
+
+/* -- decoding (false indicates malformed input) */
+
+static int read_leb128(Span data, size_t *offset, uint64_t *number)
+{
+    *number = 0;
+    for (unsigned shift = 0; shift < 35 && *offset < data.length; shift += 7) {
+        uint8_t byte = data.data[(*offset)++];
+        *number |= (uint64_t)(byte & 127) << shift;
+        if (byte < 128)
+            return 1;
+    }
+    return 0;
+}
+
+/* Decode the splice at ``offset``, and advance ``offset`` past it. */
+static int read_splice(Span data, size_t *offset, Splice *splice)
+{
+    uint64_t key_bytes, value_bytes;
+    if (!read_leb128(data, offset, &splice->start) || !read_leb128(data, offset, &splice->removed)
+        || !read_leb128(data, offset, &key_bytes))
+        return 0;
+    if (!(splice->inserts = key_bytes-- > 0))
+        return 1;
+    if (!read_leb128(data, offset, &value_bytes) || splice->removed > 1
+        || key_bytes + value_bytes > data.length - *offset)
+        return 0;
+    splice->new.key = (Span){data.data + *offset, (size_t)key_bytes};
+    splice->new.value = (Span){data.data + *offset + key_bytes, (size_t)value_bytes};
+    *offset += (size_t)(key_bytes + value_bytes);
+    return 1;
+}

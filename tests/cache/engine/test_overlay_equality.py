@@ -1,0 +1,66 @@
+"""Operations have the same outcome on an overlay as when they are applied one at a time."""
+
+from __future__ import annotations
+
+import random
+from typing import Any, get_args
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from jepsen_like.reference.generator import EntryGenerator
+from jepsen_like.reference.model import ReferenceModel
+from raftcache.cache.engine.state_machine import Machine
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table, rows
+from raftcache.cache.ops import (
+    Atomic,
+    Configure,
+    Idempotent,
+    LogCommand,
+    Result,
+    Simple,
+    Status,
+    encode_command,
+)
+from tests.support.cache.overlay import evaluate
+
+
+def contents(machine: Machine) -> Any:
+    cache = machine.cache
+    entries = {key: tuple(entry) for key, entry in rows(cache.table)}
+    sessions = {key: tuple(entry) for key, entry in rows(machine.sessions.table)}
+    return entries, sessions, cache.refresh_leases.table, cache.table.version, cache.table.used
+
+
+@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@settings(max_examples=15, deadline=None)
+@given(seed=st.integers(0, 2**32), budget=st.sampled_from((0, 700, 1500)))
+def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget: int) -> None:
+    rng = random.Random(seed)
+    direct, leader, follower = Machine(), Machine(table_type=table), Machine(table_type=Table)
+    configure = Configure(budget, "noeviction", 2000, 100, events="KEA")
+    for machine in (direct, leader, follower):
+        machine.apply(LogCommand(1, (), (configure,), epoch_ms=10**12))
+        machine.cache.table.events = []
+    model = ReferenceModel()
+    model.apply(LogCommand(1, (), (), epoch_ms=10**12))
+    generator = EntryGenerator(rng, model)
+    for _ in range(25):
+        commands = [generator.command() for _ in range(rng.randint(1, 8))]
+        ops = [op for each in commands for op in each.ops]
+        ops = [op for op in ops if isinstance(op, (*get_args(Simple), Atomic, Idempotent))]
+        if budget:  # an overlay does not drop sessions, so stay within their limit
+            ops = [replace(op, session=b"s") if type(op) is Idempotent else op for op in ops]
+        command = replace(commands[0], ops=tuple(ops))
+        for machine in (direct, leader, follower):  # remove expired data first
+            machine.apply(replace(command, ops=()))
+        expected = direct.apply(command)
+        entry, results = evaluate(leader, command)
+        assert results == expected
+        assert leader.apply(entry) == [Result(Status.OK)]
+        follower.apply_payload(encode_command(entry))
+        assert contents(leader) == contents(follower) == contents(direct)
+        assert leader.cache.table.events == direct.cache.table.events
+        model.time_ms, model.version = direct.time_ms, direct.cache.table.version

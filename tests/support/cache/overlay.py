@@ -1,0 +1,67 @@
+"""Application of log entries whose operations the leader must evaluate first."""
+
+from __future__ import annotations
+
+from itertools import groupby
+
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.engine.overlay import evaluate_prepare
+from raftcache.cache.engine.registry import needs_evaluation
+from raftcache.cache.engine.state_machine import Machine
+from raftcache.cache.errors import KeyLockedError
+from raftcache.cache.ops import LogCommand, Op, Prepare, Result, Status, encode_command
+
+
+def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Result]]:
+    """Evaluate all operations of ``command`` on one overlay, without changing ``machine``.
+
+    Returns:
+        The log entry with their effects, and their results.
+    """
+    overlay = machine.overlay(command.now_ms, command.epoch_ms, command.min_version)
+    overlay.deferred = None
+    results = []
+    for op in command.ops:
+        try:
+            results.append(overlay.evaluate(op))
+        except KeyLockedError:
+            results.append(Result(Status.LOCKED))
+    return replace(command, ops=(overlay.effects(),)), results
+
+
+def apply(machine: Machine, command: LogCommand, *followers: Machine) -> list[Result]:
+    """Apply the operations of ``command`` as a leader does, and return one result for each.
+
+    Each run of Redis commands is evaluated and logged as effects, in a log entry of its own. The
+    ``followers`` apply the same entries.
+    """
+
+    def log(entry: LogCommand) -> list[Result]:
+        payload = encode_command(entry)
+        for follower in followers:
+            follower.apply_payload(payload)
+        return [*machine.apply_payload(payload, [CommandBatch(entry.ops)])[0]]
+
+    def kind_of(op: Op) -> object:
+        return needs_evaluation(op) and (id(op) if isinstance(op, Prepare) else True)
+
+    results = [] if command.ops else log(command)
+    for evaluated, group in groupby(command.ops, kind_of):
+        entry = replace(command, ops=tuple(group))
+        command = replace(command, touched=())
+        first = entry.ops[0]
+        if not evaluated:
+            results += log(entry)
+        elif isinstance(first, Prepare):
+            overlay = machine.overlay(entry.now_ms, entry.epoch_ms, entry.min_version)
+            try:
+                results += log(replace(entry, ops=(evaluate_prepare(overlay, first),)))
+            except KeyLockedError:
+                results.append(Result(Status.ABORTED, number=machine.time_ms))
+        else:
+            entry, outcomes = evaluate(machine, entry)
+            assert log(entry) == [Result(Status.OK)]
+            results += outcomes
+    return results
