@@ -89,8 +89,9 @@ class EntryGenerator:
         """Generate the next log entry."""
         model, rng = self._model, self._rng
         ops = [self._one_of(KINDS) for _ in range(rng.randint(1, 3))]
-        if model.sessions and rng.random() < 0.2:
-            name = rng.choice([*model.sessions])
+        sessions = [name for name, last in model.sessions.items() if type(last.op) is not bytes]
+        if sessions and rng.random() < 0.2:
+            name = rng.choice(sessions)
             ops.append(Idempotent(name, model.sessions[name].seq, model.sessions[name].op))
         for txn, transaction in model.prepared.items():  # otherwise all keys would soon be locked
             if rng.random() < 0.5:

@@ -17,14 +17,15 @@ entry (``engine.reply_limit``).
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 import mmh3
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from jepsen_like.reference.calls import call, declaration_of, deep_copy, keys_of_call
+from jepsen_like.reference.effects import new_value
 from jepsen_like.reference.sizes import (
     entry_bytes,
     max_ahead_ms,
@@ -38,11 +39,13 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
+from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
+    KEEP_TTL,
     MAX_RAISED_VERSION,
     MAX_TTL_MS,
     Append,
@@ -59,6 +62,7 @@ from raftcache.cache.ops import (
     Decide,
     Delete,
     DeleteMany,
+    Effects,
     Execute,
     Expire,
     Export,
@@ -149,6 +153,7 @@ class ReferenceSession(NamedTuple):
 
     seq: int
     op: Any
+    """The write, or its hash if only its effects were logged."""
     result: Result
     used_ms: int
     size: int
@@ -278,6 +283,11 @@ class ReferenceModel:
         Each key maps to the earliest expiration time among its members, in Unix milliseconds.
         """
         self._victims: Iterator[bytes] = iter(())
+        self._entries_before: int | None = None
+        """While the first operation of a log entry runs, the number of keys before any expired."""
+        self._keeps_sessions = False
+        self.on_valid_effects: Callable[[Effects], None] | None = None
+        """Called with each ``Effects`` that passes validation, before it changes the state."""
 
     def apply(
         self,
@@ -299,10 +309,28 @@ class ReferenceModel:
         self.late_retries, self.shrunk = [], []
         self._victims = iter(victims)
         self.version = max(self.version, min(command.min_version, MAX_RAISED_VERSION))
-        self.time_ms = max(self.time_ms, min(command.now_ms, MAX_TIME_MS))
-        epoch_ms = command.epoch_ms
+        epoch_ms, now_ms = command.epoch_ms, min(command.now_ms, MAX_TIME_MS)
         if abs(epoch_ms - self.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
             self.epoch_ms = epoch_ms
+        ops = [*zip(command.ops, chain(actual_results, repeat(None)), strict=False)]
+        results: list[Result] = []
+
+        def run(op: Any, actual_result: Result | None) -> None:
+            version = self.version
+            results.append(self._run(op, actual_result))
+            self.changes.append(self._change(op, version))
+            self._evict()
+
+        # Leading effects are installed at the time of their evaluation, before members expire.
+        if ops and (effects := effects_in(ops[0][0])) is not None:
+            then_ms = now_ms if effects.time_ms is None else min(now_ms, effects.time_ms)
+            self.time_ms = max(self.time_ms, then_ms)
+            self._entries_before = len(self.entries)
+            self._expire()
+            self._drop_sessions()
+            run(*ops.pop(0))
+        self._entries_before = None
+        self.time_ms = max(self.time_ms, now_ms)
         self._expire()
         self._expire_members()
         self._drop_sessions()
@@ -311,14 +339,8 @@ class ReferenceModel:
         self._evict()
         for key in command.touched:
             self._use(key)
-        results = []
-        for op, actual_result in zip(
-            command.ops, chain(actual_results, repeat(None)), strict=False
-        ):
-            version = self.version
-            results.append(self._run(op, actual_result))
-            self.changes.append(self._change(op, version))
-            self._evict()
+        for each in ops:
+            run(*each)
         for victim in self._victims:
             raise EvictionError(
                 f"expected no further eviction, but {victim!r} was evicted:"
@@ -345,6 +367,13 @@ class ReferenceModel:
         for name, value in vars(self).items():
             setattr(other, name, value.copy() if isinstance(value, (dict, list)) else value)
         return other
+
+    def evaluate(self, op: Any) -> Result:
+        """Apply one operation as the leader evaluates it: at the current time, and without evicting
+        keys or dropping idempotency sessions.
+        """
+        self._keeps_sessions = True
+        return self._run(op, None)
 
     def read(self, key: bytes) -> Result:
         """Return the result of a ``Get`` on the current state."""
@@ -604,6 +633,8 @@ class ReferenceModel:
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.LOCKED)
         match op:
+            case Effects():
+                return self._install(op)
             case Idempotent():
                 return self._apply_idempotent(op)
             case Configure():
@@ -676,15 +707,17 @@ class ReferenceModel:
         if op.session is not None and (last := self._session(op.session[0])) is not None:
             if op.session[1] < last.seq:
                 return Result(Status.STALE_SEQUENCE)
-            if op.session[1] == last.seq and not same_request(op.part, last.op):
+            if op.session[1] == last.seq and not same_request(request_of(op), last.op):
                 return Result(Status.SESSION_MISMATCH)
             if op.session[1] == last.seq:
                 self._store_session(op.session[0], last._replace(used_ms=self.time_ms))
                 done = last.result.status is Status.OK
                 return replace(last.result, status=Status.CREATED) if done else last.result
         before, version = {key: self.entries.get(key) for key in keys_of(op.part)}, self.version
-        result = self._batch(op.part, op.reply_bytes)
-        grows = any(map(_grows, op.part.ops))
+        if isinstance(op.part, Effects):
+            result, grows = self._vote_on_effects(op.part, op.evaluated), op.part.needs_memory
+        else:
+            result, grows = self._batch(op.part, op.reply_bytes), any(map(_grows, op.part.ops))
         if result.status is Status.OK and not self._fits(before, grows):
             result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
@@ -699,6 +732,105 @@ class ReferenceModel:
         del self.outcomes[op.txn]
         self.prepared[op.txn] = PreparedTransaction(op, result, writes)
         return result
+
+    def _vote_on_effects(self, op: Effects, evaluated: tuple[Result, bytes] | None) -> Result:
+        """Tentatively apply the effects in a ``Prepare``, and return the vote."""
+        if not self._is_current(op):
+            return Result(Status.ABORTED, number=self.time_ms)
+        result = Result(Status.OK) if evaluated is None else evaluated[0]
+        if result.status is not Status.OK:
+            return result
+        result = shifted(result, op.version, self.version - op.version)
+        if self.on_valid_effects is not None:
+            self.on_valid_effects(op)
+        self._write_effects(op)
+        size = sum(self.entries[key].size for key in self._writes if key in self.entries)
+        return Result(Status.TOO_LARGE) if 0 < self.settings.budget_bytes < size else result
+
+    def _is_current(self, op: Effects) -> bool:
+        """Return whether the state from which ``op`` was computed is unchanged."""
+        unix_ms = self.time_ms + self.epoch_ms
+        entries = len(self.entries) if self._entries_before is None else self._entries_before
+        if op.entries >= 0 and (
+            (self.version, self.time_ms, entries) != (op.version, op.time_ms, op.entries)
+            or unix_ms > op.unix_ms
+        ):
+            return False
+        used = [*((change.key, change.before) for change in op.changes), *op.reads]
+        values = [self._value(key) for key, _ in used]
+        sessions = [(use, self._session(use.session)) for use in op.sessions if use.result]
+        return (
+            (op.time_ms is None or op.time_ms <= self.time_ms)
+            and all(self._is_unchanged(*each) for each in used)
+            and not any(
+                value.expired(unix_ms) > value.expired(op.unix_ms)
+                for value in values
+                if isinstance(value, Collection)
+            )
+            and all((self._lease_token(key) or 0) == token for key, token in op.leases)
+            and all(last is None or last.seq < use.seq for use, last in sessions)
+        )
+
+    def _write_effects(self, op: Effects) -> None:
+        """Write the changes in ``op`` to ``entries``. The effects must be well formed."""
+        old, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
+        then_ms = self.time_ms if op.time_ms is None else op.time_ms
+        sources = {each.source: self._value(each.source) for each in op.changes if each.source}
+        sources[b""] = self._value(b"")
+        for change in op.changes:
+            key, before = change.key, old[change.key]
+            self._writes[key] = None
+            self.entries.pop(key, None)
+            if not change.keeps_lease:
+                self._invalidated.add(key)
+            if not change.step:
+                continue
+            deadline, unix_ms = change.ttl_ms and then_ms + change.ttl_ms, change.at_ms
+            if change.ttl_ms == KEEP_TTL and before is not None:
+                deadline, unix_ms = before.deadline, before.unix_ms
+            elif unix_ms and not deadline:
+                deadline = max(1, min(unix_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS))
+            value = new_value(change, sources.get(change.source))
+            token = change.token + (version - op.version) * (change.token > op.version)
+            size = entry_bytes(key, value)
+            self.entries[key] = ReferenceEntry(
+                value, version + change.step, change.flags, deadline, unix_ms, size, token
+            )
+            self.stored.append((key, self.entries[key]))
+        self.version += op.steps
+        self._invalidated.update(op.missed)
+        self._reads = {key: None for key, token in op.reads if token > 0}
+
+    def _install(self, op: Effects) -> Result:
+        if not self._is_current(op):
+            return Result(Status.PRECONDITION_FAILED)
+        before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
+        shift = version - op.version
+        if not shift and self.on_valid_effects is not None:
+            self.on_valid_effects(op)
+        self._write_effects(op)
+        if shift and self._has_protected_keys and not self._fits(before, grows=False):
+            self._roll_back(before, version)
+            return Result(Status.PRECONDITION_FAILED)
+        for key in self._reads:
+            self._use(key)
+        for key in self._writes:
+            self._account(key, before[key])
+        self._end_leases()
+        for name, seq, digest, result in map(astuple, op.sessions):
+            last = self.sessions.get(name)
+            if result is not None:
+                result = shifted(result, op.version, shift)
+                size = session_bytes(name, result)
+                self._store_session(name, ReferenceSession(seq, digest, result, self.time_ms, size))
+            elif last is not None and last.seq == seq and same_request(digest, last.op):
+                self._store_session(name, last._replace(used_ms=self.time_ms))
+        return Result(Status.OK, number=shift)
+
+    @property
+    def _has_protected_keys(self) -> bool:
+        settings = self.settings
+        return not settings.policy.startswith("allkeys") or bool(settings.no_evict_prefixes)
 
     def _decide(self, op: Decide) -> None:
         transaction = self.prepared.get(op.txn)
@@ -722,7 +854,8 @@ class ReferenceModel:
                 (name, seq), result = transaction.op.session, transaction.result
                 size = session_bytes(name, result)
                 self._store_session(
-                    name, ReferenceSession(seq, transaction.op.part, result, self.time_ms, size)
+                    name,
+                    ReferenceSession(seq, request_of(transaction.op), result, self.time_ms, size),
                 )
 
     def _session(self, name: bytes) -> ReferenceSession | None:
@@ -738,7 +871,8 @@ class ReferenceModel:
     def _store_session(self, name: bytes, session: ReferenceSession) -> None:
         self.sessions.pop(name, None)
         self.sessions[name] = session
-        self._drop_sessions()
+        if not self._keeps_sessions:
+            self._drop_sessions()
 
     def _apply_idempotent(self, op: Idempotent) -> Result:
         if not 0 <= op.seq <= INT64_MAX or type(op.op) not in _IDEMPOTENT_TYPES:
@@ -1253,6 +1387,8 @@ def keys_of(op: Any) -> list[bytes]:
     match op:
         case Atomic():
             return [key for part in op.ops for key in keys_of(part)]
+        case Effects():
+            return [*(change.key for change in op.changes), *(key for key, _ in op.reads)]
         case SetMany():
             return [key for key, _ in op.items]
         case DeleteMany():
@@ -1276,6 +1412,8 @@ def locks_of(op: Any) -> set[bytes]:
             return locks_of(op.part) | names
         case Idempotent():
             return locks_of(op.op) | {b"session:" + op.session}
+        case Effects():
+            return {*keys_of(op), *(b"session:" + use.session for use in op.sessions)}
         case Atomic():
             return {*keys_of(op), *(key for key, _ in op.watched)}
         case ReadLibraries() | WriteLibraries() | WriteUsers() | RevokeRefreshLeases():
@@ -1307,9 +1445,30 @@ def same_request(op: Any, earlier: Any) -> bool:
     Reply size limits are ignored, because the retry may arrive through a node with a different
     limit.
     """
+    if isinstance(op, bytes) or isinstance(earlier, bytes):
+        first, second = (x if isinstance(x, bytes) else fingerprint(x) for x in (op, earlier))
+        return first == second
     if type(op) is Atomic and type(earlier) is Atomic:
         op = replace(op, max_reply_bytes=earlier.max_reply_bytes)
     return bool(op == earlier)
+
+
+def request_of(op: Prepare) -> Any:
+    """Return the request that ``op`` stands for in an idempotency session, or its hash."""
+    return op.part if op.evaluated is None else op.evaluated[1]
+
+
+def effects_in(op: Any) -> Effects | None:
+    """Return ``op`` if it is an ``Effects``, or the ``Effects`` in a ``Prepare``."""
+    inner = op.part if type(op) is Prepare else op
+    return inner if type(inner) is Effects else None
+
+
+def shifted(result: Result, version: int, shift: int) -> Result:
+    """Add ``shift`` to the versions and fencing tokens in ``result`` that exceed ``version``."""
+    new, token = (x + shift if x > version else x for x in (result.version, result.token))
+    parts = tuple(shifted(part, version, shift) for part in result.parts)
+    return replace(result, version=new, token=token, parts=parts)
 
 
 def condition_failed(entry: ReferenceEntry | None, get: bool = False) -> Result:

@@ -582,6 +582,7 @@ def _run(
             randomized_knobs(seed, options.buggify / 2),
             no_process_metrics,
             metering,
+            sim_run.invariants.state_checker.evaluations.recording(),
         ):
             sim_run.execute()
     except LivelockError:

@@ -2,6 +2,7 @@
 
 - ``raft``: Raft's safety properties.
 - ``state_checker``: every replica and every reply matches the reference model.
+- ``evaluations``: the logged effects of commands equal their replay on the reference model.
 - ``durability``: acknowledged entries, votes and applied entries are on disk.
 - ``log_acks``: no replica loses an entry that it has acknowledged.
 - ``crash_consistency``: a disk that loses power retains everything reported as durable.

@@ -29,11 +29,12 @@ from msgspec.structs import replace
 from jepsen_like.reference import EvictionError, ReferenceEntry, ReferenceModel
 from jepsen_like.reference.calls import time_independent_reply, with_long_replies
 from jepsen_like.reference.generator import EntryGenerator
-from jepsen_like.reference.model import keys_of, read_result
+from jepsen_like.reference.model import effects_in, keys_of, read_result
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
 from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.commits import CommitTracker
+from jepsen_like.simulation.invariants.evaluations import Evaluations
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
@@ -47,6 +48,7 @@ from raftcache.cache.ops import (
     Check,
     Configure,
     Decide,
+    Effects,
     Export,
     Get,
     Idempotent,
@@ -140,10 +142,13 @@ class StateChecker:
         self._cluster = cluster
         self._at_most_once = AtMostOnceChecker(cluster.scheduler)
         self.commits = CommitTracker(cluster.scheduler)
+        self.evaluations = Evaluations()
         self.entry_listeners: list[Callable[[int, int, ReferenceModel], None]] = []
         """Callbacks that receive the group, the log index and the model after each new entry."""
         self.groups = [
-            _GroupChecker(cluster, self._at_most_once, self.commits, budgets, group)
+            _GroupChecker(
+                cluster, self._at_most_once, self.commits, budgets, self.evaluations, group
+            )
             for group in range(cluster.groups)
         ]
 
@@ -265,8 +270,12 @@ class _GroupChecker:
         at_most_once: AtMostOnceChecker,
         commits: CommitTracker,
         budgets: BudgetChecker,
+        evaluations: Evaluations,
         group: int,
     ) -> None:
+        self._evaluations = evaluations
+        self._replayed = ""
+        """A mismatch between an evaluation in the last log entry and its replay on the model."""
         self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -274,6 +283,7 @@ class _GroupChecker:
         self._commits = commits
         self._group = group
         self._model = ReferenceModel()
+        self._model.on_valid_effects = self._replay
         self.index = 0
         """Index of the last entry that the model applied."""
         self._effects: dict[int, EntryEffects] = {}
@@ -361,7 +371,7 @@ class _GroupChecker:
         results = self._apply(applied, found)
         expected = expected_effects(model, results, found)
         self._effects[index] = expected
-        if problem := self._settings_difference(node, applied, before):
+        if problem := self._replayed or self._settings_difference(node, applied, before):
             return problem
         self._record(applied, results)
         self._budgets.on_entry(command, model)
@@ -407,6 +417,9 @@ class _GroupChecker:
             if isinstance(op, (Prepare, QueryVote, Decide)) and op.until_ms < model.time_ms:
                 counts["messages for expired transactions"] += 1
         return results
+
+    def _replay(self, effects: Effects) -> None:
+        self._replayed = self._replayed or self._evaluations.difference(self._model, effects)
 
     def _settings_difference(self, node: SimNode, command: LogCommand, before: Configure) -> str:
         """Check the group settings after ``node`` has applied ``command``.
@@ -503,13 +516,16 @@ class _GroupChecker:
         model.
         """
         model = self._model.copy()
+        model.on_valid_effects = None
         if len(model.entries) + len(model.sessions) > MAX_KEYS:
             return ""
         if self._group in self._cluster.corrupted:
             machine.cache.libraries = model.libraries  # undo ``faults.state``
         generator = EntryGenerator(self._rng, model)
         retries = tuple(
-            Idempotent(name, last.seq, last.op) for name, last in model.sessions.items()
+            Idempotent(name, last.seq, last.op)
+            for name, last in model.sessions.items()
+            if type(last.op) is not bytes
         )
         command = LogCommand(model.time_ms, (), retries)
         for _ in range(RANDOM_ENTRIES):
@@ -573,12 +589,19 @@ class _GroupChecker:
         changes = self._model.changes
         for op, result, change in zip(command.ops, results, changes, strict=True):
             self._commits.on_operation(self._group, op, change)
+            self._record_result(op, result)
+            for evaluated in self._evaluations.take(op, result):
+                self._record_result(*evaluated)
+
+    def _record_result(self, op: Any, result: Result) -> None:
+        if effects_in(op) is None:
             self._at_most_once.on_applied(op, result)
-            for part, part_result in flatten_op(op, result):
-                if part_result.version and part_result.status <= Status.CREATED:
-                    self._writers.setdefault(part_result.version, part)
-                    if isinstance(part, Call):
-                        self._replies.add((part, part_result.version, part_result.value))
+        for part, part_result in flatten_op(op, result):
+            if part_result.version and part_result.status <= Status.CREATED:
+                self._writers.setdefault(part_result.version, part)
+                if isinstance(part, Call):
+                    value = part_result.value
+                    self._replies.add((part, part_result.version, value))
 
     def on_result(self, node: SimNode, op: Any, result: Result) -> None:
         """Check the successful ``result`` that a client received for ``op`` against the reference
@@ -602,7 +625,9 @@ class _GroupChecker:
             return self._reply_mismatch(op, result)
         for part, part_result in flatten_op(op, result):
             reply = part, part_result.version, part_result.value
-            if isinstance(part, Call) and part_result.version and reply not in self._replies:
+            deferred = type(part) is Query and (part, part_result.version, None) in self._replies
+            known = deferred or reply in self._replies
+            if isinstance(part, Call) and part_result.version and not known:
                 return (
                     f"{part} returned {part_result}, but no log entry produced that result in the"
                     " model"

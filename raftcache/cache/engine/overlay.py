@@ -293,6 +293,15 @@ class Overlay(Transaction):
             return self._evaluate_idempotent(op)
         return self._evaluate_atomically(op, self.deferred)
 
+    def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
+        """Evaluate the ``Atomic`` of a ``Prepare`` as the first operation of the overlay.
+
+        Args:
+            reply_bytes: See ``Prepare.reply_bytes``.
+        """
+        self.cache.allow(self.cache.meter)
+        return self._evaluate_atomically(op, None, reply_bytes)
+
     def _evaluate_one(self, op: Any, spec: OperationSpec) -> Result:
         """Evaluate a single-key operation. It needs no savepoint, because its handler only computes
         the change.
@@ -709,8 +718,7 @@ def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
     Raises:
         KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
     """
-    overlay.cache.allow(overlay.cache.meter)
-    result = overlay._evaluate_atomically(op.part, None, op.reply_bytes)
+    result = overlay.evaluate_part(op.part, op.reply_bytes)
     digest = b"" if op.session is None else fingerprint(op.part)
     return replace(op, part=overlay.effects(list_reads=True), evaluated=(result, digest))
 

@@ -36,7 +36,7 @@ from raftcache.cache.engine.transaction import Transaction, limit_result, run_at
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
-from raftcache.cache.keyspace.store import COUNTERS, Cache
+from raftcache.cache.keyspace.store import COUNTERS, PURGES_PER_BATCH, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
     DIGEST_BYTES,
@@ -412,6 +412,10 @@ class Machine:
         effects = first.part if type(first) is Prepare else first
         if type(effects) is Effects:
             self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
+            stored = len(cache.table)
+            cache.table.expire(PURGES_PER_BATCH)
+            if type(first) is Effects and first.entries >= 0:  # it counts the expired entries
+                first = replace(first, entries=max(0, first.entries - stored + len(cache.table)))
             early.append(self._execute_or_postpone(first, needed=True))
         self._advance(now_ms)
         self._expire_some()

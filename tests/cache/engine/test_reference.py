@@ -3,15 +3,29 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from jepsen_like.reference import ReferenceModel
 from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.simulation.invariants.state_checker import apply_entry, has_valid_deadline
 from raftcache.cache import Machine
-from raftcache.cache.ops import Configure, LogCommand, Result
+from raftcache.cache.engine.overlay import evaluate_prepare
+from raftcache.cache.ops import (
+    Atomic,
+    Configure,
+    Idempotent,
+    LogCommand,
+    Prepare,
+    Result,
+    Simple,
+    Status,
+)
+from tests.support.cache.overlay import evaluate
 from tests.support.cache.strategies import (
     contents,
     logs,
@@ -28,13 +42,14 @@ def visible(machine: Machine) -> dict[bytes, Result]:
     return {key: found for key in keys if (found := machine.read(key)).value is not None}
 
 
-def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogCommand) -> None:
+def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogCommand) -> list[Result]:
     evicted = machine.cache.table.evicted = []
     results = apply_entry(machine, command)
     assert model.apply(command, evicted, results) == results
     assert {key: model.read(key) for key in model.entries} == visible(machine)
     assert (model.used, model.version) == (machine.stats.bytes, machine.cache.table.version)
     assert has_valid_deadline(machine, model.next_deadline_ms())
+    return results
 
 
 @settings(max_examples=2 * EXAMPLES, deadline=None)
@@ -69,3 +84,24 @@ def test_every_operation_type_matches_the_model() -> None:
     drawing = EntryGenerator(random.Random(1), model)
     for _ in range(3000):
         apply_and_compare(model, machine, drawing.command())
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None:
+    """With a delay, the effects are outdated by one log entry, so that some fail validation."""
+    model, machine, statuses = ReferenceModel(), Machine(), Counter[Status]()
+    drawing = EntryGenerator(random.Random(2), model)
+    for _ in range(400):
+        command = drawing.command()
+        prepare = next((op for op in command.ops if type(op) is Prepare), None)
+        ops = [op for op in command.ops if isinstance(op, Simple | Atomic | Idempotent)]
+        entry, _ = evaluate(machine, replace(command, ops=tuple(ops)))
+        if prepare is not None and not machine.participant.locks:
+            overlay = machine.overlay(command.now_ms, command.epoch_ms, command.min_version)
+            entry = replace(entry, ops=(evaluate_prepare(overlay, prepare),))
+        if delay:
+            apply_and_compare(model, machine, drawing.command())
+        statuses[apply_and_compare(model, machine, entry)[0].status] += 1
+        if not delay:
+            apply_and_compare(model, machine, drawing.command())
+    assert statuses[Status.OK] > 100 and bool(statuses[Status.PRECONDITION_FAILED] > 5) == delay

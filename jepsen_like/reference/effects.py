@@ -1,0 +1,49 @@
+"""The reference model's decoding of the values in an ``Effects``, with plain lists."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from itertools import count
+from typing import Any
+
+from raftcache.cache.ops import Change
+from raftcache.cache.types.btree import PythonElements
+from raftcache.cache.types.collection import TYPES
+
+
+def new_value(change: Change, source: Any) -> Any:
+    """Return the value that ``change`` describes, given the value of its source key, if any."""
+    if not change.kind:
+        text = bytearray(change.value if change.source is None else source)
+        for offset, new in change.edits:
+            text.extend(bytes(max(0, offset - len(text))))
+            text[offset : offset + len(new)] = new
+        return bytes(text)
+    value = TYPES[change.kind]()
+    for slot, splices in zip(value.__slots__, change.splices, strict=True):
+        items = [] if change.source is None else getattr(source, slot).items()
+        _apply_splices(items, splices)
+        elements = PythonElements()
+        elements.extend([key for key, _ in items], [text for _, text in items])
+        setattr(value, slot, elements.copy())
+    return value
+
+
+def _apply_splices(items: list[tuple[bytes, bytes]], splices: bytes) -> None:
+    stream = BytesIO(splices)
+
+    def number() -> int:
+        total = 0
+        for shift in count(0, 7):
+            (byte,) = stream.read(1)
+            total += byte % 128 << shift
+            if byte < 128:
+                break
+        return total
+
+    while stream.tell() < len(splices):
+        start, removed, key_bytes = number(), number(), number() - 1
+        del items[start : start + removed]
+        if key_bytes >= 0:
+            value_bytes = number()
+            items.insert(start, (stream.read(key_bytes), stream.read(value_bytes)))

@@ -1,0 +1,120 @@
+"""Checker that the logged effects of commands equal their replay on the reference model.
+
+The log contains only ``Effects``, so the operations behind them are recorded when a leader
+evaluates them. When the effects are installed, the model executes the same operations on a copy of
+its state. The results and the changed keys must be equal. The model cannot run Lua, so evaluations
+with scripts are left to the clients' checkers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, shifted
+from raftcache.cache.commands.replies import PLACEHOLDER
+from raftcache.cache.engine import state_machine
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.ops import Atomic, Effects, Eval, Idempotent, Prepare, Result, Status
+
+Evaluation = list[tuple[Any, Result]]
+"""The operations that one overlay has evaluated, each with its result."""
+
+
+class Evaluations:
+    """The evaluations whose effects have not been applied yet."""
+
+    def __init__(self) -> None:
+        self._pending: dict[Any, list[Evaluation]] = {}
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the evaluations of all state machines for the duration of the context."""
+        pending = self._pending
+
+        class RecordingOverlay(Overlay):
+            evaluated: tuple[tuple[Any, Result], ...] = ()
+
+            def evaluate(self, op: Any) -> Result:
+                return self._record(super().evaluate, op)
+
+            def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
+                return self._record(super().evaluate_part, op, reply_bytes)
+
+            def _record(self, function: Any, op: Any, *args: Any) -> Result:
+                before = self.evaluated
+                try:
+                    result: Result = function(op, *args)
+                finally:
+                    self.evaluated = before  # nested operations are part of ``op``
+                self.evaluated += ((op, result),)
+                return result
+
+            def effects(self, **options: Any) -> Effects:
+                effects = super().effects(**options)
+                pending.setdefault(_identity(effects), []).append([*self.evaluated])
+                return effects
+
+        with patch.object(state_machine, "Overlay", RecordingOverlay):
+            yield
+
+    def difference(self, model: ReferenceModel, effects: Effects) -> str:
+        """Describe how ``effects`` differs from a replay on ``model``, or return an empty string.
+
+        ``model`` must be in the state on which the effects are about to be installed.
+        """
+        evaluation = next(iter(self._pending.get(_identity(effects), ())), [])
+        same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
+        if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
+            return ""
+        replayed, installed = model.copy(), model.copy()
+        replayed.on_valid_effects = installed.on_valid_effects = None
+        for op, result in evaluation:
+            # Expired entries use memory until a log entry removes them.
+            if result.status is Status.OUT_OF_MEMORY and model.changed:
+                continue
+            expected = replayed.evaluate(op)
+            if not _same_result(result, expected):
+                return f"the leader evaluated {op} to {result}, expected {expected}"
+        installed.evaluate(effects)
+        for key in (*keys_of(effects), *replayed.changed):
+            found, entry = installed.entries.get(key), replayed.entries.get(key)
+            if found != entry:
+                return f"the effects of {evaluation} leave {key!r} as {found}, expected {entry}"
+        return ""
+
+    def take(self, op: Any, result: Result) -> Evaluation:
+        """Return the evaluated operations that took effect when ``op`` was applied."""
+        effects = effects_in(op)
+        waiting = None if effects is None else self._pending.get(_identity(effects))
+        if effects is None or not waiting:
+            return []
+        evaluation = waiting.pop(0)
+        if result.status is not Status.OK:
+            return []
+        if type(op) is Prepare:
+            return [(replace(op, part=part), result) for part, _ in evaluation]
+        return [(each, shifted(x, effects.version, result.number)) for each, x in evaluation]
+
+
+def _identity(effects: Effects) -> Any:
+    return effects.version, effects.steps, effects.time_ms, effects.unix_ms, *keys_of(effects)
+
+
+def _has_script(op: Any) -> bool:
+    inner = op.op if type(op) is Idempotent else op
+    return Eval in map(type, inner.ops if type(inner) is Atomic else (inner,))
+
+
+def _same_result(found: Result, expected: Result) -> bool:
+    """Return whether two results are equal, except for replies whose encoding was deferred."""
+    if found.parts and len(found.parts) == len(expected.parts):
+        return found.status is expected.status and all(
+            map(_same_result, found.parts, expected.parts)
+        )
+    deferred = found.status is Status.OK and found.value is None and found.flags == PLACEHOLDER
+    return found == expected or (deferred and found.version == expected.version)
