@@ -108,8 +108,8 @@ class PythonResults(list[Result]):
 
     @property
     def locked(self) -> int:
-        """Number of results with status ``LOCKED``."""
-        return sum(result.status is Status.LOCKED for result in self)
+        """Number of results with status ``LOCKED`` or ``CROSS_GROUP``, which are not final."""
+        return sum(result.status in (Status.LOCKED, Status.CROSS_GROUP) for result in self)
 
     @property
     def size(self) -> int:

@@ -116,12 +116,13 @@ class Status(enum.IntEnum):
     """
     CROSS_GROUP = 19
     """The operation was not applied, because it or an earlier operation of its pipeline used a key
-    of another group. It must be evaluated over several groups, so clients never see this status.
+    of another group. The router resubmits it for evaluation over several groups. A client sees this
+    status only if that would reorder its pipeline.
     """
 
 
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(
-    status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP)
+    status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP) 
 )
 """Statuses that can be returned to clients."""
 NOT_APPLIED: Final = frozenset((Status.UNAVAILABLE, Status.STORAGE_FULL))

@@ -55,6 +55,12 @@ PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)
 """Kinds of batches that a follower may serve."""
 
+ENCODED_TOO_LARGE: Final = Result(
+    Status.LIMIT_EXCEEDED,
+    value=b"ERR the encoded request is larger than max_frame; nothing was changed",
+)
+"""Result of an operation that does not fit into a peer message."""
+
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -96,6 +102,10 @@ class Callers(Protocol):
         """Return the number of operations of each client, in the order of the batch."""
         ...
 
+    def is_confined(self, index: int, /) -> bool:
+        """Return whether the pipeline of the operation at ``index`` was sent to a single group."""
+        ...
+
 
 def final_deadline(results: Sequence[Result], deadline: float) -> float:
     """Return the effective deadline of the request that produced ``results``.
@@ -124,6 +134,7 @@ class ClientRequest:
         "disconnected",
         "finish",
         "held_bytes",
+        "spans_groups",
     )
 
     def __init__(self, count: int, deadline: float, finish: FinishCallback) -> None:
@@ -138,6 +149,7 @@ class ClientRequest:
         Replies are buffered when a replica postpones the request's remaining operations
         (``Status.POSTPONED``), because the results are delivered only once all have arrived.
         """
+        self.spans_groups = False
         self._renewed = False
         self._results: dict[int, Result] = {}
         """Results received so far, by operation index. Used if the request spans several groups."""
@@ -150,6 +162,10 @@ class ClientRequest:
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         """Return, for each operation at ``indexes``, whether its client has disconnected."""
         return [self.disconnected] * len(indexes)
+
+    def is_confined(self, index: int) -> bool:
+        """Return whether the pipeline of the operation at ``index`` was sent to a single group."""
+        return not self.spans_groups
 
     def renew(self, deadline: float) -> None:
         """Extend the deadline."""
@@ -193,6 +209,9 @@ class SharedRequest(ClientRequest):
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         disconnected = self.callers.disconnected()
         return [disconnected[index] for index in indexes]
+
+    def is_confined(self, index: int) -> bool:
+        return self.callers.is_confined(index)
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
         self._delivered += len(indexes)

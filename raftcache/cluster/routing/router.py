@@ -14,17 +14,23 @@ If a batch is too expensive to execute at once, the replica postpones its remain
 router resubmits those operations in order and restarts the request's timeout, so that a long
 pipeline of expensive commands completes. If the request has buffered too many bytes of replies by
 then, the remaining operations end as ``PIPELINE_FULL``.
+
+A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
+it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order only
+if the whole pipeline was sent to one group. Otherwise, the script fails.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from functools import partial
+from itertools import accumulate, islice
 from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import (
+    NOT_APPLIED,
     PIPELINE_FULL,
     POSTPONED,
     Get,
@@ -41,6 +47,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.batches import (
+    ENCODED_TOO_LARGE,
     MUTATING_KINDS,
     PIPELINED_KINDS,
     Batch,
@@ -48,6 +55,7 @@ from raftcache.cluster.batches import (
     ClientRequest,
     FinishCallback,
     SharedRequest,
+    final_deadline,
     keys_and_size,
     size_of,
 )
@@ -87,10 +95,6 @@ _SEQUENCE: Final = BatchKind.SEQUENCE
 _LOCKED: Final = Status.LOCKED
 _INVALID: Final = Result(Status.INVALID)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
-_TOO_LARGE: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"ERR the encoded request is larger than max_frame; nothing was changed",
-)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _STORAGE_FULL: Final = Result(Status.STORAGE_FULL)
 _CHANGED: Final = Result(Status.PRECONDITION_FAILED)
@@ -173,7 +177,7 @@ class Router:
         if size > self.limits.max_frame:
             # Check this first, because a full queue would invite a retry. The encoded length is
             # checked later.
-            finish([_TOO_LARGE] * count)
+            finish([ENCODED_TOO_LARGE] * count)
             return
         is_step = count and type(ops[0]) in _TWO_PHASE_COMMIT
         if not count or (self._full(count, size) and not is_step):
@@ -184,6 +188,7 @@ class Router:
         if max_staleness is not None:
             read_kind = _STALE_READ
         parts = self._indexes_by_group(keys, request) if group is None else {group: range(count)}
+        request.spans_groups = len(parts) > 1
         for group_id, indexes in parts.items():
             group_ops: Sequence[Op] = ops
             if len(indexes) < count:
@@ -233,7 +238,7 @@ class Router:
         """
         count, size = len(ops), sum(map(size_of, ops))
         if size > self.limits.max_frame:
-            finish([_TOO_LARGE] * count)
+            finish([ENCODED_TOO_LARGE] * count)
         elif deadline <= self._runtime.now() or self._full(count, size):
             finish([_UNAVAILABLE] * count)
         else:
@@ -430,14 +435,16 @@ class Router:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:
                     self._note_progress(batch, result_list)
-                self._finish_some(batch, result_list, [x.status is _LOCKED for x in result_list])
+                crossing = self._find_crossing(batch, result_list) if batch.pipelines else ()
+                retry = [x.status is _LOCKED for x in result_list]
+                self._finish_some(batch, result_list, retry, crossing)
             else:
                 self._finish(batch, results)
         elif outcome is ProposalOutcome.FULL:
             # Retrying cannot help until disk space is freed.
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else _STORAGE_FULL)
         elif outcome is ProposalOutcome.TOO_LARGE:
-            self._finish_all(batch, _UNKNOWN if batch.maybe_applied else _TOO_LARGE)
+            self._finish_all(batch, _UNKNOWN if batch.maybe_applied else ENCODED_TOO_LARGE)
         elif outcome is ProposalOutcome.AT_LEADER:
             batch.needs_leader = True
             self._dispatch(batch)
@@ -478,6 +485,54 @@ class Router:
                     # An earlier attempt with an unknown outcome may have applied the operation.
                     results[index] = _UNKNOWN if batch.maybe_applied else PIPELINE_FULL
 
+    def _find_crossing(self, batch: Batch, results: list[Result]) -> list[range]:
+        """Return the ranges of ``batch`` that ended as ``CROSS_GROUP`` and can be resumed in order.
+
+        In a pipeline that cannot be resumed, only the first such operation keeps that result. The
+        later ones are changed to ``POSTPONED`` in ``results``.
+        """
+        crossing = []
+        owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
+        for stop, length in zip(accumulate(batch.pipelines), batch.pipelines, strict=True):
+            start = stop
+            while start > stop - length and results[start - 1].status is Status.CROSS_GROUP:
+                start -= 1
+            if start == stop:
+                continue
+            request, index = owners[start]
+            if request.is_confined(index):
+                crossing.append(range(start, stop))
+            else:
+                mark("cross-group script rejected to preserve pipeline order")
+                results[start + 1 : stop] = [POSTPONED] * (stop - start - 1)
+        return crossing
+
+    def _resume_across_groups(self, batch: Batch, span: range) -> None:
+        """Send the first operation of ``batch`` in ``span`` to the sequencer, and then submit the
+        other operations in ``span``.
+        """
+        owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
+        request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
+        ops: list[Any] = [batch.ops[position] for position in span]
+        group, maybe_applied = batch.group, batch.maybe_applied
+
+        def deliver(indexes: Sequence[int], results: Sequence[Result]) -> None:
+            request.renew(final_deadline(results, request.deadline))
+            if maybe_applied:
+                results = [_UNKNOWN if x.status in NOT_APPLIED else x for x in results]
+            request.add_results(indexes, results)
+
+        def on_first(results: Sequence[Result]) -> None:
+            if results[0].status is Status.UNKNOWN or results[0].status in NOT_APPLIED:
+                deliver(indexes, [results[0], *[_UNAVAILABLE] * (len(ops) - 1)])
+                return
+            if len(ops) > 1:
+                request.renew(deadline := self._runtime.now() + self.limits.default_timeout)
+                self.submit(ops[1:], deadline, partial(deliver, indexes[1:]), group)
+            deliver(indexes[:1], results)
+
+        self.sequence(ops[:1], batch.deadline, on_first)
+
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
         maybe_applied = batch.in_flight_write or batch.maybe_applied
@@ -506,27 +561,38 @@ class Router:
         except Exception as error:
             self._runtime.call_soon(reraise, error)
 
-    def _finish_some(self, batch: Batch, results: Sequence[Result], retry: Sequence[bool]) -> None:
+    def _finish_some(
+        self,
+        batch: Batch,
+        results: Sequence[Result],
+        retry: Sequence[bool],
+        crossing: Sequence[range] = (),
+    ) -> None:
         """Resubmit the operations flagged in ``retry`` as a new batch, and complete the remaining
         operations.
 
         For example, an operation is resubmitted if a transaction had locked its key (see
         ``replica.lock_table``).
+
+        Args:
+            crossing: Ranges of operations that continue at the sequencer instead.
         """
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
         rest.idempotent, rest.maybe_applied = batch.idempotent, batch.maybe_applied
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
-        all_ops = [*batch.ops]
+        all_ops, pending = [*batch.ops], [*retry]
+        for each in crossing:
+            pending[each.start : each.stop] = [True] * len(each)
         for request, indexes, span in batch.parts:
             parts = [*zip(indexes, all_ops[span], results[span], retry[span], strict=True)]
             remaining = [(index, op) for index, op, _, needs_retry in parts if needs_retry]
             if remaining:
                 ops = [op for _, op in remaining]
                 rest.add(request, [index for index, _ in remaining], ops, keys_and_size(ops)[1])
-            if len(remaining) < len(parts):
-                completed = [(index, x) for index, _, x, needs_retry in parts if not needs_retry]
+            completed = [(x[0], x[2]) for x, waits in zip(parts, pending[span], strict=True) if not waits]
+            if completed:
                 done.append((request, [index for index, _ in completed], [x for _, x in completed]))
         flags = iter(retry)
         rest.pipelines = [n for length in batch.pipelines if (n := sum(islice(flags, length)))]
@@ -538,6 +604,8 @@ class Router:
             self.outstanding[rest] = None
             if not self.memory.postpone(rest, total_value_bytes(results), self._dispatch):
                 self._dispatch(rest)
+        for each in crossing:
+            self._call_guarded(partial(self._resume_across_groups, batch, each))
         self._call_guarded(
             lambda: for_each(done, lambda each: each[0].add_results(each[1], each[2]))
         )

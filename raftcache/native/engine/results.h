@@ -22,6 +22,7 @@ enum {
     LOCKED = 16,
     WRONG_TYPE = 17,
     LIMIT_EXCEEDED = 18,
+    CROSS_GROUP = 19,
 };
 
 typedef struct {
@@ -49,7 +50,7 @@ typedef struct {
     PyObject_HEAD
     /* One result per operation, and the results of the operations within each ``Atomic``. */
     OpResultArray all, parts;
-    /* Number of results with the status ``LOCKED``. */
+    /* Number of results with the status ``LOCKED`` or ``CROSS_GROUP``, which are not final. */
     uint32_t locked;
     /* Total size of all values in bytes. */
     size_t size;
@@ -219,7 +220,7 @@ static int append_py_result(Results *results, PyObject *result)
     if (!copy_py_result(&results->all, result))
         return 0;
     OpResult *res = &results->all.items[results->all.count - 1];
-    results->locked += res->status == LOCKED, results->size += total_value_bytes(result);
+    results->locked += res->status == LOCKED || res->status == CROSS_GROUP, results->size += total_value_bytes(result);
     PyObject *parts = PyObject_GetAttrString(result, "parts");
     if (parts != NULL && PyTuple_Check(parts) && PyTuple_GET_SIZE(parts) == 1
         && copy_py_result(&results->parts, PyTuple_GET_ITEM(parts, 0)))
@@ -358,7 +359,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     Span value = {NULL, 0};
     int nested = array == &results->parts;
     if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status)
-        || status > LIMIT_EXCEEDED || (fields > 1 && !unpack_uint(input, &version))
+        || status > CROSS_GROUP || (fields > 1 && !unpack_uint(input, &version))
         || (fields > 2 && !consume_byte(input, NIL) && !unpack_bin(input, &value))
         || (fields > 3 && !unpack_int(input, &ttl_ms))
         || (fields > 4 && (!unpack_uint(input, &flags) || flags > UINT32_MAX))
@@ -376,7 +377,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
         return PyErr_NoMemory() != NULL;
     res->version = version, res->ttl_ms = ttl_ms, res->flags = (uint32_t)flags, res->number = number;
     res->token = token, res->has_parts = parts > 0, res->parts_start = parts_start, res->part_count = (uint32_t)parts;
-    results->locked += !nested && status == LOCKED;
+    results->locked += !nested && (status == LOCKED || status == CROSS_GROUP);
     return 1;
 }
 

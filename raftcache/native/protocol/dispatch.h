@@ -11,7 +11,7 @@
 /* Size of the array in which ``fastpath_finish`` counts commands and errors for the statistics.
  * It is large enough for every protocol. */
 #define MAX_COUNTERS 64
-_Static_assert(RESP_COMMAND_COUNT + LIMIT_EXCEEDED < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
+_Static_assert(RESP_COMMAND_COUNT + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
                    && HTTP_COUNTERS <= MAX_COUNTERS,
                "MAX_COUNTERS is too small");
 
@@ -121,9 +121,11 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     int idempotent = pipeline->session.key.length > 0;
     fastpath->tick_operations += pipeline->operation_count;
+    client->spans_groups = 0;
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
         evaluated[op->group] |= op->evaluated;
+        client->spans_groups |= op->group != pipeline->operations[0].group;
         client->pending_operations++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
