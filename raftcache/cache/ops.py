@@ -122,7 +122,7 @@ class Status(enum.IntEnum):
 
 
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(
-    status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP) 
+    status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP)
 )
 """Statuses that can be returned to clients."""
 NOT_APPLIED: Final = frozenset((Status.UNAVAILABLE, Status.STORAGE_FULL))
@@ -704,6 +704,13 @@ class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     any size. Read-only transactions have no limit here, because their oversized results can safely
     be discarded afterward.
     """
+
+    @property
+    def key(self) -> bytes | None:
+        """The first key, by which the operation is routed to a group, or None if there is none."""
+        if self.ops:
+            return self.ops[0].key
+        return self.watched[0][0] if self.watched else None
 
 
 class Idempotent(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):

@@ -403,10 +403,6 @@ def key_of(op: Op) -> bytes | None:
     """Return the key that determines the group of ``op``, or None if it has no key."""
     if isinstance(op, Idempotent):
         return key_of(op.op)
-    if isinstance(op, Atomic):
-        if op.ops:
-            return op.ops[0].key
-        return op.watched[0][0] if op.watched else None
     return getattr(op, "key", None)
 
 

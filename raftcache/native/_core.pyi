@@ -20,6 +20,7 @@ from raftcache.cache.ops import Get, Op, Query, Read, ReadUnchanged, Result, Sta
 from raftcache.cache.types.collection import Collection
 
 MAX_GROUPS: Final[int]
+MAX_CALL_ARGS: Final[int]
 REDIS_COMMANDS: Final[list[str]]
 MEMCACHED_COMMANDS: Final[list[tuple[str, int]]]
 SOURCE_CHECKSUM: Final[int]
@@ -39,6 +40,7 @@ def set_operations(
     decode_result: Callable[[bytes], Result],
     /,
 ) -> None: ...
+def declare_command(name: str, arity: int, writes: bool, /) -> None: ...
 def declare_collection(
     kind: type[Collection], number: int, queue: bool, slots: list[MemberDescriptorType], /
 ) -> None: ...
@@ -298,7 +300,7 @@ class Client:
     writable: tuple[bytes, ...] | None
     authorization: bytes | None
     session_scope: bytes | None
-    denied: int
+    denied: bytes | None
     protocol: int
     received_commands: bool
     resp3: bool
@@ -335,7 +337,12 @@ class FastPath:
     hosts: set[bytes]
     date: bytes
     errors: tuple[bytes | None, ...] | None
-    plan: Callable[[_Connection, list[bytes]], tuple[_Plan, tuple[Read | Write, ...]] | None] | None
+    plan: (
+        Callable[
+            [_Connection, list[list[bytes]]], tuple[_Plan, tuple[Read | Write, ...], bool] | None
+        ]
+        | None
+    )
     render: Callable[[_Plan, list[Result]], bytes | tuple[object, ...]] | None
     needs_evaluation: Callable[[Read | Write], bool] | None
     known_versions: Callable[[], list[int]] | None

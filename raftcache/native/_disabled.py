@@ -5,7 +5,7 @@ that have a Python implementation are deliberately absent: their modules select 
 according to ``ENABLED``.
 """
 
-MAX_GROUPS = 0
+MAX_CALL_ARGS = MAX_GROUPS = 0
 REDIS_COMMANDS: list[str] = []
 MEMCACHED_COMMANDS: list[tuple[str, int]] = []
 
@@ -16,6 +16,10 @@ def set_operations(*types_and_codecs: object) -> None:
 
 def declare_collection(kind: type, number: int, queue: bool, slots: list[object], /) -> None:
     """Do nothing, since only the C extension needs the layout of a collection type."""
+
+
+def declare_command(name: str, arity: int, writes: bool, /) -> None:
+    """Do nothing, since only the C extension has a fast path."""
 
 
 def set_knob(name: str, value: int, /) -> int:

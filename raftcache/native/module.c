@@ -59,7 +59,7 @@ static PyMemberDef client_members[] = {
     {"writable", T_OBJECT, offsetof(Client, writable), 0, NULL},
     {"authorization", T_OBJECT, offsetof(Client, authorization), 0, NULL},
     {"session_scope", T_OBJECT, offsetof(Client, session_scope), 0, NULL},
-    {"denied", T_ULONGLONG, offsetof(Client, denied), 0, NULL},
+    {"denied", T_OBJECT, offsetof(Client, denied), 0, NULL},
     {"protocol", T_UBYTE, offsetof(Client, protocol), 0, NULL},
     {"received_commands", T_BOOL, offsetof(Client, received_commands), 0, NULL},
     {"resp3", T_BOOL, offsetof(Client, resp3), 0, NULL},
@@ -209,7 +209,7 @@ static PyObject *set_operations(PyObject *module, PyObject *args)
         return PyErr_Format(PyExc_TypeError, "expected %d types and functions", COUNT);
     for (int i = 0; i < COUNT; i++)
         Py_XSETREF(*targets[i], Py_NewRef(PyTuple_GET_ITEM(args, i)));
-    Py_RETURN_NONE;
+    return find_result_offsets() ? Py_NewRef(Py_None) : NULL;
 }
 
 static PyMethodDef functions[] = {
@@ -221,6 +221,7 @@ static PyMethodDef functions[] = {
     {"decode_commands", decode_commands, METH_O, NULL},
     {"decode_results", decode_results, METH_O, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
+    {"declare_command", declare_command, METH_VARARGS, NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},
     {"set_limit_error", set_limit_error, METH_O, NULL},
     {"charge", FAST(charge_function), NULL},
@@ -250,7 +251,7 @@ PyMODINIT_FUNC PyInit__core(void)
 {
     fill_crc_tables();
     fill_crc64_table();
-    fill_names();
+    index_commands();
     PyTypeObject *internal_types[] = {&FrozenType, &CallersType};
     const struct {
         const char *name;
@@ -267,7 +268,7 @@ PyMODINIT_FUNC PyInit__core(void)
     for (size_t i = 0; ok && i < sizeof types / sizeof *types; i++)
         ok = PyType_Ready(types[i].type) == 0
             && PyModule_AddObjectRef(module, types[i].name, (PyObject *)types[i].type) == 0;
-    for (size_t i = 0; ok && i < RESP_COMMAND_COUNT; i++)
+    for (size_t i = 0; ok && i < resp_command_count; i++)
         ok = append(redis, PyUnicode_FromString(RESP_COMMANDS[i].name));
     for (size_t i = 0; ok && i < MEMCACHED_COMMANDS; i++)
         ok = append(memcached, Py_BuildValue("si", VERBS[i].name, VERBS[i].code));
@@ -275,6 +276,7 @@ PyMODINIT_FUNC PyInit__core(void)
         && PyModule_AddObjectRef(module, "MEMCACHED_COMMANDS", memcached) == 0
         && (EntryType.tp_name != NULL || PyStructSequence_InitType2(&EntryType, &entry_description) == 0)
         && PyModule_AddObjectRef(module, "Entry", (PyObject *)&EntryType) == 0
+        && PyModule_AddIntConstant(module, "MAX_CALL_ARGS", MAX_ARGS) == 0
         && PyModule_AddIntConstant(module, "MAX_GROUPS", MAX_GROUPS) == 0
         && PyModule_AddIntConstant(module, "SOURCE_CHECKSUM", SOURCE_CHECKSUM) == 0;
     Py_XDECREF(redis);

@@ -48,11 +48,19 @@ class OpsPlan:
 
     Most commands have such a plan. The operations of consecutive commands in a pipeline are
     submitted together.
+
+    Args:
+        confined: Whether the command may use keys that it does not declare. It is then submitted
+            only together with commands for the same group. Otherwise, it could be reordered against
+            a command of its pipeline that runs concurrently in the group of such a key.
     """
 
-    __slots__ = ("ops", "render")
+    __slots__ = ("confined", "ops", "render")
 
-    def __init__(self, ops: tuple[Read | Write, ...], render: Render) -> None:
+    def __init__(
+        self, ops: tuple[Read | Write, ...], render: Render, confined: bool = False
+    ) -> None:
+        self.confined = confined
         self.ops = ops
         self.render = render
 

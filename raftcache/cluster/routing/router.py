@@ -70,7 +70,7 @@ from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
@@ -591,7 +591,9 @@ class Router:
             if remaining:
                 ops = [op for _, op in remaining]
                 rest.add(request, [index for index, _ in remaining], ops, keys_and_size(ops)[1])
-            completed = [(x[0], x[2]) for x, waits in zip(parts, pending[span], strict=True) if not waits]
+            completed = [
+                (x[0], x[2]) for x, waits in zip(parts, pending[span], strict=True) if not waits
+            ]
             if completed:
                 done.append((request, [index for index, _ in completed], [x for _, x in completed]))
         flags = iter(retry)

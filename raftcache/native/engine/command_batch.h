@@ -167,9 +167,11 @@ typedef struct {
     uint32_t flags;
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
     uint16_t parts;
-    uint8_t code, condition, group, call, resp2, is_inspect;
+    uint8_t code, condition, group, resp2, is_inspect;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
     uint8_t evaluated;
+    /* The name of a collection command. */
+    const char *name;
     /* Python object of an operation created in Python, or NULL. If set, ``value`` is the raw
      * command. */
     PyObject *object;
@@ -240,17 +242,15 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
         && (fields < 6 || pack_condition(out, op));
 }
 
-/* Encode a collection command, and store the offsets of its key and arguments in ``record``.
- * Returns false if out of memory. */
-static int pack_call(Buffer *out, const Operation *op, Record *record)
+/* Encode a collection command. Returns false if out of memory. */
+static int pack_call(Buffer *out, const Operation *op)
 {
-    int ok = pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_short_str(out, CALLS[op->call].name)
-        && pack_bin(out, op->key);
-    record->call = op->call, record->resp2 = op->resp2;
-    record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
-    record->value_offset = (uint32_t)out->used, record->value_bytes = (uint32_t)op->value.length;
-    return ok && put_bytes(out, op->value.data, op->value.length) && (!op->resp2 || put_bytes(out, "\xc3", 1));
+    return pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_short_str(out, op->name)
+        && pack_bin(out, op->key) && put_bytes(out, op->value.data, op->value.length)
+        && (!op->resp2 || put_bytes(out, "\xc3", 1));
 }
+
+static int unpack_call(Input *input, Record *record, const uint8_t *begin);
 
 /* Append the record of an operation, including any operations nested in it. Returns false if out
  * of memory. */
@@ -271,7 +271,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
     if (op->code <= EXPIRE)
         ok = pack_single(out, op, record);
     else if (is_call(op->code))
-        ok = pack_call(out, op, record);
+        ok = pack_call(out, op);
     else if (op->code == READ_UNCHANGED) {
         ok = pack_array(out, 3) && pack_uint(out, op->code) && pack_array(out, 1) && pack_bin(out, op->key);
         record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
@@ -279,8 +279,9 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
     } else {
         ok = pack_array(out, op->code == ATOMIC ? 5 : 2) && pack_uint(out, op->code) && pack_array(out, op->parts);
         for (uint16_t i = 1; ok && i <= op->parts; i++)
-            ok = op->code == ATOMIC ? pack_single(out, &op[i], NULL)
-                                    : pack_array(out, 2) && pack_bin(out, op[i].key) && pack_bin(out, op[i].value);
+            ok = is_call(op[i].code) ? pack_call(out, &op[i])
+                : op->code == ATOMIC ? pack_single(out, &op[i], NULL)
+                                     : pack_array(out, 2) && pack_bin(out, op[i].key) && pack_bin(out, op[i].value);
         /* The commands of a transaction are independent, and no keys are watched. ``number`` is ``max_reply_bytes``. */
         ok = ok && (op->code != ATOMIC || (put_bytes(out, "\xc3\x90", 2) && pack_uint(out, (uint64_t)op->number)));
     }
@@ -288,7 +289,11 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
         return 0;
     record->bytes = (uint32_t)(out->used - record->offset);
     batch->writes += !reads_keys(op->code);
-    batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
+    const uint8_t *begin = (const uint8_t *)out->bytes;
+    if (op->evaluated && !unpack_call(&(Input){begin + record->offset, begin + out->used}, record, begin))
+        record->code = OTHER, batch->heavy++;
+    else
+        batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
     return 1;
 }
 

@@ -160,28 +160,60 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
                (unsigned long long)res->token);
 }
 
-/* Return the low 64 bits of the attribute ``name`` of a Python ``Result``. Returns 0 if the
- * attribute is not an integer. */
-static uint64_t integer_attribute(PyObject *result, const char *name)
+/* The fields of ``ops.Result``, and the offset of each in the object. */
+enum {
+    STATUS_FIELD,
+    VERSION_FIELD,
+    VALUE_FIELD,
+    TTL_FIELD,
+    FLAGS_FIELD,
+    NUMBER_FIELD,
+    PARTS_FIELD,
+    TOKEN_FIELD,
+    RESULT_FIELDS
+};
+static Py_ssize_t result_offsets[RESULT_FIELDS];
+
+/* Fill ``result_offsets`` from ``result_type``. Returns false on a Python error. */
+static int find_result_offsets(void)
 {
-    PyObject *attribute = PyObject_GetAttrString(result, name);
-    uint64_t number = attribute == NULL || !PyLong_Check(attribute) ? 0 : PyLong_AsUnsignedLongLongMask(attribute);
-    Py_XDECREF(attribute);
-    return number;
+    static const char *names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};
+    for (int i = 0; i < RESULT_FIELDS; i++) {
+        PyObject *member = PyObject_GetAttrString(result_type, names[i]);
+        int ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
+        if (ok)
+            result_offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
+        Py_XDECREF(member);
+        if (!ok)
+            return PyErr_Format(PyExc_TypeError, "Result.%s must be a slot", names[i]) != NULL;
+    }
+    return 1;
+}
+
+/* Return a borrowed reference to a field of a Python ``Result``. A deleted field yields None. */
+static inline PyObject *result_field(PyObject *result, int field)
+{
+    PyObject *value = *(PyObject **)((char *)result + result_offsets[field]);
+    return value == NULL ? Py_None : value;
+}
+
+/* Return the low 64 bits of a field of a Python ``Result``, or 0 if the field is not an integer. */
+static inline uint64_t integer_field(PyObject *result, int field)
+{
+    PyObject *value = result_field(result, field);
+    return PyLong_Check(value) ? PyLong_AsUnsignedLongLongMask(value) : 0;
 }
 
 /* Return the total size in bytes of the values in a ``Result`` and its nested results, like
  * ``command_batch.total_value_bytes``. */
 static size_t total_value_bytes(PyObject *result)
 {
-    PyObject *value = PyObject_GetAttrString(result, "value");
-    PyObject *parts = PyObject_GetAttrString(result, "parts");
-    size_t size = value != NULL && PyBytes_Check(value) ? (size_t)PyBytes_GET_SIZE(value) : 0;
-    if (parts != NULL && PyTuple_Check(parts))
-        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(parts); i++)
-            size += total_value_bytes(PyTuple_GET_ITEM(parts, i));
-    Py_XDECREF(value);
-    Py_XDECREF(parts);
+    if ((PyObject *)Py_TYPE(result) != result_type)
+        return 0;
+    PyObject *value = result_field(result, VALUE_FIELD), *parts = result_field(result, PARTS_FIELD);
+    size_t size = PyBytes_Check(value) ? (size_t)PyBytes_GET_SIZE(value) : 0;
+    for (Py_ssize_t i = 0; PyTuple_Check(parts) && i < PyTuple_GET_SIZE(parts); i++)
+        size += total_value_bytes(PyTuple_GET_ITEM(parts, i));
     return size;
 }
 
@@ -192,41 +224,36 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
         PyErr_SetString(PyExc_TypeError, "expected a Result");
         return 0;
     }
-    OpResult *res = append_result(array, (int)integer_attribute(result, "status"));
+    OpResult *res = append_result(array, (int)integer_field(result, STATUS_FIELD));
     if (res == NULL) {
         PyErr_NoMemory();
         return 0;
     }
     res->py_result = Py_NewRef(result), res->from_python = 1;
-    res->version = integer_attribute(result, "version");
-    res->token = integer_attribute(result, "token");
-    res->ttl_ms = (int64_t)integer_attribute(result, "ttl_ms");
-    res->flags = (uint32_t)integer_attribute(result, "flags");
-    res->number = (int64_t)integer_attribute(result, "number");
-    PyObject *value = PyObject_GetAttrString(result, "value");
-    if (value != NULL && PyBytes_Check(value))
-        res->object = value, res->has_value = 1; /* share the value, regardless of its length */
-    else
-        Py_XDECREF(value);
-    return !PyErr_Occurred();
+    res->version = integer_field(result, VERSION_FIELD);
+    res->token = integer_field(result, TOKEN_FIELD);
+    res->ttl_ms = (int64_t)integer_field(result, TTL_FIELD);
+    res->flags = (uint32_t)integer_field(result, FLAGS_FIELD);
+    res->number = (int64_t)integer_field(result, NUMBER_FIELD);
+    PyObject *value = result_field(result, VALUE_FIELD);
+    if (PyBytes_Check(value))
+        res->object = Py_NewRef(value), res->has_value = 1; /* share the value, regardless of its length */
+    return 1;
 }
 
-/* Append a Python ``Result`` as the result of the batch's next operation.
- *
- * If ``result.parts`` holds exactly one nested result, as it does for a single-key
- * ``ReadUnchanged``, also append that result to ``results->parts``. */
+/* Append a Python ``Result`` as the result of the batch's next operation, and its nested results to ``results->parts``. Returns false on a Python error. */
 static int append_py_result(Results *results, PyObject *result)
 {
     if (!copy_py_result(&results->all, result))
         return 0;
     OpResult *res = &results->all.items[results->all.count - 1];
     results->locked += res->status == LOCKED || res->status == CROSS_GROUP, results->size += total_value_bytes(result);
-    PyObject *parts = PyObject_GetAttrString(result, "parts");
-    if (parts != NULL && PyTuple_Check(parts) && PyTuple_GET_SIZE(parts) == 1
-        && copy_py_result(&results->parts, PyTuple_GET_ITEM(parts, 0)))
-        res->parts_start = results->parts.count - 1, res->part_count = 1;
-    Py_XDECREF(parts);
-    return !PyErr_Occurred();
+    PyObject *parts = result_field(result, PARTS_FIELD);
+    res->parts_start = results->parts.count;
+    for (; PyTuple_Check(parts) && res->part_count < PyTuple_GET_SIZE(parts); res->part_count++)
+        if (!copy_py_result(&results->parts, PyTuple_GET_ITEM(parts, res->part_count)))
+            return 0;
+    return 1;
 }
 
 static PyObject *results_append(Results *results, PyObject *result)

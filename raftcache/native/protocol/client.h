@@ -82,8 +82,9 @@ typedef struct {
     /* Tuples of the key prefixes that the user may read, and both read and write. NULL or None means unrestricted.
      * Python checks all other keys. */
     PyObject *readable, *writable;
-    /* Bit mask of the commands in the protocol's table that the user may not run. These go to Python. */
-    uint64_t denied;
+    /* Bytes with a flag for each command in the protocol's table, which is set if the user may not run the command.
+     * Such commands go to Python. NULL or None means unrestricted. */
+    PyObject *denied;
     /* HTTP: the Authorization value that Python last authenticated, or empty if the header was absent. Requests with
      * another value go to Python, as do all requests if this is NULL or None. */
     PyObject *authorization;
@@ -114,6 +115,14 @@ typedef struct {
     char unparsed_accounted;
     double unparsed_since;
 } Client;
+
+/* Return whether the client's user may not run the command at index ``kind`` of the protocol's table. */
+static inline int is_denied(const Client *client, size_t kind)
+{
+    PyObject *flags = client->denied;
+    return flags != NULL && flags != Py_None
+        && (!PyBytes_Check(flags) || kind >= (size_t)PyBytes_GET_SIZE(flags) || PyBytes_AS_STRING(flags)[kind]);
+}
 
 static inline OpResult *deref_result(const ResultRef *ref)
 {
@@ -182,6 +191,7 @@ static void client_dealloc(Client *client)
     raw_free(client->commands);
     raw_free(client->result_refs);
     Py_XDECREF(client->unparsed);
+    Py_XDECREF(client->denied);
     Py_XDECREF(client->readable);
     Py_XDECREF(client->writable);
     Py_XDECREF(client->authorization);
@@ -224,6 +234,8 @@ typedef struct {
     uint32_t transaction;
     /* Whether the pipeline is read-only and includes a cross-group read (``protocol/snapshot_read.h``). */
     int snapshot_read;
+    /* Whether all operations must belong to one group (``OpsPlan.confined``). */
+    int confined;
     /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
     SessionId session;
     Command commands[MAX_COMMANDS];

@@ -10,8 +10,8 @@
 
 /* Size of the array in which ``fastpath_finish`` counts commands and errors for the statistics.
  * It is large enough for every protocol. */
-#define MAX_COUNTERS 64
-_Static_assert(RESP_COMMAND_COUNT + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
+#define MAX_COUNTERS 272
+_Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
                    && HTTP_COUNTERS <= MAX_COUNTERS,
                "MAX_COUNTERS is too small");
 
@@ -26,16 +26,15 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     Input input = {pipeline->begin, pipeline->begin + PyBytes_GET_SIZE(data)};
     if ((client->protocol == HTTP || client->database) && !reserve_keys(pipeline, (size_t)PyBytes_GET_SIZE(data)))
         return FALLBACK;
-    uint32_t commands = 0, operations = 0;
+    uint32_t commands = 0, operations = 0, same_group = 0;
     while (input.pos < input.end) {
-        const uint8_t *begin = input.pos;
         int outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
             : client->protocol == MEMCACHED    ? parse_memcached(fastpath, &input, pipeline)
                                                : parse_redis(fastpath, &input, pipeline);
         if (outcome == FALLBACK && pipeline->snapshot_read)
             outcome = DEFERRED;
-        if (outcome == FALLBACK && fastpath->plan != Py_None && !pipeline->transaction) {
-            input.pos = begin;
+        if (outcome == FALLBACK && fastpath->plan != Py_None) {
+            input.pos = pipeline->end, pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
             pipeline->command_count = commands, pipeline->operation_count = operations;
             outcome = parse_planned(fastpath, &input, pipeline);
         }
@@ -47,6 +46,12 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
             return FALLBACK;
         if (outcome == PARSED && pipeline->transaction)
             continue; /* a transaction is accepted only as a whole */
+        if (outcome == PARSED && pipeline->confined && operations > 0) {
+            const Operation *ops = pipeline->operations;
+            while (same_group < pipeline->operation_count && ops[same_group].group == ops[0].group)
+                same_group++;
+            outcome = same_group < pipeline->operation_count ? DEFERRED : PARSED;
+        }
         if (outcome == PARSED) {
             pipeline->end = input.pos;
             commands = pipeline->command_count, operations = pipeline->operation_count;
@@ -178,7 +183,8 @@ static int process_input(Client *client, PyObject *data)
     FastPath *fastpath = (FastPath *)client->fastpath;
     Pipeline pipeline;
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
-    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = 0, pipeline.session.key.length = 0;
+    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
+    pipeline.session.key.length = 0;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
     Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;
@@ -441,7 +447,7 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
                                             : put_redis_reply(fastpath, client, command, &output);
         int status = rendered || client->protocol != REDIS ? 0 : put_error(fastpath, command, refs, &output);
         if (status > 0)
-            counters[RESP_COMMAND_COUNT + status]++;
+            counters[resp_command_count + status]++;
         if (rendered == 0 && status == 0)
             ok = put_python_reply(fastpath, client, i, &output);
         else

@@ -23,7 +23,7 @@ static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
 }
 
 /* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple
- * of the object that renders the reply and the operations. */
+ * of the object that renders the reply, the operations, and ``OpsPlan.confined``. */
 static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command)
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
@@ -46,6 +46,7 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
     }
     if (pipeline->command_count == MAX_COMMANDS)
         return pipeline_full(pipeline);
+    pipeline->confined |= PyTuple_GET_ITEM(plan, 2) == Py_True;
     pipeline->commands[pipeline->command_count++] = (Command){
         .kind = UINT8_MAX,
         .first = (uint16_t)first,
@@ -56,22 +57,51 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
     return PARSED;
 }
 
-/* Parse the next command and have Python translate it into operations. Returns ``FALLBACK`` if
+/* Return whether ``args``, the result of ``parse_args``, is the command ``MULTI`` or ``EXEC`` with the given reply. */
+static int has_reply(PyObject *args, uint8_t reply)
+{
+    Span name;
+    if (PyList_GET_SIZE(args) != 1 || !as_key(PyList_GET_ITEM(args, 0), &name) || name.length > MAX_NAME_BYTES)
+        return 0;
+    uint8_t slot = *command_slot(name);
+    return slot && RESP_COMMANDS[slot - 1].reply == reply;
+}
+
+/* Parse the next command, or all commands from ``MULTI`` to ``EXEC``, and append the arguments of each to the list
+ * ``commands``. Returns ``FALLBACK`` for an incomplete transaction, because the client may be waiting for the reply to
+ * ``MULTI``. */
+static int parse_commands(const FastPath *fastpath, Input *input, PyObject *commands)
+{
+    for (;;) {
+        PyObject *args = NULL;
+        int outcome = parse_args(fastpath, input, &args), first = PyList_GET_SIZE(commands) == 0;
+        if (outcome == PARSED && PyList_Append(commands, args) < 0)
+            outcome = FALLBACK;
+        int complete = outcome == PARSED && (first ? !has_reply(args, REPLY_MULTI) : has_reply(args, REPLY_EXEC));
+        Py_XDECREF(args);
+        if (complete || (first && outcome != PARSED))
+            return outcome;
+        if (outcome != PARSED || PyList_GET_SIZE(commands) > MAX_OPERATIONS)
+            return FALLBACK;
+    }
+}
+
+/* Parse the next command or transaction and have Python translate it into operations. Returns ``FALLBACK`` if
  * the command cannot be added to the fast-path pipeline and must be handled entirely in Python. */
 static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
-    PyObject *args = NULL, *plan = NULL;
-    int outcome = parse_args(fastpath, input, &args);
+    PyObject *commands = PyList_New(0), *plan = NULL;
+    int outcome = commands == NULL ? FALLBACK : parse_commands(fastpath, input, commands);
     if (outcome == PARSED) {
-        plan = PyObject_CallFunctionObjArgs(fastpath->plan, pipeline->client, args, NULL);
+        plan = PyObject_CallFunctionObjArgs(fastpath->plan, pipeline->client, commands, NULL);
         if (plan == NULL || plan == Py_None || (pipeline->plans == NULL && (pipeline->plans = PyList_New(0)) == NULL)
             || PyList_Append(pipeline->plans, plan) < 0)
             outcome = FALLBACK;
         else
             outcome = add_planned(fastpath, pipeline, plan, (Span){begin, (size_t)(input->pos - begin)});
     }
-    Py_XDECREF(args);
+    Py_XDECREF(commands);
     Py_XDECREF(plan);
     if (PyErr_Occurred())
         PyErr_WriteUnraisable(fastpath->plan); /* the Python path reports the error to the client */

@@ -41,8 +41,8 @@ typedef struct {
             PyObject *submit;
             /* ``render_reply(client, text, results)``: renders the reply for results that C does not handle. */
             PyObject *render_reply;
-            /* RESP, for commands not implemented in C: ``plan(client, arguments)`` returns a plan and its operations,
-             * or None. ``render(plan, results)`` returns the reply. */
+            /* RESP, for commands not implemented in C: ``plan(client, commands)`` returns a plan, its operations and
+             * ``OpsPlan.confined``, or None. ``commands`` holds the arguments of one command, or of each command from ``MULTI`` to ``EXEC``. ``render(plan, results)`` returns the reply. */
             PyObject *plan, *render;
             /* RESP: ``registry.needs_evaluation``, for the operations that ``plan`` returns. */
             PyObject *needs_evaluation;
@@ -262,6 +262,8 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
     if (parent->parts == 0)
         return FALLBACK;
     parent->key = parent[1].key, parent->group = parent[1].group;
+    for (uint16_t i = 1; i <= parent->parts; i++)
+        parent->evaluated |= parent[i].evaluated;
     for (uint16_t i = 2; i <= parent->parts; i++)
         if (parent[i].group != parent->group)
             return FALLBACK;

@@ -313,7 +313,7 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
         return DEFERRED;
     if (!parse_request_line(fastpath, input, &pipeline->keys, &op)
         || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length)
-        || pipeline->client->denied >> op.code & 1
+        || is_denied(pipeline->client, op.code)
         || (op.code == SET ? length < 0 || (size_t)length > fastpath->max_value_bytes : length > 0))
         return FALLBACK;
     if (session.key.length > 0 && pipeline->command_count > 0)

@@ -140,7 +140,7 @@ static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pip
     if (!parse_token(&line, &name))
         return FALLBACK;
     uint8_t kind = find_verb(name, begin + name.length < input->end), noreply = 0;
-    if (kind == MEMCACHED_COMMANDS || pipeline->client->denied >> kind & 1)
+    if (kind == MEMCACHED_COMMANDS || is_denied(pipeline->client, kind))
         return FALLBACK;
     if (end == NULL)
         return DEFERRED;

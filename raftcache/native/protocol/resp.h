@@ -40,12 +40,17 @@ enum {
     ARGS_CALL
 };
 
-static const struct {
-    const char *name;
+/* Capacity of ``RESP_COMMANDS``. An index must fit into ``Command.kind``, where ``UINT8_MAX`` is reserved. */
+#define MAX_RESP_COMMANDS 250
+#define MAX_NAME_BYTES 31
+
+/* The commands that the fast path parses. ``declare_command`` appends the commands on one collection. */
+static struct {
+    char name[MAX_NAME_BYTES + 1];
     uint8_t code, reply, arguments;
-    /* Increment of ``INCR`` and ``DECR``. */
+    /* Increment of ``INCR`` and ``DECR``, or the arity of a command on a collection. */
     int8_t number;
-} RESP_COMMANDS[] = {
+} RESP_COMMANDS[MAX_RESP_COMMANDS] = {
     // clang-format off
     {"get", GET, REPLY_BULK, ARGS_NONE, 0},
     {"set", SET, REPLY_OK, ARGS_SET, 0},
@@ -69,48 +74,63 @@ static const struct {
     {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0},
     {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0},
     {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0},
-    {"hset", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"hget", QUERY, REPLY_RAW, ARGS_CALL, 0},
-    {"hdel", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"lpush", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"rpush", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"lpop", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"rpop", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"sadd", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"srem", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"zadd", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"zrem", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
-    {"xadd", EXECUTE, REPLY_RAW, ARGS_CALL, 0},
     // clang-format on
 };
-#define RESP_COMMAND_COUNT (sizeof RESP_COMMANDS / sizeof *RESP_COMMANDS)
-_Static_assert(RESP_COMMAND_COUNT <= 64, "Client.denied needs one bit per command");
+static size_t resp_command_count;
 
-static uint64_t packed_names[RESP_COMMAND_COUNT];
-/* For each collection command in ``RESP_COMMANDS``, the index of its implementation in
- * ``CALLS``. */
-static uint8_t call_indexes[RESP_COMMAND_COUNT];
+/* Hash table with linear probing that maps a command name to its index in ``RESP_COMMANDS``, plus 1. */
+static uint8_t resp_command_slots[1024];
 
-/* Pack a command name of at most 7 letters into an integer, ignoring case.
- *
- * The packed bytes are preceded by a 1 bit. Without that bit, names that differ only in leading
- * zero bytes would produce the same integer. */
-static inline uint64_t pack_name(Span arg)
+/* Return the slot of ``resp_command_slots`` for a name of at most ``MAX_NAME_BYTES`` bytes, in any case. The slot
+ * contains 0 if there is no such command. */
+static inline uint8_t *command_slot(Span name)
 {
-    uint64_t name = 1;
-    for (size_t i = 0; i < arg.length; i++)
-        name = name << 8 | (arg.data[i] & 0xdf);
-    return name;
+    char lower[MAX_NAME_BYTES + 1] = {0};
+    size_t hash = 0;
+    for (size_t i = 0; i < name.length; i++) {
+        uint8_t byte = name.data[i];
+        lower[i] = (char)(byte >= 'A' && byte <= 'Z' ? byte | 0x20 : byte ? byte : ' ');
+        hash = hash * 31 + (uint8_t)lower[i];
+    }
+    for (;; hash++) {
+        uint8_t *slot = &resp_command_slots[hash % sizeof resp_command_slots];
+        if (*slot == 0 || memcmp(RESP_COMMANDS[*slot - 1].name, lower, sizeof lower) == 0)
+            return slot;
+    }
 }
 
-static void fill_names(void)
+/* Index the items of ``RESP_COMMANDS`` that have been added since the last call. */
+static void index_commands(void)
 {
-    for (size_t i = 0; i < RESP_COMMAND_COUNT; i++) {
-        packed_names[i] = pack_name((Span){(const uint8_t *)RESP_COMMANDS[i].name, strlen(RESP_COMMANDS[i].name)});
-        for (uint8_t call = 0; call < CALL_COUNT; call++)
-            if (strcmp(CALLS[call].name, RESP_COMMANDS[i].name) == 0)
-                call_indexes[i] = call;
+    while (resp_command_count < MAX_RESP_COMMANDS && RESP_COMMANDS[resp_command_count].name[0]) {
+        const char *name = RESP_COMMANDS[resp_command_count].name;
+        *command_slot((Span){(const uint8_t *)name, strlen(name)}) = (uint8_t)++resp_command_count;
     }
+}
+
+/* ``declare_command(name, arity, writes)``: let the fast path translate a command on one collection into an ``Execute``
+ * or ``Query``, and append its name to ``REDIS_COMMANDS``. Does nothing if the name is already listed. */
+static PyObject *declare_command(PyObject *module, PyObject *args)
+{
+    const char *name;
+    int arity, writes;
+    if (!PyArg_ParseTuple(args, "sip", &name, &arity, &writes))
+        return NULL;
+    size_t length = strlen(name), kind = resp_command_count;
+    if (length == 0 || length > MAX_NAME_BYTES || abs(arity) < 2 || abs(arity) > INT8_MAX || kind == MAX_RESP_COMMANDS)
+        return PyErr_Format(PyExc_ValueError, "cannot add the command %s to the fast path", name);
+    if (*command_slot((Span){(const uint8_t *)name, length}))
+        Py_RETURN_NONE;
+    PyObject *names = PyObject_GetAttrString(module, "REDIS_COMMANDS");
+    int ok = names != NULL && PyList_Append(names, PyTuple_GET_ITEM(args, 0)) == 0;
+    Py_XDECREF(names);
+    if (!ok)
+        return NULL;
+    memcpy(RESP_COMMANDS[kind].name, name, length);
+    RESP_COMMANDS[kind].code = writes ? EXECUTE : QUERY, RESP_COMMANDS[kind].reply = REPLY_RAW;
+    RESP_COMMANDS[kind].arguments = ARGS_CALL, RESP_COMMANDS[kind].number = (int8_t)arity;
+    index_commands();
+    Py_RETURN_NONE;
 }
 
 /* -- parsing (https://redis.io/docs/latest/develop/reference/protocol-spec/) */
@@ -231,22 +251,21 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
                            Operation *op)
 {
     Buffer *out = &pipeline->keys;
-    Call call;
-    int outcome;
-    if (pipeline->transaction || count > MAX_ARGS)
-        return FALLBACK;
-    for (call.count = 0; call.count < count; call.count++)
-        if ((outcome = parse_bulk(input, fastpath->max_value_bytes, &call.args[call.count])) != PARSED)
-            return outcome;
-    if (!CALLS[call_indexes[kind]].is_supported(&call)
+    int arity = RESP_COMMANDS[kind].number;
+    if (count > MAX_ARGS || (arity > 0 ? count + 2 != (size_t)arity : count + 2 < (size_t)-arity)
         || !reserve_keys(pipeline, (size_t)(input->end - pipeline->begin)))
         return FALLBACK;
     size_t start = out->used;
     pack_array(out, count);
-    for (size_t i = 0; i < count; i++)
-        pack_bin(out, call.args[i]);
+    for (size_t i = 0; i < count; i++) {
+        Span arg;
+        int outcome = parse_bulk(input, fastpath->max_value_bytes, &arg);
+        if (outcome != PARSED)
+            return outcome;
+        pack_bin(out, arg);
+    }
     op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start}, op->number = (int64_t)count;
-    op->call = call_indexes[kind], op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
+    op->name = RESP_COMMANDS[kind].name, op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
     return PARSED;
 }
 
@@ -262,7 +281,7 @@ static int parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipeline, uin
     if (!is_multi) {
         pipeline->transaction = 0;
         for (uint32_t i = first; i < pipeline->operation_count; i++) /* see ``reply_limit_for`` */
-            if (pipeline->operations[i].code != GET)
+            if (!reads_keys(pipeline->operations[i].code))
                 pipeline->operations[first - 1].number = (int64_t)fastpath->max_response_bytes;
         return add_parts(pipeline, first - 1) == PARSED ? add_command(pipeline, kind, begin, first - 1) : FALLBACK;
     }
@@ -304,17 +323,15 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
 {
     const uint8_t *begin = input->pos;
     uint32_t first = pipeline->operation_count;
-    size_t argc, kind = 0;
+    size_t argc;
     Span name;
     int outcome = parse_length(input, '*', 2 * MAX_OPERATIONS, &argc);
-    if (outcome != PARSED || (outcome = argc < 1 ? FALLBACK : parse_bulk(input, 7, &name)) != PARSED)
+    if (outcome != PARSED || (outcome = argc < 1 ? FALLBACK : parse_bulk(input, MAX_NAME_BYTES, &name)) != PARSED)
         return outcome;
-    uint64_t packed = pack_name(name);
-    while (kind < RESP_COMMAND_COUNT && packed_names[kind] != packed)
-        kind++;
-    if (kind == RESP_COMMAND_COUNT || (argc == 1) != (RESP_COMMANDS[kind].arguments == ARGS_NO_KEY))
+    size_t kind = *command_slot(name);
+    if (kind-- == 0 || (argc == 1) != (RESP_COMMANDS[kind].arguments == ARGS_NO_KEY))
         return FALLBACK;
-    if (pipeline->client->denied >> kind & 1)
+    if (is_denied(pipeline->client, kind))
         return FALLBACK;
     if (pipeline->snapshot_read && RESP_COMMANDS[kind].code != GET)
         return DEFERRED;
@@ -459,7 +476,7 @@ static int put_exec_reply(const FastPath *fastpath, const Client *client, const 
     ResultRef parts[MAX_OPERATIONS];
     int64_t found;
     size_t size, total_size = 0, queued = 0;
-    if (res->status != OK || res->from_python)
+    if (res->status != OK || res->part_count > MAX_OPERATIONS)
         return 0;
     for (uint32_t i = 0; i < res->part_count; i++)
         parts[i] = (ResultRef){exec_ref->results, res->parts_start + i, 1};

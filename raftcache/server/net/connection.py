@@ -480,7 +480,7 @@ class ClientConnection(Client):
         if user is None or ineligible or not (self._writer.writable and self.access.current):
             self.fastpath_eligible = False
         elif user.unrestricted:
-            self.fastpath_eligible, self.readable, self.denied = True, None, 0
+            self.fastpath_eligible, self.readable, self.denied = True, None, None
         else:
             selector = user.selectors[0]  # commands that need another selector fall back to Python
             self.readable, self.writable = selector.readable, selector.writable
@@ -493,8 +493,7 @@ class ClientConnection(Client):
         Returns:
             False if the protocol has no fast-path commands.
         """
-        kinds = enumerate(self.fastpath_commands)
-        self.denied = sum(1 << kind for kind, name in kinds if not selector.allows(name))
+        self.denied = bytes(not selector.allows(name) for name in self.fastpath_commands)
         return bool(self.fastpath_commands)
 
     # -- writing

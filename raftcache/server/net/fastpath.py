@@ -80,10 +80,10 @@ class PythonClient:
     access all keys. Commands on keys that match no prefix fall back to Python, which checks the
     permissions.
     """
-    denied = 0
-    """Bit mask of the fast-path commands that the user may not run.
+    denied: bytes | None = None
+    """Flags for the fast-path commands that the user may not run, or None if there are none.
 
-    Bit *i* stands for element *i* of ``ClientConnection.fastpath_commands``.
+    Byte *i* stands for element *i* of ``ClientConnection.fastpath_commands``.
     """
     authorization: bytes | None = None
     """The last HTTP ``Authorization`` header value that the Python code accepted on this

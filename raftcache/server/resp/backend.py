@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.batches import FinishCallback, key_of
 from raftcache.cluster.service import submit_to_groups
 from raftcache.runtime.cluster_version import RELEASES
 from raftcache.runtime.counters import RespCounters
@@ -189,6 +189,10 @@ class Backend:
     def in_one_group(self, keys: Sequence[bytes]) -> bool:
         """Return whether all ``keys`` belong to the same group."""
         return self.groups == 1 or len(set(self._slots.groups_of(keys))) <= 1
+
+    def groups_of(self, ops: Sequence[Read | Write]) -> set[int]:
+        """Return the groups to which ``ops`` are routed."""
+        return {*self._slots.groups_of([key_of(op) or b"" for op in ops])}
 
     def leaderless(self, keys: Sequence[bytes]) -> bool:
         """Return whether any of ``keys`` belongs to a leaderless group, that is, one for which

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 
 import structlog
@@ -64,6 +64,8 @@ from raftcache.server.resp.plans import (
 )
 from raftcache.server.resp.replies import (
     INTERNAL_ERROR,
+    OK,
+    QUEUED,
     TOO_MANY_CLIENTS,
     DelayedError,
     ProtocolError,
@@ -97,10 +99,11 @@ Any web page can make a browser send such a request. The connection is therefore
 request body can be executed as Redis commands.
 """
 
-PlannedCommand = tuple[str, OpsPlan, User | None]
-"""A command that is ready to execute, as ``(name, plan, user)``.
+PlannedCommand = tuple[list[str], OpsPlan, User | None]
+"""A command or transaction that is ready to execute, as ``(names, plan, user)``.
 
-The plan holds the command's operations and builds its reply. The user is the one whose permissions
+For a transaction, ``names`` lists the commands from ``MULTI`` to ``EXEC``. The plan holds the
+operations and builds the reply to the last command. The user is the one whose permissions
 were checked.
 """
 
@@ -132,13 +135,23 @@ def _reply_steps(ops_plan: OpsPlan) -> Steps:
 
 
 @lru_cache(maxsize=256)
-def _fastpath_denied_mask(rules: tuple[str, ...]) -> int:
-    """Return a bitmask of the fast-path commands that the ACL ``rules`` deny.
-
-    Bit ``i`` stands for ``core.REDIS_COMMANDS[i]``.
+def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
+    """Return a flag for each of ``core.REDIS_COMMANDS``, which is set if the ACL ``rules`` deny the
+    command.
     """
-    names, allows = core.REDIS_COMMANDS, Selector(rules).allows
-    return sum(1 << index for index, name in enumerate(names) if not allows(name))
+    allows = Selector(rules).allows
+    return bytes(not allows(name) for name in core.REDIS_COMMANDS)
+
+
+@cache
+def _can_plan_early(command: CommandSpec) -> bool:
+    """Return whether the handler of ``command`` may run before it is known that its plan is used.
+
+    This holds for commands on keys, unless they can block or they change the connection's state.
+    """
+    has_keys = command.keys_at[0] or command.numkeys_at or command.kind is not None
+    stateless = "noscript" not in command.flags or command.group == "scripting"
+    return bool(has_keys) and stateless and "blocking" not in command.flags
 
 
 def _is_allowed(session: Session, command: CommandSpec, args: list[bytes]) -> bool:
@@ -406,7 +419,7 @@ class Connection(ClientConnection):
         self.fastpath_eligible = self.fastpath_eligible and session.fastpath_eligible
 
     def restrict_fastpath(self, selector: Selector) -> bool:
-        self.denied = _fastpath_denied_mask(selector.commands)
+        self.denied = _fastpath_denied(selector.commands)
         return True
 
     def sync_activity(self) -> None:
@@ -418,29 +431,58 @@ class Connection(ClientConnection):
 
     # -- from commands to operations
 
-    def plan(self, args: list[bytes]) -> tuple[PlannedCommand, tuple[Read | Write, ...]] | None:
-        """Convert a command to operations that can join a fast-path batch.
+    def plan(
+        self, commands: list[list[bytes]]
+    ) -> tuple[PlannedCommand, tuple[Read | Write, ...], bool] | None:
+        """Convert a command or a transaction to operations that can join a fast-path batch.
 
         The fast path calls this for commands that are not implemented in C.
 
+        Args:
+            commands: The arguments of one command, or of each command from ``MULTI`` to ``EXEC``.
+
         Returns:
-            The data needed to render the reply, and the operations. None if the command must be
-            handled entirely in Python, or if this event-loop iteration has used up its time budget.
+            The data needed to render the reply, the operations, and ``OpsPlan.confined``. None if
+            the commands must be handled entirely in Python, or if this event-loop iteration has
+            used up its time budget.
         """
-        command, session = TABLE.get(args[0].upper()), self.session
-        if command is None or self._tick.exhausted:
+        session, counters, names = self.session, self._backend.counters, []
+        if self._tick.exhausted:
             return None
-        if command.cluster_version > self._backend.cluster_version:
-            return None
-        if not command.keys_at[0] or "noscript" in command.flags or session.cluster_aware:
-            return None
-        if not session.user.unrestricted and not _is_allowed(session, command, args):
-            return None  # the Python path rejects it, so the denial is logged only once
-        _, plan = plan_of(session, args)
-        session.last_command = command.name
-        if isinstance(plan, bytes):
-            return (command.name, OpsPlan((), lambda _: plan), self.user), ()
-        return ((command.name, plan, self.user), plan.ops) if isinstance(plan, OpsPlan) else None
+        for index, args in enumerate(commands):
+            command = TABLE.get(args[0]) or TABLE.get(args[0].upper())
+            if command is None or command.cluster_version > self._backend.cluster_version:
+                return None
+            delimits = len(commands) > 1 and index in (0, len(commands) - 1)
+            if not (delimits or _can_plan_early(command)):
+                return None
+            if not session.user.unrestricted and not _is_allowed(session, command, args):
+                return None  # the Python path rejects it, so the denial is logged only once
+            names.append(command.name)
+        routed = counters.routed  # the fast path counts the operations of cluster-aware clients
+        plan = plan_of(session, commands[0])[1] if len(names) == 1 else self._plan_exec(commands)
+        counters.routed, session.last_command = routed, names[-1]
+        if isinstance(plan, OpsPlan):
+            return (names, plan, self.user), plan.ops, plan.confined
+        if isinstance(plan, bytes) and len(names) == 1:
+            return (names, OpsPlan((), lambda _: plan), self.user), (), False
+        return None
+
+    def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
+        """Plan the commands from ``MULTI`` to ``EXEC``, and leave the session unchanged.
+
+        Returns:
+            The plan of ``EXEC``, or None if a command was rejected instead of being queued.
+        """
+        session = self.session
+        try:
+            for index, args in enumerate(commands[:-1]):
+                if plan_of(session, args, allowed=True)[1] != (QUEUED if index else OK):
+                    return None
+            return plan_of(session, commands[-1], allowed=True)[1]
+        finally:
+            session.end_transaction()
+            session.working_bytes = 0
 
     def begin(self) -> None:
         session = self.session
@@ -476,6 +518,8 @@ class Connection(ClientConnection):
         exclusive: Plan | None = None
         messages: list[tuple[Publication, bool]] = []
         count = edits = 0
+        groups: set[int] = set()
+        """The groups of ``ops``, once the batch has a command that confines it to one group."""
         read_only = session.read_only
         self.has_sent_request = self.has_sent_request or not self.reserved
         tick = self._tick
@@ -506,6 +550,11 @@ class Connection(ClientConnection):
                     command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
                 else:
                     command, plan = plan_of(session, args)
+            if isinstance(plan, OpsPlan) and (groups or plan.confined):
+                groups |= backend.groups_of(plan.ops if groups else [*ops, *plan.ops])
+                if len(groups) > 1 and ops:
+                    self._first_plan = command, plan
+                    break
             publishes = isinstance(plan, Publication)
             if not isinstance(plan, bytes | OpsPlan) or messages:
                 if count > (len(messages) if publishes else 0):

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftcache.cache.commands.spec import TABLE
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import Result, Status
+from raftcache.cache.types.collection import Collection
 from raftcache.native import core
 from raftcache.server.net.fastpath import Deferred, FastPath
 from raftcache.server.resp.backend import Backend
@@ -19,13 +20,31 @@ from raftcache.server.resp.commands.transactions import plan_for_reply
 from raftcache.server.resp.connection import Connection, PendingReply, PlannedCommand
 from raftcache.server.resp.parser import Parser
 from raftcache.server.resp.plans import OpsPlan
-from raftcache.server.resp.replies import FAILURES, Rendered, join_chunks
+from raftcache.server.resp.replies import FAILURES, OK, QUEUED, Rendered, join_chunks
 
 DEFERRED_BYTES: Final = 16 * 1024
 """Value size above which a reply is rendered only when the client is ready to receive it.
 
 Rendering may copy or process the values, and a pipeline can contain 1,000 such replies.
 """
+
+
+def _is_plain_call(command: CommandSpec) -> bool:
+    """Return whether the operation for ``command`` consists of just its name, its only key and its
+    arguments, so that the C extension can build the operation.
+    """
+    return (
+        command.kind is not None
+        and issubclass(command.kind, Collection)
+        and command.values == 2
+        and (command.arity > 0 or command.max_args > core.MAX_CALL_ARGS)
+        and not (command.random or command.subcommands or command.any_key)
+        and not (command.cluster_version or command.cross_group or command.arithmetic)
+    )
+
+
+for _command in filter(_is_plain_call, TABLE.values()):
+    core.declare_command(_command.name, _command.arity, _command.writes)
 
 
 def _defer_if_needed(pending: PendingReply) -> Deferred | None:
@@ -81,11 +100,16 @@ class RedisFastPath(FastPath):
         Args:
             planned: The data that ``Connection.plan`` returned for the command.
         """
-        counters, (name, ops_plan, user) = self._backend.counters, planned
-        counters.observe(name, self.seconds)
+        counters, (names, ops_plan, user) = self._backend.counters, planned
+        for name in names:
+            counters.observe(name, self.seconds)
         pending = PendingReply(ops_plan, results, self._backend)
         pending.wait_for_returned(user)
-        return _defer_if_needed(pending) or pending.render()
+        reply = _defer_if_needed(pending) or pending.render()
+        if len(names) == 1:
+            return reply
+        queued = OK + QUEUED * (len(names) - 2)
+        return queued + reply if isinstance(reply, bytes) else (queued + reply[0], *reply[1:])
 
     def _fall_back_to_python(self, client: Connection, text: bytes) -> None:
         """Pass the commands in ``text`` from the fast path back to the Python connection.

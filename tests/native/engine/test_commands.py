@@ -20,7 +20,6 @@ from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import Call, Configure, Delete, Expire, Op, Query, Result, Set, Status
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
-from raftcache.native import core
 from tests.support.native.memory import live_blocks
 from tests.support.repetitions import seeds
 
@@ -224,11 +223,6 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
     apply(machine, 1, *ops, call("hlen", b"h"))
     read(machine, 1, [op for op in ops if isinstance(op, Call) and type(op) is Query])
     assert python_calls == {"hlen": 1}
-    assert {*NATIVE_COMMANDS} == {
-        name
-        for name in core.REDIS_COMMANDS
-        if name in COMMANDS_BY_NAME and COMMANDS_BY_NAME[name].kind
-    }
 
 
 def test_value_is_modified_in_place_only_if_unshared() -> None:

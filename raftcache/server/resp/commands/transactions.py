@@ -520,7 +520,8 @@ def _combine_plans(
             return NULL_ARRAY[resp3]
         return array_of(_render(part, command_results) for part in parts)
 
-    return OpsPlan((atomic,), render)
+    confined = any(type(plan) is OpsPlan and plan.confined for plan in plans)
+    return OpsPlan((atomic,), render, confined)
 
 
 def _has_cross_group_dependency(session: Session, plan: bytes | OpsPlan) -> bool:
