@@ -415,7 +415,6 @@ class Node:
                 sorted(prefix.encode() for prefix in settings.no_evict_prefixes)
             ),
             events=settings.notify_keyspace_events,
-            max_work_bytes=settings.work_bytes,
         )
         raft = RaftOptions(
             heartbeat_s=settings.heartbeat_interval,
@@ -436,6 +435,7 @@ class Node:
             table_type=DEFAULT_TABLE if self.native else Table,
             max_response_bytes=settings.max_response_bytes,
             max_frame=settings.max_frame,
+            work=settings.work,
         )
 
     def _disk_writable(self) -> bool:

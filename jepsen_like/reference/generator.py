@@ -212,8 +212,6 @@ class EntryGenerator:
             return CLUSTER_VERSION  # the model implements only the current cluster version
         if field.name == "evaluated":
             return None
-        if field.name == "max_work_bytes":
-            return field.default  # the model does not measure work
         if field.name == "until_ms":
             return self._model.time_ms + self._rng.choice((-1, 0, 5, 500, 10_000, 10**9))
         has_default = field.default is not msgspec.NODEFAULT

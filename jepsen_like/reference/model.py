@@ -899,7 +899,6 @@ class ReferenceModel:
             or not 0 <= op.budget_bytes <= INT64_MAX
             or not 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
             or not 0 <= op.max_idempotency_keys < 2**32
-            or not 0 <= op.max_work_bytes <= 2**62
             or len(op.cluster_id) > 64
             or len(op.no_evict_prefixes) > 64
         ):

@@ -37,9 +37,6 @@ are inexact. Each new leader raises the counter to the Unix time in microseconds
 limit in the year 2237.
 """
 
-MAX_WORK_BYTES: Final = 128 * 1024 * 1024
-"""Default value of ``Configure.max_work_bytes``."""
-
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
@@ -288,11 +285,6 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
 
     They are saved here while a run-time ``ConfigOverride`` replaces ``events``. Without an
     override, this is None.
-    """
-    max_work_bytes: int = MAX_WORK_BYTES
-    """Maximum number of bytes that one command, transaction or script may copy, hash or compare.
-
-    The ``cache.types.meter`` module enforces the limit.
     """
 
 

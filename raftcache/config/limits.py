@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from pydantic import BaseModel
 from pydantic_settings import SettingsConfigDict
@@ -28,6 +28,22 @@ MAX_TRANSACTION_KEYS: Final = 131_072
 
 FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 """Bytes of the ``max_frame`` limit that are reserved for a request's encoding overhead."""
+
+MAX_WORK_STEPS: Final = 100_000_000
+"""Default value of ``max_work_steps``."""
+BASE_WORK_BYTES: Final = 256 * 1024 * 1024
+WORK_DATA_FACTOR: Final = 8
+"""By default, ``max_work_bytes`` is ``BASE_WORK_BYTES`` plus this multiple of the group's data."""
+
+
+class WorkLimits(NamedTuple):
+    """Limits on the CPU cost of one command, transaction or script (see ``cache.types.meter``)."""
+
+    steps: int = MAX_WORK_STEPS
+    size: int = BASE_WORK_BYTES
+    """Number of bytes that may be processed in an empty group."""
+    data_factor: int = WORK_DATA_FACTOR
+    """Number of further bytes that may be processed per byte that the group stores."""
 
 
 class Limits(BaseModel):
@@ -75,13 +91,23 @@ class Limits(BaseModel):
     max_work_bytes: Size = setting(
         "Limits",
         "Maximum number of bytes of collection elements and replies that one command,"
-        " transaction or script may copy, hash or compare. A command that exceeds the limit is"
-        " rejected and has no effect. The effective limit is at least 16 times"
-        " `max_value_bytes`. A value above the default also proportionally raises the built-in"
-        " limit on processing steps, which error messages call `max_work_steps`. A new value"
-        " takes effect once a majority of the members is configured with it.",
-        default=128 * 1024**2,
-        ge=1024**2,
+        " transaction or script may copy, hash or compare. This bounds its temporary memory. A"
+        " command that exceeds the limit is rejected and has no effect. 0 selects 256 MB plus 8"
+        " times the data in the command's group, so that any stored collection can be sorted or"
+        " combined. The effective limit is at least 16 times `max_value_bytes`. The value of the"
+        " node that evaluates the command applies.",
+        default=0,
+        ge=0,
+        le=2**40,
+    )
+    max_work_steps: Integer = setting(
+        "Limits",
+        "Maximum number of processing steps of one command, transaction or script. A step takes"
+        " about 1 microsecond, and processing one element takes 1 to 30 steps. A command that"
+        " exceeds the limit is rejected and has no effect. Other writes to the same group wait"
+        " while a command runs. The value of the node that evaluates the command applies.",
+        default=MAX_WORK_STEPS,
+        ge=1,
         le=2**40,
     )
     max_idempotency_key_bytes: Size = setting(
@@ -241,13 +267,14 @@ class Limits(BaseModel):
         return self.max_memory_clients // 2
 
     @property
-    def work_bytes(self) -> int:
-        """The ``max_work_bytes`` limit that is actually enforced.
+    def work(self) -> WorkLimits:
+        """The limits on the evaluation of one command, transaction or script.
 
-        It is at least 16 times ``max_value_bytes``, so that a command can move or remove any stored
-        element.
+        The byte limit is at least 16 times ``max_value_bytes``, so that a command can move or
+        remove any stored element.
         """
-        return max(self.max_work_bytes, 16 * self.max_value_bytes)
+        size = max(self.max_work_bytes or BASE_WORK_BYTES, 16 * self.max_value_bytes)
+        return WorkLimits(self.max_work_steps, size, 0 if self.max_work_bytes else WORK_DATA_FACTOR)
 
     @property
     def max_payload_bytes(self) -> int:

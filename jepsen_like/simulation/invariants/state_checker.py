@@ -768,7 +768,6 @@ def replicated_settings(settings: Settings) -> Configure:
         no_evict_prefixes=tuple(sorted(prefix.encode() for prefix in settings.no_evict_prefixes)),
         cluster_version=CLUSTER_VERSION,
         events=settings.notify_keyspace_events,
-        max_work_bytes=settings.work_bytes,
     )
 
 

@@ -5,35 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
-from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.types.collection import Collection, Value
 from raftcache.cache.types.meter import charge
 
-MAX_COMMAND_ELEMENTS: Final = 20_000
-"""Maximum number of elements that one command may process, which takes 10 to 90 ms. It is not
-configurable, because all replicas must reject the same commands.
-"""
 ELEMENT_STEPS: Final = 5
-"""CPU cost of processing one collection element, in work steps of about 1 us each.
-
-The steps count toward the limit on one command's CPU cost (see ``cache.types.meter``).
+"""CPU cost of processing one collection element, in work steps of about 1 us each."""
+TEMPORARY_BYTES: Final = 32
+"""Bytes that count toward ``max_work_bytes`` for each element of a command's intermediate result,
+in addition to the element's contents.
 """
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 _Collection = TypeVar("_Collection", bound=Collection)
-
-
-def too_many_elements(subject: str = "the command processes") -> LimitError:
-    """Return the error for a command that processes more than ``MAX_COMMAND_ELEMENTS`` elements.
-
-    Args:
-        subject: The start of the error message, which continues with "more than N elements".
-    """
-    return LimitError(
-        f"ERR {subject} more than {MAX_COMMAND_ELEMENTS} elements (max_command_elements, a fixed"
-        " limit); nothing was changed"
-    )
 
 
 class SplitMix64:
@@ -66,10 +51,6 @@ class Args(list[bytes]):
     now_ms = 0
     """The current Unix time, identical on every replica."""
     seed = 0
-    spent = 0
-    """Number of collection elements that this command has counted toward ``MAX_COMMAND_ELEMENTS``
-    (see ``spend``).
-    """
     events: tuple[tuple[str, bytes | None], ...] = ()
     """The keyspace notifications that ``notify`` has recorded."""
     _random: SplitMix64 | None = None
@@ -92,16 +73,13 @@ class Args(list[bytes]):
         return zip(self[start::2], self[start + 1 :: 2], strict=True)
 
     def spend(self, elements: int) -> None:
-        """Count ``elements`` collection elements toward the command's limits, before they are
-        processed.
+        """Count an intermediate result of ``elements`` elements toward the command's limits, before
+        it is built.
 
         Raises:
-            LimitError: The command exceeds ``MAX_COMMAND_ELEMENTS`` or its limit on CPU cost.
+            LimitError: The command exceeds ``max_work_steps`` or ``max_work_bytes``.
         """
-        self.spent += elements
-        if self.spent > MAX_COMMAND_ELEMENTS:
-            raise too_many_elements()
-        charge(ELEMENT_STEPS * elements, 0)
+        charge(ELEMENT_STEPS * elements, TEMPORARY_BYTES * elements if elements > 1 else 0)
 
     def notify(self, event: str, name: bytes | None = None) -> None:
         """Record a keyspace notification for the key ``name``, which defaults to the first key."""

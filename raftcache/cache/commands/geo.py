@@ -22,12 +22,11 @@ from raftcache.cache.errors import RedisError
 from raftcache.cache.types import geohash
 from raftcache.cache.types.geohash import MAX_LATITUDE, MAX_LONGITUDE, Area, Position
 from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced, sort_in_runs
 
 command = partial(CommandSpec, "geo")
 
 _METERS_PER_UNIT: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
-_DISTANCE_ELEMENTS: Final = 4
-"""One distance calculation counts as this many elements toward ``MAX_COMMAND_ELEMENTS``."""
 _POSITION_STEPS: Final = 8
 """CPU cost of converting coordinates to or from a geohash score or text, in work steps of about 1
 us each.
@@ -72,7 +71,7 @@ def _parse_geoadd(args: Args) -> ZaddArgs:
     if not rest or len(rest) % 3 or (b"NX" in options and b"XX" in options):
         raise RedisError(SYNTAX)
     charge(_POSITION_STEPS * (len(rest) // 3), 0)
-    scores = map(float, map(geohash.encode, map(_parse_position, rest[::3], rest[1::3])))
+    scores = map(float, map(geohash.encode, map(_parse_position, paced(rest[::3]), rest[1::3])))
     return ZaddArgs(frozenset(options), list(zip(rest[2::3], scores, strict=True)))
 
 
@@ -251,29 +250,22 @@ class _Search:
         accept_any = b"ANY" in self.options
         found = list(islice(self._within(args), self.count if accept_any else None))
         if (self.count and not accept_any) or not self.options.isdisjoint((b"ASC", b"DESC")):
-            found.sort(key=attrgetter("meters"), reverse=self.descending)
+            found = sort_in_runs(found, attrgetter("meters"), self.descending)
         return found[: self.count]
 
     def _within(self, args: Args) -> Iterator[_Match]:
-        """Yield the members inside the query's circle or box.
-
-        With ``ANY``, the search can stop early, so only the members that are actually examined
-        count toward ``MAX_COMMAND_ELEMENTS``.
-        """
-        zset, accept_any = self.zset, b"ANY" in self.options
+        """Yield the members inside the query's circle or box."""
+        zset = self.zset
         charge(_SEARCH_STEPS, 0)
         cells = [
             range(zset.count_below(low), zset.count_below(high))
             for low, high in self.area.score_ranges()
         ]
-        if not accept_any:
-            args.spend(_DISTANCE_ELEMENTS * sum(map(len, cells)))
         for ranks in cells:
             for member, score in zset.scored(ranks):
-                if accept_any:
-                    args.spend(_DISTANCE_ELEMENTS)
                 charge(_DISTANCE_STEPS, 0)
                 if (meters := self.area.distance_within(geohash.decode(score))) is not None:
+                    args.spend(1)
                     yield _Match(member, score, meters)
 
     def reply(self, args: Args) -> Reply:

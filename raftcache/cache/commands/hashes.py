@@ -24,7 +24,7 @@ from raftcache.cache.commands.sampling import (
 from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import Element, Elements, walk_keys, walk_values
+from raftcache.cache.types.btree import Element, Elements, keys_between, walk_keys, walk_values
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.floats import FloatError, add_floats, is_float
 from raftcache.cache.types.member_map import HASH_BYTES, MemberMap
@@ -141,7 +141,7 @@ class Hash(MemberMap, Collection, name="hash", number=1):
         return self.schedule.rank((now_ms + 1).to_bytes(_TIME_BYTES))
 
     def expire(self, count: int) -> None:
-        for key in self.schedule.keys(0, count):
+        for key in keys_between(self.schedule, 0, count):
             self.deadlines.remove(key[_TIME_BYTES:])
             self.discard(key[_TIME_BYTES:])
         self.schedule.delete(0, count)

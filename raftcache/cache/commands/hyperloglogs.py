@@ -17,10 +17,6 @@ from raftcache.cache.types.meter import charge
 
 command = partial(CommandSpec, "hyperloglog")
 
-_HASHED_BYTES: Final = 8
-"""Hashing this many bytes counts as one element toward ``MAX_COMMAND_ELEMENTS``."""
-_MERGE_ELEMENTS: Final = 200
-"""Cost of merging one HyperLogLog, in elements counted toward ``MAX_COMMAND_ELEMENTS``."""
 _RESULT_STEPS: Final = 1000
 """Fixed cost of producing a ``PFCOUNT`` or ``PFMERGE`` result, in work steps of about 1 us each.
 
@@ -52,7 +48,6 @@ def _read(keys: Keys, name: bytes) -> bytes | None:
 def pfadd(keys: Keys, args: Args) -> int:
     name, *elements = args
     before = _read(keys, name)
-    args.spend(len(elements) + sum(map(len, elements)) // _HASHED_BYTES)
     after = hyperloglog.add(before or hyperloglog.EMPTY, elements)
     if after == before:
         return 0
@@ -63,7 +58,6 @@ def pfadd(keys: Keys, args: Args) -> int:
 
 def _read_all(keys: Keys, args: Args) -> list[bytes]:
     values = [value for name in dict.fromkeys(args) if (value := _read(keys, name))]
-    args.spend(_MERGE_ELEMENTS * len(values))
     charge(_RESULT_STEPS, 0)
     return values
 

@@ -13,21 +13,17 @@ from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.btree import Elements, keys_between, walk
 from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced
 
 command = partial(CommandSpec, "list")
 
 LISTPACK_BYTES: Final = 8192
 """Size up to which Redis stores a list as a single listpack."""
-COMPARISONS_PER_ELEMENT: Final = 16
-"""Number of comparisons in a search that count as one element toward ``MAX_COMMAND_ELEMENTS``."""
-SEARCH_CHUNK: Final = 64 * COMPARISONS_PER_ELEMENT
-"""Number of list elements that a search compares at a time.
-
-Only the chunks that are actually searched count toward ``MAX_COMMAND_ELEMENTS``. A search in a very
-long list therefore succeeds if it finds a match early.
-"""
+SEARCH_CHUNK: Final = 4096
+"""Number of list elements that a search compares without a chance to suspend."""
 
 
 class List(Collection, name="list", number=2, queue=True):
@@ -54,7 +50,7 @@ class List(Collection, name="list", number=2, queue=True):
         """Remove and return up to ``count`` elements from one end, outermost first."""
         length = len(self.items)
         start, stop = (0, min(count, length)) if left else (max(0, length - count), length)
-        popped = self.items.keys(start, stop)
+        popped = keys_between(self.items, start, stop)
         self.items.delete(start, stop)
         return popped if left else popped[::-1]
 
@@ -81,7 +77,7 @@ class List(Collection, name="list", number=2, queue=True):
         searched = min(limit or length, length)
         for offset in range(0, searched, SEARCH_CHUNK):
             chunk = min(SEARCH_CHUNK, searched - offset)
-            args.spend(chunk // COMPARISONS_PER_ELEMENT)
+            charge(chunk // 32, 0)
             start = length - offset - chunk if reverse else offset
             stop = start + chunk
             while (rank := self.items.find(element, start, stop, reverse)) >= 0:
@@ -360,7 +356,7 @@ def linsert(elements: List, args: Args, after: bool) -> int:
 def lrem(elements: List, args: Args, count: int) -> int:
     """Remove ``count`` occurrences of an element: from the right if negative, or all if 0."""
     ranks = [*islice(elements.search(args[1], args, reverse=count < 0), abs(count) or None)]
-    for rank in sorted(ranks, reverse=True):
+    for rank in paced(ranks if count < 0 else ranks[::-1]):
         elements.items.delete(rank, rank + 1)
     if ranks:
         args.notify("lrem")

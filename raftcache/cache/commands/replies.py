@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from itertools import chain
 from math import isinf
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from msgspec.structs import replace
 
@@ -156,21 +156,14 @@ def encode_chunks(reply: Reply, resp3: bool) -> Iterator[bytes]:
     yield b"".join(parts)
 
 
-def encode_reply(reply: Reply, resp3: bool = True, max_chunks: int = 2**62) -> bytes | None:
-    """Encode a reply as RESP, and charge the work to the running command's CPU cost limit.
-
-    Return None if ``encode_chunks`` splits the reply into more than ``max_chunks`` chunks. A chunk
-    much larger than ``CHUNK_BYTES`` counts as several.
-    """
+def encode_reply(reply: Reply, resp3: bool = True) -> bytes:
+    """Encode a reply as RESP, and charge the work to the running command's CPU cost limit."""
     text = _encode_scalar(reply, resp3)
     if text is not None:
         charge(0, len(text))
         return text
-    parts, remaining = [], max_chunks
+    parts = []
     for chunk in encode_chunks(reply, resp3):
-        remaining -= max(1, len(chunk) // (8 * CHUNK_BYTES))
-        if remaining < 0:
-            return None
         charge(min(len(chunk) // 16, CHUNK_ELEMENTS), len(chunk))
         parts.append(chunk)
     return b"".join(parts)
@@ -194,6 +187,25 @@ class ReservedReply(chain[bytes]):
     The reply already counted toward the transaction's reply size limit before the commit. A
     committed transaction's reply must be delivered, so later size checks do not apply to it.
     """
+
+
+class CollectionReply(chain[bytes]):
+    """An iterator over the bytes of the reply to a read of ``stored_bytes`` bytes of values.
+
+    The reply may exceed ``max_response_bytes`` in proportion, so that any collection can be read as
+    a whole. An empty chunk stands for a step of the command's evaluation.
+    """
+
+    stored_bytes: int
+
+    def __new__(cls, chunks: Iterator[bytes], stored_bytes: int) -> Self:
+        """Wrap ``chunks``."""
+        reply = super().__new__(cls, chunks)
+        reply.stored_bytes = stored_bytes
+        return reply
+
+    def __init__(self, chunks: Iterator[bytes], stored_bytes: int) -> None:
+        pass
 
 
 class LongReplies:

@@ -15,10 +15,15 @@ from raftcache.cache.types.btree import Element
 from raftcache.cache.types.meter import charge
 
 DEFAULT_COUNT: Final = 10
-_MATCHED_BYTES: Final = 8
-"""Number of bytes of glob matching that count as one element toward ``MAX_COMMAND_ELEMENTS``.
+_MATCHED_BYTES: Final = 2
+"""Number of bytes of glob matching that count as one work step.
 
 This applies only to patterns that contain ``?`` or ``[``.
+"""
+MAX_MATCHED_BYTES: Final = 160_000
+"""Maximum size of the members that one scan call matches against a pattern with ``?`` or ``[``.
+
+A page exceeds this size only if it has a very long member. Matching cannot be interrupted.
 """
 _COMPILE_STEPS: Final = 16
 """Work steps (about 1 us each) needed to compile one byte of a glob pattern."""
@@ -72,7 +77,13 @@ def filter_matching(found: list[Element], pattern: bytes, args: Args) -> list[El
     if pattern == b"*":
         return found
     if b"?" in pattern or b"[" in pattern:
-        args.spend(sum(len(member) for member, _ in found) // _MATCHED_BYTES)
+        size = sum(len(member) for member, _ in found)
+        if size > MAX_MATCHED_BYTES:
+            raise LimitError(
+                f"ERR a pattern with ? or [ cannot be matched against more than {MAX_MATCHED_BYTES}"
+                " bytes at once; use only * in the pattern"
+            )
+        charge(size // _MATCHED_BYTES, 0)
     # Compilation counts toward the work limit even if the pattern is cached, because caches differ
     # between replicas.
     stars = pattern.count(b"*")
@@ -81,7 +92,7 @@ def filter_matching(found: list[Element], pattern: bytes, args: Args) -> list[El
     return [each for each in found if matches(each[0])]
 
 
-MAX_REPEATED: Final = 100_000
+MAX_REPEATED: Final = 1024 * 1024
 """Maximum number of members that a command such as ``SRANDMEMBER`` returns for a negative count.
 
 A negative count allows repeated members, so the size of the collection does not limit the reply.

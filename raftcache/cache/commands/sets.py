@@ -24,6 +24,7 @@ from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.member_map import MemberMap
 from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced
 
 command = partial(CommandSpec, "set")
 
@@ -126,7 +127,7 @@ def sadd(members: Set, args: Args) -> int:
     "srem", -3, "write fast", Set, key_flags="RW delete", summary="Removes members from a set."
 )
 def srem(members: Set, args: Args) -> int:
-    removed = sum(map(members.discard, args))
+    removed = sum(map(members.discard, paced(args)))
     if removed:
         args.notify("srem")
     return removed
@@ -164,7 +165,7 @@ def sismember(members: Set, args: Args) -> int:
     summary="Checks whether a set contains each of several members.",
 )
 def smismember(members: Set, args: Args) -> Reply:
-    return [int(member in members) for member in args]
+    return [int(member in members) for member in paced(args)]
 
 
 @command("smembers", 2, "readonly", Set, summary="Returns all members of a set.")
@@ -237,9 +238,14 @@ def _parse_pop_count(args: Args) -> int | None:
 def spop(members: Set, args: Args, count: int | None) -> Reply:
     number, ranks = random_ranks(len(members), 1 if count is None else count, args)
     args.spend(number)
-    popped = [members.at(rank)[0] for rank in ranks]
-    for member in popped:
-        members.discard(member)
+    if number == len(members) > 1:
+        popped = [*members]
+        for part in members.parts:
+            part.delete(0, len(part))
+    else:
+        popped = [members.at(rank)[0] for rank in ranks]
+        for member in popped:
+            members.discard(member)
     if popped:
         args.notify("spop")
     if count is None:
@@ -275,11 +281,10 @@ def smove(keys: Keys, args: Args) -> int:
     return 1
 
 
-def _intersect(sets: list[Set], args: Args) -> Iterator[bytes]:
+def _intersect(sets: list[Set]) -> Iterator[bytes]:
     """Yield the members of the intersection of ``sets``."""
     smallest, *others = sorted(sets, key=len)
     for member in smallest:
-        args.spend(max(1, len(others)))
         if all(member in other for other in others):
             yield member
 
@@ -289,19 +294,19 @@ def _combine_sets(keys: Keys, names: Sequence[bytes], args: Args) -> Set:
     start = args.name.startswith("sdiff")  # the first set of a difference may also be subtracted
     sets = [keys.read(name, Set) for name in (*names[:start], *dict.fromkeys(names[start:]))]
     if args.name.startswith("sinter"):
-        return Set.of(_intersect(sets, args))
+        args.spend(min(map(len, sets)))
+        return Set.of(_intersect(sets))
     if args.name.startswith("sunion"):
         args.spend(sum(map(len, sets)))
         return Set.of(chain(*sets))
     args.spend(len(sets[0]))
     remaining = dict.fromkeys(sets[0])
     for other in sets[1:]:
-        args.spend(min(len(remaining), len(other)))
         for member in (
-            other if len(other) < len(remaining) else [m for m in remaining if m in other]
+            other if len(other) < len(remaining) else paced([m for m in remaining if m in other])
         ):
             remaining.pop(member, None)
-    return Set.of(remaining)
+    return Set.of(paced(remaining))
 
 
 _read_command = partial(command, arity=-2, flags="readonly", kind=Keys, keys_at=(1, -1, 1))
@@ -355,5 +360,5 @@ def sintercard(keys: Keys, args: Args) -> int:
         if option != b"LIMIT":
             raise RedisError(SYNTAX)
         limit = _parse_at_least(0, text, "ERR LIMIT can't be negative")
-    common = _intersect([keys.read(name, Set) for name in dict.fromkeys(names)], args)
+    common = _intersect([keys.read(name, Set) for name in dict.fromkeys(names)])
     return sum(1 for _ in islice(common, limit or None))

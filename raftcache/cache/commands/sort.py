@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import repeat
 from typing import Final
 
 from raftcache.cache.commands import Args, Keys
@@ -22,16 +23,16 @@ from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.btree import keys_between
 from raftcache.cache.types.collection import Value
 from raftcache.cache.types.floats import parse_double
 from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import append_in_runs, paced, release, sort_in_runs
 
 command = partial(CommandSpec, "generic")
 
-LOOKUP_ELEMENTS: Final = 10
-"""Reading one key for a ``BY`` or ``GET`` pattern counts as this many elements toward
-``MAX_COMMAND_ELEMENTS``.
-"""
+LOOKUP_STEPS: Final = 10
+"""Work steps (about 1 us each) needed to read one key for a ``BY`` or ``GET`` pattern."""
 
 Lookup = Callable[[bytes, bytes], bytes | None]
 """A function of (key, field) that returns the key's string, or the hash field if ``field`` is not
@@ -95,7 +96,7 @@ class SortOptions:
                 selected.start : selected.stop
             ]
         elif isinstance(source, Set) and self.destination is not None:
-            members = sorted(_all_members(source, args), reverse=self.descending)
+            members = sort_in_runs(_all_members(source, args), reverse=self.descending)
             members = members[selected.start : selected.stop]
         elif self.descending and not isinstance(source, Set):
             mirrored = range(len(source) - selected.stop, len(source) - selected.start)
@@ -107,7 +108,7 @@ class SortOptions:
         args.spend(len(members) * (len(self.gets) - 1))
         return [
             _resolve_pattern(pattern, member, args, lookup)
-            for member in members
+            for member in paced(members)
             for pattern in self.gets
         ]
 
@@ -115,13 +116,18 @@ class SortOptions:
         values: Sequence[bytes | None] = members
         if self.by is not None:
             values = [_resolve_pattern(self.by, member, args, lookup) for member in members]
+        elif self.alpha:
+            return sort_in_runs(members, reverse=self.descending)
         order: list[tuple[float, bytes]]
         if self.alpha:  # members with equal values keep their order
-            order = [(each is not None, each or b"") for each in values]
+            order = [(each is not None, each or b"") for each in paced(values)]
         else:
-            order = list(zip(map(_parse_score, values), members, strict=True))
-        ranks = sorted(range(len(members)), key=order.__getitem__, reverse=self.descending)
-        return [members[rank] for rank in ranks]
+            order = list(zip(map(_parse_score, paced(values)), members, strict=True))
+        ranks = sort_in_runs(range(len(members)), order.__getitem__, self.descending)
+        result = [members[rank] for rank in paced(ranks)]
+        release(order)
+        release(ranks)
+        return result
 
 
 def _all_members(source: List | Set | SortedSet, args: Args) -> list[bytes]:
@@ -131,7 +137,7 @@ def _all_members(source: List | Set | SortedSet, args: Args) -> list[bytes]:
 def _members(source: List | Set | SortedSet, ranks: range, args: Args) -> list[bytes]:
     args.spend(len(ranks))
     if isinstance(source, List):
-        return source.items.keys(ranks.start, ranks.stop)
+        return keys_between(source.items, ranks.start, ranks.stop)
     if isinstance(source, SortedSet):
         return list(source.members(ranks))
     return list(source) if len(ranks) == len(source) else [source.at(rank)[0] for rank in ranks]
@@ -153,8 +159,7 @@ def _resolve_pattern(pattern: bytes, member: bytes, args: Args, lookup: Lookup) 
     before, star, after = pattern.partition(b"*")
     if not star:
         return None
-    args.spend(LOOKUP_ELEMENTS)
-    charge(0, len(pattern) + len(member))
+    charge(LOOKUP_STEPS, len(pattern) + len(member))
     rest, _, name = after.partition(b"->")
     return lookup(before + member + (rest if name else after), name)
 
@@ -162,7 +167,7 @@ def _resolve_pattern(pattern: bytes, member: bytes, args: Args, lookup: Lookup) 
 def as_list(items: Sequence[bytes | None]) -> List:
     """Convert the items of a reply to the list that ``STORE`` writes."""
     result = List()
-    result.items.extend([item or b"" for item in items], [b""] * len(items))
+    append_in_runs(result.items, (item or b"" for item in items), repeat(b""))
     return result
 
 

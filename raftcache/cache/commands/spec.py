@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, Final, Literal, TypeVar
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS, Args, Keys
+from raftcache.cache.commands.context import Args, Keys
 from raftcache.cache.commands.plans import Caller, OpsPlan, check_value, render_call, stored_key
 from raftcache.cache.commands.rendering import Rendered, array, checked, simple, value_or_null
 from raftcache.cache.commands.replies import encode_reply
@@ -23,7 +23,7 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS
 
 MAX_OPTIONS: Final = 32
 """Default limit on the number of arguments of a variadic command (``CommandSpec.max_args``)."""
-MAX_ELEMENT_ARGS: Final = 2 * MAX_COMMAND_ELEMENTS + 8
+MAX_ELEMENT_ARGS: Final = 4 * 1024 * 1024
 """Limit on the number of arguments of a command that takes a list of elements, such as ``HSET``."""
 MAX_NAMES: Final = 1024
 """Maximum number of arguments of a command that takes a list of names, such as ``SUBSCRIBE`` or

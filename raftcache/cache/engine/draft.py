@@ -19,14 +19,12 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.engine.execute import too_large_to_copy
 from raftcache.cache.engine.registry import copies, keys_used, spec_of
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.keyspace.glob import matches
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Edit, Entry, Table
 from raftcache.cache.ops import (
-    MAX_WORK_BYTES,
     Atomic,
     Call,
     Delete,
@@ -41,6 +39,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import Value, pack, unpack
 from raftcache.cache.types.meter import charge
+from raftcache.config.limits import WorkLimits
 
 _UNCOMMITTED: Final = 2**55
 """Entries that a script has written but not committed get versions above this value. The versions
@@ -115,11 +114,9 @@ class Workspace(Transaction):
     no conversion and stay exact.
     """
 
-    def __init__(
-        self, source: KeySource, now_ms: int, max_work_bytes: int = MAX_WORK_BYTES
-    ) -> None:
+    def __init__(self, source: KeySource, now_ms: int, limits: WorkLimits | None = None) -> None:
         cache = Cache(Table)
-        cache.max_work_bytes = max_work_bytes
+        cache.limits = limits or cache.limits
         cache.table.time_ms, cache.table.version = now_ms, _UNCOMMITTED
         assert isinstance(cache.table, Table)
         self._entries = cache.table.entries
@@ -275,9 +272,6 @@ class Workspace(Transaction):
             is_logged = type(op) is Move and self._has_collection(op.key)
         if is_logged and len(keys) > 1 and not self._source.in_one_group(keys):
             is_logged = False
-            for entry in filter(None, map(self.live, keys)):
-                if error := too_large_to_copy(entry.value):
-                    return error
             if type(op) is Move and (moved := self.live(op.key)) is not None:
                 # The copy shares its elements now, but is encoded for the other group later.
                 self.cache.meter.run(charge, sum(map(len, moved.value.parts)), 0)

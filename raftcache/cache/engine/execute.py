@@ -14,15 +14,13 @@ from msgspec.structs import replace
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.cache.commands.context import (
-    MAX_COMMAND_ELEMENTS,
     WRONG_TYPE,
     Args,
     Keys,
     require_type,
-    too_many_elements,
 )
 from raftcache.cache.commands.replies import (
-    CHUNK_ELEMENTS,
+    CollectionReply,
     LongReplies,
     Reply,
     ReplySink,
@@ -32,6 +30,7 @@ from raftcache.cache.commands.replies import (
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.engine.apply import Effect, Evaluated, failed, read_entry
 from raftcache.cache.engine.cost import ENTRY_WORK
+from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.registry import operation, spec_of
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.errors import LimitError, RedisError
@@ -58,16 +57,11 @@ MAX_BYTES: Final = 2**30
 
 This is the highest value that the ``max_value_bytes`` setting accepts.
 """
-MAX_EXPORT_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size in bytes of a collection that can be serialized, either for ``DUMP`` or to be copied
-to another Raft group.
-"""
-MAX_DUMP_STEPS: Final = 800_000
-"""Limit on the cost of serializing a collection for ``DUMP``, in work steps.
-
-A step is one operation on one element. The limit corresponds to about 200 ms.
-``Collection.dump_steps`` computes the cost.
-"""
+IMMEDIATE_STEPS = 16 * 1024
+IMMEDIATE_BYTES: Final = 16 * 1024 * 1024
+"""CPU cost up to which a read is evaluated without yielding to the event loop, about 10 ms."""
+_ESTIMATED_ELEMENTS: Final = 20_000
+"""Maximum number of stored elements that the cost estimate of one command includes."""
 ELEMENT_WORK: Final = 512
 """Estimated cost of processing one collection element.
 
@@ -89,13 +83,6 @@ _READ_DIVISOR: Final = 8
 A write occupies every replica while its log entry is applied. A read in a log entry is skipped by
 followers, and the leader spreads it over several event-loop iterations, so it delays only the
 replies of that entry.
-"""
-_MAX_CHUNKS: Final = 3 * MAX_COMMAND_ELEMENTS // CHUNK_ELEMENTS + 2
-"""Size limit for a reply that is encoded all at once instead of incrementally, in chunks of up to
-``CHUNK_ELEMENTS`` RESP values.
-
-The limit allows for ``MAX_COMMAND_ELEMENTS`` elements with three RESP values each: a member, its
-value or score, and the header of the array that pairs them.
 """
 
 EntryLookup = Callable[[bytes], Entry | None]
@@ -142,9 +129,9 @@ def _work(op: Call, length: Callable[[bytes], int]) -> int:
     if "fast" not in declaration.flags:
         stored = sum(map(length, _keys(op))) // 20
         if declaration.writes:
-            elements += min(MAX_COMMAND_ELEMENTS, stored)
+            elements += min(_ESTIMATED_ELEMENTS, stored)
         else:
-            elements += min(MAX_COMMAND_ELEMENTS, stored * max(1, elements)) // _READ_DIVISOR
+            elements += min(_ESTIMATED_ELEMENTS, stored * max(1, elements)) // _READ_DIVISOR
     return 2 * ENTRY_WORK + ELEMENT_WORK * elements
 
 
@@ -207,12 +194,7 @@ def _keys_of(declaration: CommandSpec, op: Call, live: EntryLookup) -> Keys:
 
 def _encode_now(reply: Reply, args: Args) -> bytes:
     """Encode a reply in one step, rather than incrementally while it is sent to the client."""
-    text = encode_reply(reply, args.resp3, _MAX_CHUNKS)
-    if text is None:
-        raise too_many_elements(
-            "the reply of a write, script command or cross-group command exceeds 60 MB or has"
-        )
-    return text
+    return encode_reply(reply, args.resp3)
 
 
 def _events(op: Call, args: Args) -> list[Event]:
@@ -333,8 +315,8 @@ def query(
         live: Returns the entry of a key, or None if the key is missing or has expired.
         time_ms: The time at which the command runs, in milliseconds on the group's replicated
             monotonic clock, by which keys expire.
-        sink: Receives the reply and may defer its encoding. If None, a reply that is too long to
-            encode immediately is an error.
+        sink: Receives the reply and may defer its encoding. If None, the reply is encoded
+            immediately.
     """
     try:
         reply, args, version = _read(op, live, time_ms + cache.epoch_ms)
@@ -358,30 +340,61 @@ def _read(op: Query, live: EntryLookup, unix_ms: int) -> tuple[Reply, Args, int]
     return _call(declaration, args, value)[0], args, version
 
 
-def deferred_query(cache: Cache, op: Query, sink: LongReplies) -> Result:
-    """Capture the entries that a read needs, and defer evaluating the read until its reply is
-    encoded.
+def serve_query(
+    cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: LongReplies, meter: Meter
+) -> Result:
+    """Evaluate a read-only command like ``query``, or defer it if it proves expensive.
+
+    Args:
+        meter: Counts the work that is done immediately.
+    """
+    limits = cache.limits
+    meter.allow(min(IMMEDIATE_STEPS, limits.steps), min(IMMEDIATE_BYTES, limits.size))
+    try:
+        reply, args, version = meter.run(_read, op, live, time_ms + cache.epoch_ms)
+        result = meter.run(sink.result, reply, args.resp3, version)
+    except LimitError:
+        return deferred_query(cache, op, live, time_ms, sink)
+    except (RedisError, *HANDLER_BUGS) as error:
+        return result_of_error(error)
+    if result.value is None:
+        sink.deferred[-1] = CollectionReply(sink.deferred[-1], _stored_bytes(op, live))
+    return result
+
+
+def deferred_query(
+    cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: LongReplies
+) -> Result:
+    """Capture the entries that a read needs, and evaluate the read in short steps while its reply
+    is encoded.
 
     Captured values are never modified in place, so the reply reflects the state at the time of this
-    call.
+    call, and writes continue in the meantime.
     """
-    entries = {key: cache.table.get(key) for key in (op.key, *_keys(op))}
-    unix_ms, meter = cache.time_ms + cache.epoch_ms, Meter()
-    cache.allow(meter)
+    entries = {key: live(key) for key in (op.key, *_keys(op))}
+    unix_ms = time_ms + cache.epoch_ms
 
-    def evaluate() -> Iterator[bytes]:
-        reply, args, _ = meter.run(_read, op, entries.get, unix_ms)
+    def evaluate(meter: Meter) -> tuple[Reply, Args, int]:
+        cache.allow(meter)
+        return _read(op, entries.get, unix_ms)
+
+    def chunks() -> Iterator[bytes]:
+        reply, args, _ = yield from in_steps(evaluate, b"")
         yield from encode_chunks(reply, args.resp3)
 
-    first = entries[op.key]
-    return sink.defer(evaluate(), 0 if first is None else first.version)
+    first, size = entries[op.key], _stored_bytes(op, entries.get)
+    return sink.defer(CollectionReply(chunks(), size), 0 if first is None else first.version)
+
+
+def _stored_bytes(op: Query, live: EntryLookup) -> int:
+    return sum(length_of(entry.value) for entry in map(live, _keys(op)) if entry is not None)
 
 
 # -- export and import
 
 
 def _export_work(op: Export, length: Callable[[bytes], int]) -> int:
-    return ENTRY_WORK + 8 * min(length(op.key), MAX_EXPORT_BYTES)
+    return ENTRY_WORK + 8 * length(op.key)
 
 
 @operation(Export, reads=True, may_miss=True, work=_export_work)
@@ -395,29 +408,7 @@ def to_export_result(result: Result, entry: Entry | None) -> Result:
     """Convert the result of a ``Get`` to that of an ``Export``."""
     if result.status is not Status.WRONG_TYPE or entry is None:
         return result
-    if error := too_large_to_copy(entry.value):
-        return error
-    # No work limit applies when the DUMP reply is built later, so count that work now.
-    steps = entry.value.dump_steps()
-    charge(min(steps, MAX_DUMP_STEPS), 0)
-    if steps > MAX_DUMP_STEPS:
-        text = f"ERR reading the whole stream takes more than {MAX_DUMP_STEPS} steps"
-        return result_of_error(
-            LimitError(f"{text} (max_dump_steps, a fixed limit); nothing was changed")
-        )
     return replace(result, value=pack(entry.value))
-
-
-def too_large_to_copy(value: Value) -> Result | None:
-    """Return an error result if ``value`` is a collection that is too large to copy, otherwise
-    None.
-    """
-    if type(value) is bytes or (
-        len(value) <= MAX_COMMAND_ELEMENTS and value.size <= MAX_EXPORT_BYTES
-    ):
-        return None
-    error = too_many_elements(f"the value to copy exceeds {MAX_EXPORT_BYTES} bytes or has")
-    return result_of_error(error)
 
 
 @operation(Import, needs_memory=True, work=lambda op, _: ENTRY_WORK + 8 * len(op.value))

@@ -10,7 +10,7 @@ takes 5 ms each time, and the simulator could not reproduce the interleaving.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -20,6 +20,7 @@ from raftcache.cache.types.meter import Meter
 from raftcache.runtime.tick import Tick
 
 _T = TypeVar("_T")
+_Mark = TypeVar("_Mark")
 
 _keep_meter: Final = Meter().run
 """Calls a function and then restores the thread's active ``Meter``, which belongs to one stack."""
@@ -102,6 +103,37 @@ def wait(begin: Callable[[Callable[[_T], None]], object]) -> _T:
     if fiber.canceled:
         raise FiberCanceledError
     return results[0]
+
+
+def in_steps(function: Callable[[Meter], _T], mark: _Mark) -> Generator[_Mark, Any, _T]:
+    """Call ``function`` with a new, active meter, and yield ``mark`` after about every 1 ms of its
+    work.
+
+    Unlike a ``Fiber``, the function continues only when the caller advances the generator. It must
+    not call ``wait``. Closing the generator raises ``GreenletExit`` in the function.
+
+    Returns:
+        The result of ``function``.
+    """
+    meter = Meter(_switch_to_parent)
+    stack = greenlet(partial(meter.run, function, meter))
+    try:
+        while True:
+            stack.parent = getcurrent()
+            result: _T = _keep_meter(stack.switch)
+            if stack.dead:
+                return result
+            yield mark
+    finally:
+        if stack:
+            stack.parent = getcurrent()
+            _keep_meter(stack.throw)
+
+
+def _switch_to_parent() -> None:
+    parent = getcurrent().parent
+    assert parent is not None
+    _keep_meter(parent.switch)
 
 
 def checkpoint() -> None:

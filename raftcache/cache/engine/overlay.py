@@ -108,7 +108,7 @@ class _CacheView(Cache):
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
         self.__dict__.update(cache.__dict__)
         self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
-        self.meter, self.reply_bytes = Meter(), 0
+        self.meter, self.reply_bytes = Meter(checkpoint), 0
 
 
 class _Leases:

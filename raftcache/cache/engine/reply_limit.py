@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftcache.cache.commands import COMMANDS_BY_NAME
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.replies import (
     CHUNK_ELEMENTS,
     LongReplies,
@@ -20,7 +19,6 @@ from raftcache.cache.commands.replies import (
     encode_chunks,
 )
 from raftcache.cache.engine.registry import keys_used, spec_of
-from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import LIMITS, Query, Result, Status
 from raftcache.cache.types.meter import charge
@@ -35,17 +33,11 @@ SMALL_REPLY_BYTES: Final = 64 * 1024
 """Replies up to this size do not count toward ``MAX_ENTRY_REPLY_BYTES``. The C extension defines
 the same constant, and leaves transactions with larger replies to the Python implementation.
 """
-EAGER_ELEMENTS: Final = 2 * MAX_COMMAND_ELEMENTS
+EAGER_ELEMENTS: Final = 40_000
 """Number of reply elements that a transaction encodes immediately. Further elements are encoded
 later if possible.
 
 Deferred encoding happens after the transaction commits, and only on the leader.
-"""
-MAX_ENCODED_ELEMENTS: Final = 15 * MAX_COMMAND_ELEMENTS
-"""Maximum number of reply elements that a transaction may encode before it commits; a transaction
-that needs more fails.
-
-Every replica does this encoding while it applies the log entry, and is blocked in the meantime.
 """
 RESERVE_FACTOR: Final = 2
 """Limit on the estimated size of a transaction's deferred replies, as a multiple of its reply size
@@ -173,10 +165,6 @@ class ReplyLimit:
 
         A reply with many elements may instead be encoded after the commit, in which case the result
         is a placeholder. If the reply is too large, the result is an error.
-
-        Raises:
-            LimitError: Encoding cannot be deferred, and the transaction's replies exceed
-                ``MAX_ENCODED_ELEMENTS``.
         """
         rest, chunks, size = encode_chunks(reply, resp3), list[bytes](), 0
         sink, longest = self._long_replies, self._longest
@@ -193,10 +181,4 @@ class ReplyLimit:
             if sink is not None and self._elements > EAGER_ELEMENTS:
                 self._reserved += longest
                 return sink.defer(ReservedReply(chunks, rest), version)
-            if self._elements > MAX_ENCODED_ELEMENTS:
-                raise LimitError(
-                    "ERR the replies of a write transaction have more than"
-                    f" {MAX_ENCODED_ELEMENTS} elements (15 times max_command_elements, a fixed"
-                    " limit); nothing was changed"
-                )
         return Result(Status.OK, version, b"".join(chunks))

@@ -260,6 +260,7 @@ class Machine:
         for name in COUNTERS:
             total = getattr(self.cache.table, name) + getattr(old.table, name)
             setattr(self.cache.table, name, total)
+        self.cache.limits = old.limits
         old.drop_index()
         old.table.changed = old.table.events = None
         self.cache.discarded += *old.discarded, old.table, old.table.ghosts, previous.sessions.table
@@ -510,9 +511,8 @@ class Machine:
             evaluated: Evaluated = spec_of(op).function(cache, op, entry, 0)
             return evaluated[0]
         if meter.work >= MAX_READ_WORK:
-            return execute.deferred_query(cache, op, self.long_replies)
-        cache.allow(meter)
-        return meter.run(execute.query, cache, op, table.get, cache.time_ms, self.long_replies)
+            return execute.deferred_query(cache, op, table.get, cache.time_ms, self.long_replies)
+        return execute.serve_query(cache, op, table.get, cache.time_ms, self.long_replies, meter)
 
     def _execute(self, op: Any) -> Result:
         """Apply one operation."""
@@ -792,9 +792,9 @@ class Machine:
             expiry_pending = expiry_pending or self._has_pending_member_expiry(entry, now_ms)
             if accesses is not None:
                 accesses.record(table, key)
-        meter = self.read_meter
-        self.cache.allow(meter)
-        result = meter.run(execute.query, self.cache, op, live.get, now_ms, self.long_replies)
+        result = execute.serve_query(
+            self.cache, op, live.get, now_ms, self.long_replies, self.read_meter
+        )
         self._count_read(result)
         return result, expiry_pending
 
@@ -923,7 +923,6 @@ def valid_settings(op: Configure) -> bool:
         and 0 <= op.budget_bytes <= INT64_MAX
         and 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
         and 0 <= op.max_idempotency_keys <= MAX_FLAGS
-        and 0 <= op.max_work_bytes <= UNLIMITED
         and len(op.cluster_id) <= 64
         and len(op.no_evict_prefixes) <= MAX_NO_EVICT_PREFIXES
     )

@@ -34,21 +34,17 @@ from raftcache.cache.keyspace.table import (
     Entry,
     size_of,
 )
-from raftcache.cache.ops import MAX_RAISED_VERSION, MAX_WORK_BYTES, Configure, Result, Status
+from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Result, Status
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
+from raftcache.config.limits import WorkLimits
 
 EvictionRule = tuple[str, tuple[bytes, ...]]
 """The settings that determine eviction: a policy name (a key of ``eviction.RULES``) and the
 prefixes of keys that are never evicted.
 """
 
-MAX_WORK_STEPS: Final = 1_000_000
-"""Limit on the CPU cost of one command, transaction or script, in work steps of about 1 us each
-(see ``cache.types.meter``). Raising ``max_work_bytes`` above its default raises this limit
-proportionally.
-"""
 PURGES_PER_BATCH: Final = 1024
 """Maximum number of cache entries that each cleanup step processes per log entry.
 
@@ -167,15 +163,16 @@ class Cache:
         """Counter of the CPU cost of the log entry being applied. The count is identical on all
         replicas.
         """
-        self.max_work_bytes = MAX_WORK_BYTES
+        self.limits = WorkLimits()
+        """This node's limits on the evaluation of commands. They are not replicated."""
 
     def allow(self, meter: Meter) -> None:
         """Set ``meter`` to enforce the CPU cost limit of one command, counted from now.
 
         A transaction or script has the same limit as a single command.
         """
-        steps = MAX_WORK_STEPS * max(self.max_work_bytes, MAX_WORK_BYTES) // MAX_WORK_BYTES
-        meter.allow(steps, self.max_work_bytes)
+        steps, size, data_factor = self.limits
+        meter.allow(steps, size + data_factor * self.table.used)
 
     def add_work(self, size: int) -> None:
         """Add the cost of copying ``size`` bytes to the CPU cost of the current log entry, without
@@ -365,7 +362,7 @@ class Cache:
             self.refresh_leases.table,
             self.meter,
             max_work,
-            self.max_work_bytes,
+            self.limits.size,
             sessions,
         )
         return self.table.run(commands, start, stop, results, *context)
@@ -551,7 +548,6 @@ class Cache:
         """
         rule = settings.policy, settings.no_evict_prefixes
         self.notifies = notifications_enabled(settings.events)
-        self.max_work_bytes = settings.max_work_bytes
         self.next_rule = None
         if rule != self.rule:
             if self.table.unclassified:

@@ -3,6 +3,7 @@
 - ``collection``: the base class of all values other than strings.
 - ``btree``: the ordered container that stores the elements of a collection.
 - ``meter``: measures and limits the CPU cost of commands.
+- ``runs``: iteration and sorting during which a command can be suspended.
 - ``member_map``: the layout of hashes and sets in that container.
 - ``integers``, ``floats``: numbers stored as strings, with Redis's parsing and arithmetic.
 - ``bitfield``: the arithmetic of ``BITFIELD``.

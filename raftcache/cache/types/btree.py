@@ -409,10 +409,19 @@ def walk(
     return chain.from_iterable(_chunks(elements, elements.items, start, stop, reverse))
 
 
-def walk_keys(elements: Elements | PythonElements) -> Iterator[bytes]:
+def walk_keys(
+    elements: Elements | PythonElements, start: int = 0, stop: int = maxsize
+) -> Iterator[bytes]:
     """Like ``walk``, but yield only the keys. The values are not copied."""
-    elements = elements.copy()
-    return chain.from_iterable(_chunks(elements, elements.keys, 0, len(elements), False))
+    elements, stop = elements.copy(), min(stop, len(elements))
+    return chain.from_iterable(_chunks(elements, elements.keys, start, stop, False))
+
+
+def keys_between(elements: Elements | PythonElements, start: int, stop: int) -> list[bytes]:
+    """Return ``elements.keys(start, stop)``, copying a long range in chunks."""
+    if stop - start <= _MAX_CHUNK_ELEMENTS:
+        return elements.keys(start, stop)
+    return [*walk_keys(elements, start, stop)]
 
 
 def walk_values(elements: Elements | PythonElements) -> Iterator[bytes]:

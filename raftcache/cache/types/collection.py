@@ -97,14 +97,6 @@ class Collection:
     def expire(self, count: int) -> None:
         """Remove the ``count`` members that expire first."""
 
-    def dump_steps(self) -> int:
-        """Return the extra cost of serializing this collection for ``DUMP``, in work steps.
-
-        A step takes about 1 us (see ``cache.types.meter``). The cost of reading each element once
-        is not included.
-        """
-        return 0
-
     @property
     def parts(self) -> list[Elements]:
         """The ``Elements`` containers that together hold all of the collection's data."""
@@ -232,12 +224,17 @@ def append_chunk(collection: Collection | None, chunk: Chunk) -> Collection:
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(list[Chunk]).decode
+_decode: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
+_PACKED_ELEMENTS: Final = 4096
+_PACKED_BYTES: Final = 1024 * 1024
+"""Size of the chunks in which ``pack`` and ``unpack`` work, so that they can be suspended."""
 
 
 def pack(collection: Collection) -> bytes:
     """Serialize a collection as a MessagePack array of chunks."""
-    return _encode([*chunks_of(collection, 2**62, 2**62)])
+    chunks = chunks_of(collection, _PACKED_ELEMENTS, _PACKED_BYTES)
+    return _encode([msgspec.Raw(_encode(chunk)) for chunk in chunks])
 
 
 def unpack(data: bytes) -> Collection:
@@ -249,7 +246,7 @@ def unpack(data: bytes) -> Collection:
     collection = None
     try:
         for chunk in _decode(data):
-            collection = append_chunk(collection, chunk)
+            collection = append_chunk(collection, _decode_chunk(chunk))
     except msgspec.MsgspecError as error:
         raise ValueError(str(error)) from None
     if collection is None:

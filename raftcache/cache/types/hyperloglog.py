@@ -22,6 +22,7 @@ from struct import unpack_from
 from typing import Final
 
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.meter import charge
 
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS
@@ -41,6 +42,9 @@ _MAX_RUN: Final = 4
 _RUNS: Final = re.compile(rb"[\x40-\x7f].|.", re.DOTALL)
 _EQUAL: Final = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
+_HASH_STEPS: Final = 4
+_MERGE_STEPS: Final = 1000
+"""Costs of adding one element and of merging one HyperLogLog, in work steps of about 1 us each."""
 
 EMPTY: Final = _SPARSE + _NO_COUNT + b"\x7f\xff"
 
@@ -77,6 +81,7 @@ def union(values: Sequence[bytes]) -> bytes:
     """Return the registers of the union, which are the maximum of each register over ``values``."""
     greatest, tops = 0, int.from_bytes(b"\x80" * REGISTERS, "big")
     for value in values:
+        charge(_MERGE_STEPS + decoding_steps(value), 0)
         other = int.from_bytes(_registers(value), "big")
         # top bit set in each byte where greatest >= other
         keep_mask = ((greatest | tops) - other) & tops
@@ -99,15 +104,21 @@ def merge(values: Sequence[bytes]) -> bytes:
 
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _MASK: Final = 2**64 - 1
+_HASHED_WORDS: Final = 1024
+"""Number of 8-byte words that are hashed without a chance to suspend."""
 
 
 def _murmur(data: bytes) -> int:
     """Compute MurmurHash64A with Redis's seed. ``mmh3`` provides only MurmurHash3."""
     word_count, rest = divmod(len(data), 8)
     state = 0xADC83B19 ^ (len(data) * _MULTIPLIER & _MASK)
-    for word in unpack_from(f"<{word_count}Q", data):
-        mixed = word * _MULTIPLIER & _MASK
-        state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _MASK
+    charge(_HASH_STEPS, 0)
+    for start in range(0, word_count, _HASHED_WORDS):
+        count = min(_HASHED_WORDS, word_count - start)
+        charge(count, 0)
+        for word in unpack_from(f"<{count}Q", data, 8 * start):
+            mixed = word * _MULTIPLIER & _MASK
+            state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _MASK
     if rest:
         state = (state ^ int.from_bytes(data[-rest:], "little")) * _MULTIPLIER & _MASK
     state = (state ^ state >> 47) * _MULTIPLIER & _MASK

@@ -15,6 +15,7 @@ from typing import ClassVar, Final
 
 from raftcache.cache.types.btree import Element, Elements, walk
 from raftcache.cache.types.hashing import hash_of
+from raftcache.cache.types.runs import append_in_runs, paced, sort_in_runs
 
 HASH_BYTES: Final = 4
 SMALL_BYTES: Final = 64
@@ -122,8 +123,8 @@ class MemberMap:
             self._fill_large(members)
 
     def _fill_large(self, members: Mapping[bytes, bytes]) -> None:
-        keys = sorted(map(scan_key, members))
-        self.large.extend(keys, [members[key[HASH_BYTES:]] for key in keys])
+        keys = sort_in_runs([*map(scan_key, paced(members))])
+        append_in_runs(self.large, keys, (members[key[HASH_BYTES:]] for key in keys))
 
     def at(self, rank: int) -> Element:
         """Return the member and value at ``rank``, in the order of ``items``."""

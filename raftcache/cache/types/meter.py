@@ -5,8 +5,11 @@ that are copied, hashed or compared. Containers charge both before they copy any
 is bounded even if it contains no checks of its own. Other expensive code calls ``charge``.
 
 The counts depend only on the commands and on the contents of the values. They do not depend on the
-shape of a tree, on the implementation (C or Python), or on time, so all replicas reject the same
-commands.
+shape of a tree, on the implementation (C or Python), or on time.
+
+A meter can also suspend a long command at regular intervals, so that the event loop keeps running
+(see ``cache.engine.fiber``). This happens inside container methods. It is safe because a command
+modifies only its own copies, and nothing modifies a container that a suspended command references.
 
 Only code that runs inside ``Meter.run`` is metered. Snapshots, expiration and deferred replies use
 the same containers and are never rejected.
@@ -28,6 +31,8 @@ copied.
 ``Meter.work`` uses it to combine steps and bytes into a single total.
 """
 UNLIMITED: Final = 2**62
+PAUSE_WORK: Final = 1024 * STEP_WORK
+"""Work between two calls of a meter's ``pause`` function, which takes about 1 ms."""
 
 _T = TypeVar("_T")
 
@@ -43,7 +48,7 @@ def _exceeded(limit: int, of_bytes: bool) -> LimitError:
     excess = (
         f"processes more than {limit} bytes (max_work_bytes)"
         if of_bytes
-        else f"takes more than {limit} steps (max_work_steps, a limit derived from max_work_bytes)"
+        else f"takes more than {limit} steps (max_work_steps)"
     )
     return LimitError(f"ERR the command, transaction or script {excess}; nothing was changed")
 
@@ -53,12 +58,26 @@ class PythonMeter:
     processed.
 
     It enforces no limits until ``allow`` is called.
+
+    Args:
+        pause: Called after every ``PAUSE_WORK`` of work. It may suspend the command or raise an
+            exception, but must not modify the containers that the command uses.
     """
 
-    __slots__ = ("_bytes_before", "_max_bytes", "_max_steps", "_steps_before", "bytes", "steps")
+    __slots__ = (
+        "_bytes_before",
+        "_max_bytes",
+        "_max_steps",
+        "_pause",
+        "_paused_at",
+        "_steps_before",
+        "bytes",
+        "steps",
+    )
 
-    def __init__(self) -> None:
-        self.steps = self.bytes = 0
+    def __init__(self, pause: Callable[[], object] | None = None, /) -> None:
+        self.steps = self.bytes = self._paused_at = 0
+        self._pause = pause
         self.allow(UNLIMITED, UNLIMITED)
 
     @property
@@ -108,6 +127,9 @@ def charge_in_python(steps: int, size: int, /) -> None:
         raise _exceeded(meter._max_steps, False)
     meter.steps += steps
     meter.bytes += size
+    if meter._pause is not None and meter.work - meter._paused_at >= PAUSE_WORK:
+        meter._paused_at = meter.work
+        meter._pause()
 
 
 if TYPE_CHECKING or ENABLED:

@@ -10,7 +10,7 @@ from functools import partial
 from io import BytesIO
 from typing import Final
 
-from raftcache.cache.commands.replies import ReservedReply
+from raftcache.cache.commands.replies import CollectionReply, ReservedReply
 from raftcache.cache.engine.execute import HANDLER_BUGS, result_of_error
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Result, Status
@@ -20,6 +20,10 @@ MAX_BATCH_REPLY_FACTOR: Final = 4
 """Maximum total size of the replies of one batch or log entry, as a multiple of
 ``max_response_bytes``.
 """
+ENCODING_FACTOR: Final = 3
+"""Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
+EVALUATION_BYTES: Final = 64 * 1024
+"""Estimated temporary memory that a read allocates in 1 ms of evaluation."""
 SMALL_BYTES: Final = 256 * 1024
 """Encoded size up to which the replies of one batch of operations are exempt from
 ``ReplyBuilder``'s memory limit.
@@ -59,7 +63,8 @@ class ReplyBuilder:
     ) -> None:
         """Encode ``replies`` incrementally, and call ``finish`` with one result for each.
 
-        A reply larger than ``max_bytes`` is replaced with an error. A ``ReservedReply`` is exempt,
+        A reply larger than ``max_bytes`` is replaced with an error, unless it is a
+        ``CollectionReply`` of a size that its collections explain. A ``ReservedReply`` is exempt,
         because its transaction has already committed and its size was accounted for before the
         commit.
         """
@@ -110,15 +115,17 @@ def _steps(
     """
     remaining = MAX_BATCH_REPLY_FACTOR * max_bytes
     for chunks in replies:
-        buffer = BytesIO()
+        buffer, limit = BytesIO(), min(max_bytes, remaining)
+        if type(chunks) is CollectionReply and remaining > 0:
+            limit = max(limit, ENCODING_FACTOR * chunks.stored_bytes)
         try:
             for chunk in chunks:
                 buffer.write(chunk)
-                if buffer.tell() > min(max_bytes, remaining) and type(chunks) is not ReservedReply:
+                if buffer.tell() > limit and type(chunks) is not ReservedReply:
                     message = b"ERR reply exceeds max_response_bytes (%d); request a smaller range"
                     results.append(Result(Status.LIMIT_EXCEEDED, value=message % max_bytes))
                     break
-                yield len(chunk)
+                yield len(chunk) or EVALUATION_BYTES
             else:
                 remaining -= buffer.tell()
                 results.append(Result(Status.OK, value=buffer.getvalue()))

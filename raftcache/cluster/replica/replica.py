@@ -32,6 +32,7 @@ from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from raftcache.cluster.topology import Topology
+from raftcache.config.limits import WorkLimits
 from raftcache.raft.batching import BatchLimits, InFlight
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
@@ -118,6 +119,8 @@ class ReplicaOptions(NamedTuple):
     """Maximum size of the reply to a collection read."""
     max_frame: int = 64 * 1024 * 1024
     """Maximum size of one encoded batch in a log entry that this node proposes."""
+    work: WorkLimits = WorkLimits()
+    """Limits on the evaluation of one command, transaction or script."""
 
 
 class EpochSource(Protocol):
@@ -225,6 +228,7 @@ class Replica:
     def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
         self.id = group
         self.machine = Machine(table_type=options.table_type)
+        self.machine.cache.limits = options.work
         self.metrics = host.group_metrics[group]
         self.serves = False
         """Whether client requests are routed to this replica. Only a voter that has not stopped

@@ -31,7 +31,7 @@ typedef struct {
     PyObject *prefixes, *names;
     /* ``RefreshLeases.table``: a dict whose keys are the hashes of the keys that have a refresh lease. */
     PyObject *refresh_leases;
-    /* ``Cache.meter``, the work limit per log entry, and ``Cache.max_work_bytes``. */
+    /* ``Cache.meter``, the work limit per log entry, and ``Cache.limits.size``. */
     Meter *meter;
     unsigned long long max_work, max_bytes;
     Sessions sessions;

@@ -6,6 +6,7 @@
 #include "../keyspace/objects.h"
 
 #define STEP_WORK 256
+#define PAUSE_WORK (1024 * STEP_WORK)
 #define UNLIMITED ((uint64_t)1 << 62)
 
 typedef struct {
@@ -16,6 +17,9 @@ typedef struct {
     PyObject_HEAD
     /* ``before`` is the value of ``used`` when the current work limit, ``allowed``, was set. */
     Cost used, before, allowed;
+    /* The function to call after every ``PAUSE_WORK``, or NULL, and the work at its last call. */
+    PyObject *pause;
+    uint64_t paused_at;
 } Meter;
 
 /* The ``Meter`` that counts the CPU cost of the running command, or NULL. It is thread-local because
@@ -44,7 +48,10 @@ static inline Cost cost_of_find(size_t compared, size_t key_bytes, size_t size)
 }
 
 /* Count ``steps`` operations on elements and ``bytes`` bytes processed toward the CPU cost limit of the running
- * command, if there is one. Returns false with a Python error if the limit would be exceeded. */
+ * command, if there is one. Returns false with a Python error if the limit would be exceeded.
+ *
+ * The command may be suspended here while other code runs. The caller may therefore keep pointers only into objects
+ * that it references, such as its own tree, and never into a table. */
 static int charge(uint64_t steps, uint64_t bytes)
 {
     Meter *meter = running_meter;
@@ -53,7 +60,12 @@ static int charge(uint64_t steps, uint64_t bytes)
     int of_bytes = meter->used.bytes + bytes - meter->before.bytes > meter->allowed.bytes;
     if (!of_bytes && meter->used.steps + steps - meter->before.steps <= meter->allowed.steps) {
         add_cost(&meter->used, steps, bytes);
-        return 1;
+        if (meter->pause == NULL || work_of(meter) - meter->paused_at < PAUSE_WORK)
+            return 1;
+        meter->paused_at = work_of(meter);
+        PyObject *result = PyObject_CallNoArgs(meter->pause);
+        Py_XDECREF(result);
+        return result != NULL;
     }
     unsigned long long limit = of_bytes ? meter->allowed.bytes : meter->allowed.steps;
     PyObject *error = PyObject_CallFunction(limit_error, "Ki", limit, of_bytes);
@@ -88,10 +100,22 @@ static PyObject *set_limit_error(PyObject *module, PyObject *function)
 
 static PyObject *meter_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
+    PyObject *pause = Py_None;
+    if (!PyArg_UnpackTuple(args, "Meter", 0, 1, &pause))
+        return NULL;
     Meter *meter = (Meter *)type->tp_alloc(type, 0);
-    if (meter != NULL)
+    if (meter != NULL) {
         meter->allowed = (Cost){UNLIMITED, UNLIMITED};
+        meter->pause = pause == Py_None ? NULL : Py_NewRef(pause);
+    }
     return (PyObject *)meter;
+}
+
+/* The garbage collector does not track meters, so ``pause`` must not reference its own meter. */
+static void meter_dealloc(Meter *self)
+{
+    Py_XDECREF(self->pause);
+    Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
 static PyObject *meter_allow(Meter *self, PyObject *const *args, Py_ssize_t count)
@@ -142,6 +166,7 @@ static PyTypeObject MeterType = {
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_doc = "C implementation of ``cache.types.meter.Meter``.",
     .tp_new = meter_new,
+    .tp_dealloc = (destructor)meter_dealloc,
     .tp_methods = meter_methods,
     .tp_members = meter_members,
     .tp_getset = meter_properties,

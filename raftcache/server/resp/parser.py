@@ -15,7 +15,10 @@ from raftcache.cache.types.integers import parse_integer
 from raftcache.server.net import cross_protocol
 from raftcache.server.resp.replies import ProtocolError, RedisError
 
-MAX_ARGUMENTS: Final = 1024 * 1024
+MAX_ARGUMENTS: Final = 8 * 1024 * 1024
+"""Maximum number of arguments that a request may declare. ``max_memory_clients`` limits their
+memory.
+"""
 MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum length of an inline command or a length header."""
 MAX_REQUEST_BYTES: Final = 512 * 1024 * 1024

@@ -9,9 +9,9 @@ from collections import Counter
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.member_map import PAGE_MEMBERS, page
+from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
 from tests.support.valkey import Reply
 
@@ -96,13 +96,14 @@ def test_random_members_are_uniformly_distributed(args: list[str | int]) -> None
     assert len(counts) == 5 and max(counts.values()) < 1.5 * min(counts.values())
 
 
-def test_command_over_element_limit_changes_nothing() -> None:
-    server, half = Server(), MAX_COMMAND_ELEMENTS // 2 + 1
+def test_command_over_work_limit_changes_nothing() -> None:
+    server, half = Server(), 1000
     server.call("SADD", "a", *names(half))
     server.call("SADD", "small", "m1", "other")
     server.call("SADD", "to", "old")
     server.call("SADD", "b", *names(half))
-    assert b"max_command_elements" in server.call("SUNIONSTORE", "to", "a", "b")
+    server.machine.cache.limits = WorkLimits(steps=12 * half)
+    assert b"max_work_steps" in server.call("SUNIONSTORE", "to", "a", "b")
     assert server.call("SUNIONSTORE", "once", "a", "a") == b":%d\r\n" % half
     assert texts(server, "SMEMBERS", "to") == [b"old"]
     # These iterate over only the small set.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
-from raftcache.cache.commands.lists import COMPARISONS_PER_ELEMENT, SEARCH_CHUNK
+from raftcache.cache.commands.lists import SEARCH_CHUNK
+from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
 
-TOO_MANY = b"max_command_elements"
+TOO_MANY = b"max_work_steps"
 
 
 def server_with_list(length: int) -> Server:
@@ -17,8 +17,9 @@ def server_with_list(length: int) -> Server:
 
 
 def test_list_search_is_charged_only_for_scanned_elements() -> None:
-    length = MAX_COMMAND_ELEMENTS * COMPARISONS_PER_ELEMENT + SEARCH_CHUNK
+    length = 5 * SEARCH_CHUNK
     server = server_with_list(length)
+    server.machine.cache.limits = WorkLimits(steps=SEARCH_CHUNK // 8)
     assert TOO_MANY in server.call("LREM", "k", 1, "last")
     assert TOO_MANY in server.call("LREM", "k", 0, "x")
     assert TOO_MANY in server.call("LPOS", "k", "last")
@@ -37,9 +38,10 @@ def test_lpos_finds_matches_at_chunk_boundary_in_both_directions() -> None:
     assert backwards == b"*2\r\n:%d\r\n:%d\r\n" % edge[::-1]
 
 
-def test_element_limit_applies_to_lpop_but_not_lrange_or_ltrim() -> None:
-    length = 2 * MAX_COMMAND_ELEMENTS
+def test_work_limit_applies_to_lpop_but_not_lrange_or_ltrim() -> None:
+    length = 2000
     server = server_with_list(length)
+    server.machine.cache.limits = WorkLimits(steps=length)
     assert TOO_MANY in server.call("LPOP", "k", length)
     assert server.call("LRANGE", "k", 0, -1).count(b"$") == length
     assert server.call("LTRIM", "k", -1, -1) == b"+OK\r\n"

@@ -6,18 +6,18 @@ import math
 import random
 
 import pytest
-from msgspec.structs import replace
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.sorted_sets.sorted_set import pack_score, unpack_score
 from raftcache.cache.ops import Import
 from raftcache.cache.types import geohash
 from raftcache.cache.types.collection import pack
+from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
 from tests.support.valkey import Reply
 
-LARGE = 2 * MAX_COMMAND_ELEMENTS + 2
+MAX_STEPS = 2000
+LARGE = 2 * MAX_STEPS + 2
 
 
 def texts(server: Server, *args: bytes | str | float) -> list[bytes]:
@@ -34,6 +34,7 @@ def large(packed: bytes) -> Server:
     """A server whose key ``z`` has the members m0, m1, ... with the scores 0, 1, ..."""
     server = Server()
     server.apply(Import(b"z", packed))
+    server.machine.cache.limits = WorkLimits(steps=MAX_STEPS)
     return server
 
 
@@ -58,8 +59,8 @@ def test_range_reads_of_large_set_are_not_limited(large: Server) -> None:
 @pytest.mark.parametrize(
     "call",
     [
-        f"ZREMRANGEBYRANK z 0 {MAX_COMMAND_ELEMENTS}",
-        f"ZPOPMIN z {MAX_COMMAND_ELEMENTS + 1}",
+        f"ZREMRANGEBYRANK z 0 {MAX_STEPS}",
+        f"ZPOPMIN z {MAX_STEPS + 1}",
         "ZRANGESTORE z z 1 -1",
         "ZUNIONSTORE z 1 z",
         "ZINTER 2 z z",
@@ -67,15 +68,15 @@ def test_range_reads_of_large_set_are_not_limited(large: Server) -> None:
         "GEOSEARCHSTORE z z FROMMEMBER m0 BYRADIUS 99 km",
     ],
 )
-def test_command_over_element_limit_changes_nothing(large: Server, call: str) -> None:
-    assert b"max_command_elements" in large.call(*call.split())
+def test_command_over_work_limit_changes_nothing(large: Server, call: str) -> None:
+    assert b"max_work_steps" in large.call(*call.split())
     assert large.call("ZCARD", "z") == b":%d\r\n" % LARGE
 
 
 def test_long_members_are_charged_by_size() -> None:
     server = Server()
     server.call("ZADD", "z", 1, b"a" * 40_000, 2, b"b" * 40_000, 3, b"c" * 40_000)
-    server.apply(replace(server.machine.settings, max_work_bytes=220_000))
+    server.machine.cache.limits = WorkLimits(size=220_000, data_factor=0)
     assert server.call("ZRANGESTORE", "to", "z", 0, 0) == b":1\r\n"
     for call in ("ZRANGESTORE to z 0 2", "ZUNION 2 z z", "ZPOPMAX z 3", "SORT z ALPHA"):
         assert b"max_work_bytes" in server.call(*call.split())
@@ -84,7 +85,7 @@ def test_long_members_are_charged_by_size() -> None:
 def test_zremrange_is_not_limited_if_few_members_remain(large: Server) -> None:
     assert large.call("ZREMRANGEBYSCORE", "z", 1, LARGE - 2) == b":%d\r\n" % (LARGE - 2)
     scores = large.call("ZMSCORE", "z", "m0", "m1", f"m{LARGE - 1}")
-    assert scores == b"*3\r\n$1\r\n0\r\n$-1\r\n$5\r\n%d\r\n" % (LARGE - 1)
+    assert scores == b"*3\r\n$1\r\n0\r\n$-1\r\n$4\r\n%d\r\n" % (LARGE - 1)
 
 
 def test_negative_limit_offset_returns_nothing(large: Server) -> None:

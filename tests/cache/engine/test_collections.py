@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
@@ -27,6 +26,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.collection import type_name
+from raftcache.config.limits import WorkLimits
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.commands import Server
 from tests.support.cache.data_types import ADD, each_type
@@ -122,15 +122,14 @@ def test_write_is_rejected_if_only_queues_could_be_evicted() -> None:
     assert len(server.call("LPOP", "a")) > 3000
 
 
-def test_long_reply_is_point_in_time_unless_a_session_must_store_it() -> None:
+def test_long_reply_is_point_in_time() -> None:
     server = new_server()
     for _ in range(7):
         server.call("RPUSH", "k", *range(10_000))
     read_and_trim = Atomic((op("LRANGE k 0 -1"), op("LTRIM k 0 0")), True)  # type: ignore[arg-type]
-    rejected = server.apply(Idempotent(b"session", 1, Atomic(read_and_trim.ops[:1], True))).parts[0]
-    assert b"max_command_elements" in (rejected.value or b"")
+    stored = server.apply(Idempotent(b"session", 1, Atomic(read_and_trim.ops[:1], True))).parts[0]
     read = server.apply(read_and_trim).parts[0].value or b""
-    assert read.startswith(b"*70000\r\n") and read.count(b"$") == 70_000
+    assert read.startswith(b"*70000\r\n") and read == stored.value
     assert server.call("LLEN", "k") == b":1\r\n"
 
 
@@ -138,7 +137,7 @@ def test_long_reply_is_point_in_time_unless_a_session_must_store_it() -> None:
 def test_transaction_reply_copies_are_limited(line: str) -> None:
     server = new_server()
     server.call("RPUSH", "k", bytes(2**22))
-    server.apply(replace(server.machine.settings, max_work_bytes=2**25))
+    server.machine.cache.limits = WorkLimits(size=2**25, data_factor=0)
     for count, status in ((2, Status.OK), (5, Status.LIMIT_EXCEEDED)):
         atomic = Atomic((op(line),) * count, True)  # type: ignore[arg-type]
         assert server.apply(atomic).status is status

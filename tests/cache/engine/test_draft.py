@@ -112,5 +112,3 @@ def test_large_collection_logs_only_its_commands() -> None:
     assert len(encode_command(LogCommand(0, (), (atomic,)))) < 200 and workspace.written < 200
     assert server.apply(atomic).status is Status.OK
     assert server.call("SCARD", "c") == b":29998\r\n"
-    (rejected,) = workspace_on(server.machine, 1, apart=True).run([Move(b"c", b"d")])
-    assert b"max_command_elements" in (rejected.value or b"")

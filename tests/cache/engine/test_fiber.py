@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
-from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
-from raftcache.cache.types.meter import Meter, charge
+from raftcache.cache.engine.fiber import Fiber, checkpoint, in_steps, wait
+from raftcache.cache.types.meter import PAUSE_WORK, Meter, charge
 from raftcache.runtime.tick import Tick
 
 
@@ -75,3 +75,25 @@ def test_meter_of_a_suspended_fiber_is_inactive(tick: Tick, calls: list[Any]) ->
     charge(100, 0)
     outer.run(lambda: (calls.pop()(None), charge(5, 0)))
     assert (inner.steps, outer.steps) == (3, 5)
+
+
+def test_in_steps_yields_during_metered_work_and_unwinds_when_closed() -> None:
+    unwound = []
+
+    def work(meter: Meter) -> str:
+        try:
+            for _ in range(3):
+                charge(0, PAUSE_WORK)
+            return "done"
+        finally:
+            unwound.append(meter.bytes // PAUSE_WORK)
+
+    def caller() -> Iterator[str]:
+        yield (yield from in_steps(work, "step"))
+
+    assert [*caller()] == ["step", "step", "step", "done"]
+    steps = in_steps(work, "step")
+    next(steps)
+    charge(0, PAUSE_WORK)  # the caller's work is not metered
+    steps.close()
+    assert unwound == [3, 1]

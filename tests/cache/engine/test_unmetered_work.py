@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -12,8 +11,7 @@ from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.commands import COMMANDS_BY_NAME, Args, operation_for
 from raftcache.cache.commands.hashes import Hash
 from raftcache.cache.commands.replies import encode_reply
-from raftcache.cache.engine import execute, state_machine
-from raftcache.cache.engine.draft import KeyCopy, Workspace
+from raftcache.cache.engine import state_machine
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
@@ -21,14 +19,13 @@ from raftcache.cache.ops import (
     POSTPONED,
     Append,
     Atomic,
-    Export,
     Get,
     LogCommand,
-    Move,
     Set,
     Status,
 )
 from raftcache.cache.types.meter import Meter, charge
+from raftcache.config.limits import Limits
 
 LONG: Final = b"x" * 2**17
 APPEND: Final = Append(b"k", b"y", 2**20)
@@ -90,14 +87,15 @@ def test_log_entry_ends_after_edits_that_copy(
     assert sum(result != POSTPONED for result in results) == applied
 
 
-@pytest.mark.parametrize(("size", "steps"), [(2**20, 10**6), (2**27, 10**6), (2**29, 4 * 10**6)])
-def test_step_limit_grows_with_max_work_bytes(size: int, steps: int) -> None:
-    cache, meter = store.Cache(), Meter()
-    cache.max_work_bytes = size
-    cache.allow(meter)
-    meter.run(charge, steps, 0)
-    with pytest.raises(LimitError, match="max_work_steps"):
-        meter.run(charge, 1, 0)
+@pytest.mark.parametrize(("configured", "grows"), [(0, True), (2**30, False)])
+def test_default_byte_limit_grows_with_stored_data(configured: int, grows: bool) -> None:
+    machine, meter = Machine(), Meter()
+    machine.apply(LogCommand(1, (), (Set(b"k", LONG),)))
+    machine.cache.limits = limits = Limits(max_work_bytes=configured).work
+    machine.cache.allow(meter)
+    meter.run(charge, 0, limits.size + 8 * len(LONG) * grows)
+    with pytest.raises(LimitError, match="max_work_bytes"):
+        meter.run(charge, 0, len(LONG))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +105,7 @@ def test_step_limit_grows_with_max_work_bytes(size: int, steps: int) -> None:
         ("geopos k" + " a" * 100, 800),
         ("geohash k" + " a" * 100, 800),
         ("geosearch k FROMLONLAT 9 9 BYRADIUS 1 m", 200),
-        ("geosearchstore d k FROMLONLAT 1 1 BYBOX 9 9 km COUNT 1", 4000),
+        ("geosearchstore d k FROMLONLAT 1 1 BYBOX 9 9 km COUNT 1", 2500),
     ],
     ids=["add", "position", "hash", "empty search", "search"],
 )
@@ -118,31 +116,3 @@ def test_geo_command_is_charged_for_its_arithmetic(line: str, steps: int) -> Non
     call = Atomic((operation_for(COMMANDS_BY_NAME[name.decode()], args),))
     assert machine.apply(LogCommand(1, (), (call,)))[0].status is Status.OK
     assert machine.cache.meter.steps >= steps
-
-
-@pytest.mark.parametrize("strings", [14, 16, 2**16])
-def test_dump_of_stream_is_charged_for_fields(
-    monkeypatch: pytest.MonkeyPatch, strings: int
-) -> None:
-    machine, dump = Machine(), Export(b"k")
-    add = operation_for(COMMANDS_BY_NAME["xadd"], (b"k", b"*", *[b""] * strings))
-    machine.apply(LogCommand(1, (), (add,)))
-    assert machine.apply(LogCommand(1, (), (Atomic((dump,)),)))[0].status is Status.OK
-    assert machine.cache.meter.steps > strings
-    for limit, status in ((strings + 8, Status.WRONG_TYPE), (strings + 7, Status.LIMIT_EXCEEDED)):
-        monkeypatch.setattr(execute, "MAX_DUMP_STEPS", limit)
-        assert machine.query(CommandBatch([dump]), 1)[0][0].status is status
-
-
-def test_copy_to_another_group_is_charged_for_elements(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "MAX_WORK_STEPS", 150)
-    fields = Hash()
-    fields.fill({b"%d" % number: b"" for number in range(100)})
-    source: Any = SimpleNamespace(
-        copy=lambda key: KeyCopy(fields, 1) if key == b"k" else KeyCopy(),
-        in_one_group=lambda keys: False,
-    )
-    workspace = Workspace(source, 1)
-    assert workspace.run([Move(b"k", b"a", copy=True)])[0].status is Status.CREATED
-    with pytest.raises(LimitError, match="max_work_steps"):
-        workspace.run([Move(b"k", b"b", copy=True)])

@@ -20,6 +20,7 @@ from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import Call, Configure, Delete, Expire, Op, Query, Result, Set, Status
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
+from raftcache.config.limits import WorkLimits
 from tests.support.native.memory import live_blocks
 from tests.support.repetitions import seeds
 
@@ -192,7 +193,8 @@ def test_work_limit_rejects_same_commands_as_python() -> None:
     long, machines = bytes(2**21), (Machine(), Machine(table_type=Table))
     writes = call("rpush", b"l", long), call("zadd", b"z", b"1", long), call("lpop", b"l")
     for machine in machines:
-        apply(machine, 1, writes[0], Configure(0, "noeviction", 1000, 10, max_work_bytes=2**21 - 1))
+        apply(machine, 1, writes[0])
+        machine.cache.limits = WorkLimits(size=2**21 - 1, data_factor=0)
         assert {result.status for result in apply(machine, 1, *writes)} == {Status.LIMIT_EXCEEDED}
     assert meter_readings(machines[0]) == meter_readings(machines[1])
 

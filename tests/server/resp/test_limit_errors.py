@@ -9,10 +9,11 @@ from typing import Final
 import aiohttp
 import pytest
 
-from raftcache.cache.commands import context, replies
+from raftcache.cache.commands import replies
 from raftcache.cache.commands.spec import TABLE
-from raftcache.cache.engine import execute, reply_limit
-from raftcache.cache.keyspace import store
+from raftcache.cache.engine import reply_limit
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.types.meter import UNLIMITED
 from raftcache.cluster.txn import slices
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
@@ -56,12 +57,9 @@ CALLS: Final = {
 """Commands, by the type of their source keys ``A`` and ``B``. ``D`` is a missing key."""
 LINES: Final = [(kind, line.split()) for kind, lines in CALLS.items() for line in lines.split(",")]
 LOWERED: Final = {
-    "elements": (context, "MAX_COMMAND_ELEMENTS", SIZE // 2, b"max_command_elements"),
-    "copied elements": (execute, "MAX_COMMAND_ELEMENTS", 0, b"the value to copy"),
-    "copied bytes": (execute, "MAX_EXPORT_BYTES", 1, b"the value to copy"),
-    "reply elements": (execute, "_MAX_CHUNKS", 0, b"max_command_elements"),
-    "encoded elements": (reply_limit, "MAX_ENCODED_ELEMENTS", 1, b"max_command_elements"),
-    "steps": (store, "MAX_WORK_STEPS", 1, b"max_work_steps"),
+    "steps": (Cache, "allow", lambda _, meter: meter.allow(1, UNLIMITED), b"max_work_steps"),
+    "more steps": (Cache, "allow", lambda _, x: x.allow(3 * SIZE, UNLIMITED), b"max_work_steps"),
+    "bytes": (Cache, "allow", lambda _, meter: meter.allow(UNLIMITED, SIZE), b"max_work_bytes"),
     "job bytes": (plans, "MAX_JOB_BYTES", 1, b"bytes of values"),
     "lcs bytes": (lcs, "MAX_BYTES", 1, b"for LCS"),
 }
@@ -202,8 +200,7 @@ async def test_multi_key_command_succeeds_or_changes_nothing(
             hit.add(limit)
             assert reply.startswith(ABORTED if "multi" in mode else b"-ERR"), (line, limit, reply)
             assert text in reply and current == before, (line, limit, reply)
-    assert hit >= {"elements", "reply elements", "steps", "job bytes", "lcs bytes"}
-    assert groups == 1 or hit >= {"copied elements", "copied bytes"}
+    assert hit >= {"steps", "more steps", "bytes", "job bytes", "lcs bytes"}
 
 
 @pytest.mark.parametrize("mode", MODES[1:])
@@ -325,7 +322,6 @@ def small_reply_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the limits on reply elements so that lists of about 1,000 elements reach them."""
     monkeypatch.setattr(replies, "CHUNK_ELEMENTS", 16)
     monkeypatch.setattr(reply_limit, "EAGER_ELEMENTS", 50)
-    monkeypatch.setattr(reply_limit, "MAX_ENCODED_ELEMENTS", 500)
 
 
 @pytest.mark.usefixtures("small_reply_chunks")

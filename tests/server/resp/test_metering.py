@@ -17,7 +17,6 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine import state_machine
-from raftcache.cache.keyspace import store
 from raftcache.cache.ops import PIPELINE_FULL
 from raftcache.cache.types.meter import STEP_WORK
 from raftcache.cluster.routing.router import Router
@@ -37,6 +36,7 @@ WORK_BYTES: Final = 2**22
 SETTINGS: Final = {
     "max_value_bytes": len(LONG),
     "max_work_bytes": WORK_BYTES,
+    "max_work_steps": WORK_BYTES // STEP_WORK,
     "max_response_bytes": 2**19,
 }
 ENTRY_WORK: Final = 2**20
@@ -169,7 +169,6 @@ class Probe:
 async def probe(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Probe]:
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", ENTRY_WORK)
     monkeypatch.setattr(state_machine, "MAX_READ_WORK", ENTRY_WORK)
-    monkeypatch.setattr(store, "MAX_WORK_STEPS", WORK_BYTES // STEP_WORK)
     limits = Limits.model_validate(SETTINGS | {"max_script_time": 60, "default_timeout": 60})
     server = RespServer(ServerContext(served.node, limits, ConnectionLimiter()))
     probe = Probe(await Wire.open(await server.start("127.0.0.1", 0)))

@@ -26,6 +26,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
 )
 from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.runs import paced, sort_in_runs
 
 Aggregate = Callable[[float, float], float]
 
@@ -125,22 +126,15 @@ def _union(request: _CombineArgs, args: Args) -> Iterator[Scored]:
         for member, score in source.scored():
             weighted, before = _nan_to_zero(score * source.weight), scores.get(member)
             scores[member] = weighted if before is None else request.aggregate(before, weighted)
-    return iter(scores.items())
+    return iter(paced(scores.items()))
 
 
 def _intersection(request: _CombineArgs, args: Args) -> Iterator[Scored]:
-    """Yield the members of the intersection with their aggregated scores.
-
-    With ``LIMIT``, iteration can stop early, so only the members that are actually examined count
-    toward ``MAX_COMMAND_ELEMENTS``.
-    """
+    """Yield the members of the intersection with their aggregated scores."""
     smallest, *others = request.sources_by_size()
-    cost = max(1, len(others))
     if not request.limit:
-        args.spend(len(smallest.value) * cost)
+        args.spend(len(smallest.value))
     for member, score in smallest.scored():
-        if request.limit:
-            args.spend(cost)
         total = _nan_to_zero(score * smallest.weight)
         for source in others:
             other = source.score(member)
@@ -153,7 +147,7 @@ def _intersection(request: _CombineArgs, args: Args) -> Iterator[Scored]:
 
 def _difference(request: _CombineArgs, args: Args) -> Iterator[Scored]:
     first, *others = request.sources
-    args.spend(len(first.value) * max(1, len(others)))
+    args.spend(len(first.value))
     remaining = list(first.scored())
     for source in others:
         remaining = [scored for scored in remaining if source.score(scored[0]) is None]
@@ -199,7 +193,7 @@ def _store_command(name: str, *, summary: str) -> CommandSpec:
 def combine(keys: Keys, args: Args) -> Reply:
     """Execute ``ZUNION``, ``ZINTER`` or ``ZDIFF``."""
     request = _parse_request(keys, args.name, args)
-    scored = sorted(_COMBINE[args.name](request, args), key=itemgetter(1, 0))
+    scored = sort_in_runs([*_COMBINE[args.name](request, args)], key=itemgetter(1, 0))
     return members_reply(len(scored), scored, request.with_scores)
 
 

@@ -21,6 +21,7 @@ from raftcache.cache.commands.sorted_sets.sorted_set import (
 )
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.member_map import page
+from raftcache.cache.types.runs import paced, release
 
 ADD_OPTIONS: Final = frozenset(b"NX XX GT LT CH INCR".split())
 
@@ -43,7 +44,8 @@ def _parse_zadd(args: Args) -> ZaddArgs:
         raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options and len(rest) > 2:
         raise RedisError("ERR INCR option supports a single increment-element pair")
-    return ZaddArgs(options, list(zip(rest[1::2], map(double_argument, rest[::2]), strict=True)))
+    scores = map(double_argument, paced(rest[::2]))
+    return ZaddArgs(options, list(zip(rest[1::2], scores, strict=True)))
 
 
 def _parse_zincrby(args: Args) -> ZaddArgs:
@@ -91,6 +93,7 @@ def zadd(zset: SortedSet, args: Args, parsed: ZaddArgs) -> Reply:
             updated += old is not None
     if added or updated:
         args.notify("zincr" if increments else "zadd")
+    release(parsed.scored)
     if increments:
         return score
     return added + updated if b"CH" in options else added

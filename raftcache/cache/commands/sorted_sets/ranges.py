@@ -280,7 +280,6 @@ def zremrange(zset: SortedSet, args: Args, within: Range) -> int:
     """Execute ``ZREMRANGEBYRANK``, ``ZREMRANGEBYSCORE`` or ``ZREMRANGEBYLEX``."""
     ranks = within(zset)
     if ranks:
-        args.spend(min(len(ranks), len(zset) - len(ranks)))
         zset.delete(ranks)
         args.notify(args.name)
     return len(ranks)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain, repeat
 from math import copysign
 from struct import Struct
 from typing import Final
@@ -11,10 +12,11 @@ from typing import Final
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.replies import Array, Pairs, Reply
 from raftcache.cache.commands.spec import CommandSpec
-from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.btree import Elements, walk, walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.member_map import SMALL_BYTES, scan_key
 from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import append_in_runs, paced, release, runs, sort_in_runs
 
 command = partial(CommandSpec, "sorted-set")
 
@@ -60,14 +62,17 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
     @classmethod
     def of(cls, scored: Iterable[Scored]) -> SortedSet:
         """Create a sorted set from distinct members and their scores."""
-        scored = list(scored)
-        charge(0, 2 * sum(len(member) for member, _ in scored))  # for the temporary keys
-        order = sorted([pack_score(score) + member for member, score in scored])
-        scores = {scan_key(key[SCORE_BYTES:]): key[:SCORE_BYTES] for key in order}
-        names = sorted(scores)
+        scored = [*chain.from_iterable(runs(scored))]
+        charge(0, 2 * sum(len(member) for member, _ in paced(scored)))  # for the temporary keys
+        order = sort_in_runs([pack_score(score) + member for member, score in paced(scored)])
+        release(scored)
+        scores = {scan_key(key[SCORE_BYTES:]): key[:SCORE_BYTES] for key in paced(order)}
         zset = cls()
-        zset.order.extend(order, [b""] * len(order))
-        zset.scores.extend(names, [scores[name] for name in names])
+        append_in_runs(zset.order, order, repeat(b""))
+        release(order)
+        names = sort_in_runs([*scores])
+        append_in_runs(zset.scores, names, map(scores.pop, names))
+        release(names)
         return zset
 
     def __len__(self) -> int:
@@ -113,13 +118,13 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         fewer.
         """
         if 2 * len(ranks) <= len(self):
-            for key in self.order.keys(ranks.start, ranks.stop):
+            for key in walk_keys(self.order, ranks.start, ranks.stop):
                 self.scores.remove(scan_key(key[SCORE_BYTES:]))
             self.order.delete(ranks.start, ranks.stop)
             return
         self.order.delete(ranks.start, ranks.stop)
         self.scores.delete(0, len(self.scores))
-        for key in self.order.keys(0, len(self)):
+        for key in walk_keys(self.order):
             self.scores.put(scan_key(key[SCORE_BYTES:]), key[:SCORE_BYTES])
 
     def rank(self, member: bytes, score: float) -> int:

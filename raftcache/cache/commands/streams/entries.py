@@ -20,8 +20,9 @@ from raftcache.cache.commands.streams.ids import (
     parse_id,
     parse_start,
 )
-from raftcache.cache.commands.streams.stream import ID_WORK, NODE_ENTRIES, Stream, StreamHeader
+from raftcache.cache.commands.streams.stream import NODE_ENTRIES, Stream, StreamHeader
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.runs import paced
 
 command = partial(CommandSpec, "stream")
 
@@ -186,8 +187,8 @@ def xtrim(stream: Stream, args: Args, parsed: _Options) -> int:
     summary="Removes entries from a stream.",
 )
 def xdel(stream: Stream, args: Args) -> int:
-    args.spend(ID_WORK * len(args))
-    ids = [parse_id(text) for text in args] if args.found else []
+    args.spend(len(args))
+    ids = [parse_id(text) for text in paced(args)] if args.found else []
     deleted = [each for each in ids if stream.entries.discard(pack_id(each))]
     if deleted:
         header = stream.read_header()

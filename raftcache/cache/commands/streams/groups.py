@@ -20,8 +20,6 @@ from raftcache.cache.commands.streams.ids import (
 )
 from raftcache.cache.commands.streams.reading import MAX_DELIVERED
 from raftcache.cache.commands.streams.stream import (
-    DELIVERY_WORK,
-    ID_WORK,
     UNKNOWN,
     ConsumerGroup,
     PendingEntry,
@@ -32,6 +30,7 @@ from raftcache.cache.commands.streams.stream import (
 )
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.runs import paced
 
 command = partial(CommandSpec, "stream")
 
@@ -151,7 +150,6 @@ def _delete_consumer(group: ConsumerGroup, args: Args) -> int:
     if group.consumer(args[3]) is None:
         return 0
     pending = len(group.span(args[3]))
-    args.spend(pending)
     group.remove_consumer(args[3])
     args.notify("xgroup-delconsumer", args[1])
     return pending
@@ -166,7 +164,6 @@ def _delete_consumer(group: ConsumerGroup, args: Args) -> int:
     summary="Acknowledges entries that were delivered to a consumer group.",
 )
 def xack(stream: Stream, args: Args) -> int:
-    args.spend(ID_WORK * len(args[1:]))
     group = stream.group(args[0])
     return 0 if group is None else sum(group.remove_pending(parse_id(text)) for text in args[1:])
 
@@ -245,8 +242,8 @@ def xclaim(stream: Stream, args: Args) -> Reply:
     list.
     """
     group, claim = existing_group(stream, args.key, args[0]), _parse_claim(args)
-    args.spend(DELIVERY_WORK * len(args))
-    ids = [*takewhile(lambda arg: id_or_none(arg) is not None, args[3:])]
+    args.spend(len(args))
+    ids = [*takewhile(lambda arg: id_or_none(arg) is not None, paced(args[3:]))]
     force, last_id = _claim_options(claim, args[3 + len(ids) :], args.now_ms)
     if last_id > group.last_id:
         group.set_position(last_id, group.position[1])
@@ -302,7 +299,7 @@ def xautoclaim(stream: Stream, args: Args, parsed: tuple[_Claim, int, int]) -> R
         if attempt == attempts or len(claimed) + len(deleted) == count:
             cursor = pending.id
             break
-        args.spend(DELIVERY_WORK)
+        args.spend(1)
         if not stream.has(pending.id):
             group.remove_pending(pending.id)
             deleted.append(format_id(pending.id))

@@ -25,10 +25,6 @@ command = partial(CommandSpec, "stream")
 
 FULL_COUNT: Final = 10
 """Default ``COUNT`` of ``XINFO STREAM FULL``."""
-SUMMARY_WORK: Final = 8
-"""Each consumer in an ``XPENDING`` summary counts as this many elements toward
-``MAX_COMMAND_ELEMENTS``.
-"""
 
 
 class _PendingFilter(NamedTuple):
@@ -82,8 +78,8 @@ def xpending(stream: Stream, args: Args, selection: _PendingFilter | None) -> Re
     for pending in group.pending_in(span, consumer):
         if len(rows) == limit:
             break
-        args.spend(2)
         if now_ms - pending.delivered_ms >= min_idle_ms:
+            args.spend(1)
             rows.append(row(pending))
     return rows
 
@@ -95,7 +91,7 @@ def _summary(group: ConsumerGroup, args: Args) -> Reply:
     span = group.span()
     if not span:
         return [0, None, None, NULL_ARRAY]
-    args.spend(SUMMARY_WORK * group.consumer_count())
+    args.spend(group.consumer_count())
     (first,), (last,) = group.pending_in(span[:1]), group.pending_in(span[-1:])
     counts = ((each.name, len(group.span(each.name))) for each in group.consumers())
     owners: list[Reply] = [[name, b"%d" % count] for name, count in counts if count]

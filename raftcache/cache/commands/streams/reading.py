@@ -14,7 +14,6 @@ from raftcache.cache.commands.replies import NULL_ARRAY, Map, Reply
 from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.commands.streams.ids import MAX_ID, parse_id, unpack_id
 from raftcache.cache.commands.streams.stream import (
-    DELIVERY_WORK,
     ConsumerGroup,
     PendingEntry,
     Stream,
@@ -187,7 +186,7 @@ def _deliver(group: ConsumerGroup, read: StreamReadArgs, args: Args) -> list[Rep
         fields, size = fields + len(entry[1]) // 2, size + len(stored)
         if fields * streams >= MAX_DELIVERED_FIELDS or size * streams >= MAX_DELIVERED_BYTES:
             break
-    args.spend(DELIVERY_WORK * len(ids))
+    args.spend(len(ids))
     group.advance(ids)
     if not read.noack:
         for entry_id in ids:
@@ -198,7 +197,7 @@ def _deliver(group: ConsumerGroup, read: StreamReadArgs, args: Args) -> list[Rep
 def _redeliver(group: ConsumerGroup, after: int, read: StreamReadArgs, args: Args) -> list[Reply]:
     """Redeliver the consumer's pending entries."""
     span = group.span(read.consumer, after + 1)[: read.limit]
-    args.spend(DELIVERY_WORK * len(span))
+    args.spend(len(span))
     entries: list[Reply] = []
     for entry_id, consumer, _, deliveries in [*group.pending_in(span, read.consumer)]:
         if group.stream.has(entry_id):

@@ -29,9 +29,10 @@ from raftcache.cache.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.cache.commands.streams.ids import MAX_ID, format_id, pack_id, unpack_id
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.btree import Elements, walk, walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced
 
 MAX_NAME_BYTES: Final = 1024
 """Maximum length in bytes of the name of a consumer group or consumer.
@@ -45,13 +46,8 @@ stream representation.
 
 These are needed to imitate approximate trimming (``~``), which removes only whole nodes.
 """
-ID_WORK: Final = 8
-DELIVERY_WORK: Final = 16
-"""CPU costs of stream operations, in elements counted toward ``MAX_COMMAND_ELEMENTS``.
-
-Deleting or acknowledging an entry costs ``ID_WORK``. Delivering or claiming an entry costs
-``DELIVERY_WORK``.
-"""
+DELIVERY_STEPS: Final = 16
+"""Cost of delivering or claiming an entry, in work steps of about 1 us each."""
 UNKNOWN: Final = -1
 """Sentinel for a missing number.
 
@@ -115,11 +111,6 @@ class Stream(Collection, name="stream", number=5, queue=True):
 
     def encoding(self) -> str:
         return "stream"
-
-    def dump_steps(self) -> int:
-        strings = sum(map(_count_fields, self.entries.values()))
-        records = len(self.entries) + len(self.consumers) + len(self.pending)
-        return strings + 8 * records + 32 * len(self.groups)
 
     def read_header(self) -> StreamHeader:
         """Return the header, which is all zeros if the stream does not exist."""
@@ -261,7 +252,7 @@ class ConsumerGroup:
         stream, (last, entries_read) = self.stream, self.position
         header = stream.read_header()
         gapless_from = max(stream.first_id, header.max_deleted_id + 1)
-        for entry_id in ids:
+        for entry_id in paced(ids):
             if entries_read != UNKNOWN and last >= gapless_from:
                 entries_read += 1
             elif header.added:
@@ -327,7 +318,7 @@ class ConsumerGroup:
     def remove_consumer(self, name: bytes) -> None:
         """Delete a consumer and its pending entries."""
         stream, span = self.stream, self.span(name)
-        for key in stream.owned.keys(span.start, span.stop):
+        for key in walk_keys(stream.owned, span.start, span.stop):
             stream.pending.remove(self._prefix + pack_id(unpack_id(key)))
         stream.owned.delete(span.start, span.stop)
         stream.consumers.remove(self._prefix + name)
@@ -363,6 +354,7 @@ class ConsumerGroup:
 
     def put_pending(self, pending: PendingEntry) -> None:
         """Add or replace a pending entry, taking it from its previous consumer if it had one."""
+        charge(DELIVERY_STEPS, 0)
         entry_id, consumer, delivered_ms, deliveries = pending
         stored = _TWO_NUMBERS.pack(delivered_ms, min(deliveries, INT64_MAX)) + consumer
         old = self.stream.pending.put(self._key(entry_id), stored)
@@ -391,12 +383,6 @@ def entry_reply(key: bytes, stored: bytes) -> tuple[bytes, list[bytes]]:
     fields = _FIELDS.decode(stored)
     charge(len(fields), 0)
     return format_id(unpack_id(key)), fields
-
-
-def _count_fields(stored: bytes) -> int:
-    """Return the number of fields and values in an entry, from its MessagePack array header."""
-    first = stored[0]
-    return first & 0x0F if first < 0xDC else int.from_bytes(stored[1 : 3 if first == 0xDC else 5])
 
 
 def check_name(name: bytes, kind: str) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftcache.server.resp.rdb.payload import MAX_STRINGS, PayloadReader, require
+from raftcache.cache.types.runs import paced
+from raftcache.server.resp.rdb.payload import PayloadReader, require
 
 _END: Final = 0xFF
 _UNKNOWN_COUNT: Final = 0xFFFF
@@ -30,7 +31,8 @@ def _read_container(reader: PayloadReader, header_bytes: int) -> tuple[bytes, in
     require(len(data) > header_bytes and int.from_bytes(data[:4], "little") == len(data))
     require(data[-1] == _END)
     count = int.from_bytes(data[header_bytes - 2 : header_bytes], "little")
-    reader.charge(MAX_STRINGS + 1 if count == _UNKNOWN_COUNT else count)
+    require(count != _UNKNOWN_COUNT)
+    reader.charge(count)
     return data, count
 
 
@@ -102,12 +104,13 @@ def read_intset(reader: PayloadReader) -> list[bytes]:
     size, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     require(size in (2, 4, 8) and len(data) == 8 + size * count)
     reader.charge(count)
-    return [_decode_integer(data[offset : offset + size]) for offset in range(8, len(data), size)]
+    offsets = paced(range(8, len(data), size))
+    return [_decode_integer(data[offset : offset + size]) for offset in offsets]
 
 
 def listpack(elements: Sequence[bytes | int]) -> bytes:
     """Encode strings and signed 64-bit integers as a listpack."""
-    body = b"".join(map(_encode_element, elements))
+    body = b"".join(map(_encode_element, paced(elements)))
     count = min(len(elements), _UNKNOWN_COUNT).to_bytes(2, "little")
     return b"%b%b%b\xff" % ((len(body) + 7).to_bytes(4, "little"), count, body)
 

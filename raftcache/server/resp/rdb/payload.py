@@ -6,9 +6,10 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS, too_many_elements
+from raftcache.cache.commands.context import TEMPORARY_BYTES
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.types.integers import parse_integer
+from raftcache.cache.types.meter import charge
 from raftcache.native import ENABLED, core
 
 FOOTER_BYTES: Final = 10
@@ -21,12 +22,9 @@ A server rejects payloads newer than its own version, so each type is written wi
 version that supports it.
 """
 BAD_FORMAT: Final = "ERR Bad data format"
-MAX_STRINGS: Final = 3 * MAX_COMMAND_ELEMENTS + 1024
-"""Maximum number of strings and numbers in a payload. A hash field needs up to 3: its name, value
-and expiration time.
-"""
 STRING_WORK: Final = 1024
 """Estimated CPU cost of decoding one string. A cost of 1 corresponds to copying one byte."""
+_CHECKED_BYTES: Final = 256 * 1024
 _INTEGERS: Final = (struct.Struct("<b"), struct.Struct("<h"), struct.Struct("<i"))
 _IS_INTEGER: Final = 0xC0
 _IS_COMPRESSED: Final = 0xC3
@@ -73,6 +71,15 @@ crc64 = core.crc64 if ENABLED else crc64_in_python
 expand = core.expand if ENABLED else expand_in_python
 
 
+def _checksum(data: bytes, size: int, crc: int = 0) -> int:
+    """Return the checksum of the first ``size`` bytes of ``data``, with chances to suspend."""
+    for start in range(0, size, _CHECKED_BYTES):
+        part = data[start : min(size, start + _CHECKED_BYTES)]
+        charge(0, len(part))
+        crc = crc64(part, crc)
+    return crc
+
+
 # -- writing
 
 
@@ -83,7 +90,7 @@ def footer(version: int, *chunks: bytes) -> bytes:
     """
     encoded_version, checksum = struct.pack("<H", version), 0
     for chunk in (*chunks, encoded_version):
-        checksum = crc64(chunk, checksum)
+        checksum = _checksum(chunk, len(chunk), checksum)
     return encoded_version + struct.pack("<Q", checksum)
 
 
@@ -141,7 +148,9 @@ class PackedString(NamedTuple):
 
 def check_footer(dump: bytes) -> None:
     """Raise ``RedisError`` if the payload is truncated or its checksum is wrong."""
-    if len(dump) < FOOTER_BYTES or crc64(dump[:-8]) != int.from_bytes(dump[-8:], "little"):
+    if len(dump) < FOOTER_BYTES or _checksum(dump, len(dump) - 8) != int.from_bytes(
+        dump[-8:], "little"
+    ):
         raise RedisError("ERR DUMP payload version or checksum are wrong")
 
 
@@ -149,7 +158,7 @@ class PayloadReader:
     """A reader for an untrusted ``DUMP`` payload whose footer has been checked.
 
     All methods raise ``RedisError`` if the payload is corrupt, or if it decodes to more than
-    ``max_bytes`` bytes or ``MAX_STRINGS`` strings.
+    ``max_bytes`` bytes. Decoding also counts toward ``max_work_bytes``.
 
     Args:
         spend: Called with the CPU cost of each decoding step before that step runs, so that it can
@@ -182,8 +191,7 @@ class PayloadReader:
         """
         self.decoded_strings += strings
         self.decoded_bytes += size
-        if self.decoded_strings > MAX_STRINGS:
-            raise too_many_elements("the payload has")
+        charge(strings, TEMPORARY_BYTES * strings + size)
         if self.decoded_bytes > self._max_bytes:
             raise LimitError(
                 f"ERR value of {self.decoded_bytes} bytes exceeds max_value_bytes"
@@ -217,7 +225,7 @@ class PayloadReader:
         """Read the number of items in a collection, and return a range of that length.
 
         Args:
-            strings: Number of strings per item, which count toward the ``MAX_STRINGS`` limit.
+            strings: Number of strings per item, which count toward the decoding limits.
         """
         count = self.length()
         require(count <= self._end - self._offset)

@@ -31,6 +31,8 @@ from raftcache.cache.commands.streams.stream import (
     check_name,
 )
 from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced, runs
 from raftcache.server.resp.rdb.packed import listpack, read_listpack
 from raftcache.server.resp.rdb.payload import PayloadReader, length, require, string
 
@@ -79,7 +81,7 @@ def encode_stream(stream: Stream) -> bytes:
 
 
 def _with_count(parts: Sequence[bytes]) -> bytes:
-    return length(len(parts)) + b"".join(parts)
+    return length(len(parts)) + b"".join(map(b"".join, runs(parts)))
 
 
 def _encode_id(entry_id: int) -> bytes:
@@ -108,6 +110,7 @@ def _split_into_nodes(stream: Stream) -> Iterator[list[StreamEntry]]:
 
 
 def _encode_node(node: list[StreamEntry]) -> bytes:
+    charge(8 * len(node), 0)
     first_id, names = node[0][0], node[0][1][::2]
     elements: list[bytes | int] = [len(node), 0, len(names), *names, 0]
     for entry_id, fields in node:
@@ -122,10 +125,10 @@ def _encode_group(group: ConsumerGroup) -> bytes:
     last, read = group.position
     pending = list(group.pending_in(group.span()))
     owned: dict[bytes, list[bytes]] = {}
-    for each in pending:
+    for each in paced(pending):
         owned.setdefault(each.consumer, []).append(pack_id(each.id))
     deliveries = [
-        pack_id(p.id) + _encode_time(p.delivered_ms) + length(p.deliveries) for p in pending
+        pack_id(p.id) + _encode_time(p.delivered_ms) + length(p.deliveries) for p in paced(pending)
     ]
     consumers = [
         string(name) + _encode_time(seen_ms) + _with_count(owned.get(name, []))
@@ -200,7 +203,7 @@ def _read_group(reader: PayloadReader, stream: Stream) -> None:
     group = ConsumerGroup(stream, name)
     group.set_position(last, max(read, UNKNOWN))
     unowned = {}
-    for _ in (count := reader.count(_PENDING_STRINGS)):
+    for _ in paced(count := reader.count(_PENDING_STRINGS)):
         entry_id = unpack_id(reader.take(ID_BYTES))
         unowned[entry_id] = reader.time(), min(reader.length(), INT64_MAX)
     require(len(unowned) == len(count))

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain
+from itertools import chain, repeat
 from math import isnan
 from typing import Final
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS, too_many_elements
 from raftcache.cache.commands.hashes import Hash
 from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.sets import Set
@@ -20,7 +19,9 @@ from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.streams.stream import Stream
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.btree import walk_keys
 from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.runs import append_in_runs, paced, runs
 from raftcache.server.resp.rdb import streams
 from raftcache.server.resp.rdb.packed import read_intset, read_listpack, read_ziplist
 from raftcache.server.resp.rdb.payload import (
@@ -55,11 +56,11 @@ def _encode(value: Collection) -> tuple[int, int, bytes]:
     """Return the RDB type, the oldest RDB version that has it, and the encoded value."""
 
     def with_count(elements: Iterable[bytes]) -> bytes:
-        return length(len(value)) + b"".join(elements)
+        return length(len(value)) + b"".join(map(b"".join, runs(elements)))
 
     match value:
         case List():
-            return LIST, 6, with_count(map(string, value.items.keys()))
+            return LIST, 6, with_count(map(string, walk_keys(value.items)))
         case Set():
             return SET, 6, with_count(map(string, value))
         case SortedSet():
@@ -96,25 +97,17 @@ def read_collection(reader: PayloadReader) -> Collection:
     return value
 
 
-def _check_count(count: int) -> None:
-    if count > MAX_COMMAND_ELEMENTS:
-        raise too_many_elements("the payload has")
-
-
-def _read_count(reader: PayloadReader, strings: int = 1) -> range:
-    count = reader.count(strings)
-    _check_count(len(count))
-    return count
+def _read_count(reader: PayloadReader, strings: int = 1) -> Iterable[int]:
+    return paced(reader.count(strings))
 
 
 def _read_strings(reader: PayloadReader, per_item: int = 1) -> list[bytes]:
-    return [reader.string() for _ in range(per_item * len(_read_count(reader, per_item)))]
+    return [reader.string() for _ in paced(range(per_item * len(reader.count(per_item))))]
 
 
 def _make_list(elements: list[bytes]) -> List:
-    _check_count(len(elements))
     collection = List()
-    collection.items.extend(elements, [b""] * len(elements))
+    append_in_runs(collection.items, elements, repeat(b""))
     return collection
 
 
@@ -123,22 +116,21 @@ def _read_quicklist_node(reader: PayloadReader) -> list[bytes]:
 
 
 def _make_set(members: list[bytes]) -> Set:
-    _check_count(len(members))
-    collection = Set.of(members)
+    collection = Set.of(paced(members))
     require(len(collection) == len(members))
     return collection
 
 
 def _to_dict(strings: Sequence[bytes]) -> dict[bytes, bytes]:
     """Convert alternating names and values to a dictionary, rejecting duplicate names."""
-    _check_count(len(strings) // 2)
-    pairs = dict(zip(strings[::2], strings[1::2], strict=True))
+    pairs = dict(zip(paced(strings[::2]), strings[1::2], strict=True))
     require(2 * len(pairs) == len(strings))
     return pairs
 
 
 def _make_sorted_set(scored: Sequence[tuple[bytes, float]]) -> SortedSet:
-    require(len(dict(scored)) == len(scored) and not any(isnan(score) for _, score in scored))
+    require(len(dict(paced(scored))) == len(scored))
+    require(not any(isnan(score) for _, score in paced(scored)))
     return SortedSet.of(scored)
 
 
@@ -149,7 +141,7 @@ def _read_binary_scores(reader: PayloadReader) -> SortedSet:
 
 def _parse_text_scores(strings: Sequence[bytes]) -> SortedSet:
     return _make_sorted_set(
-        [(member, float(text[:128])) for member, text in _to_dict(strings).items()]
+        [(member, float(text[:128])) for member, text in paced(_to_dict(strings).items())]
     )
 
 
@@ -161,7 +153,7 @@ def _make_hash(strings: Sequence[bytes]) -> Hash:
 
 def _make_expiring_hash(fields: Sequence[tuple[bytes, bytes, int]]) -> Hash:
     """Build a hash from tuples of field, value and expiration time, which is 0 without a TTL."""
-    collection = _make_hash([text for field in fields for text in field[:2]])
+    collection = _make_hash([text for field in paced(fields) for text in field[:2]])
     for field, _, deadline in fields:
         require(0 <= deadline <= INT64_MAX)
         collection.set_deadline(field, deadline)
@@ -171,7 +163,7 @@ def _make_expiring_hash(fields: Sequence[tuple[bytes, bytes, int]]) -> Hash:
 def _read_valkey_hash(reader: PayloadReader) -> Hash:
     fields = [(reader.string(), reader.string(), reader.time()) for _ in _read_count(reader, 3)]
     return _make_expiring_hash(
-        [(name, text, 0 if at_ms == -1 else at_ms or 1) for name, text, at_ms in fields]
+        [(name, text, 0 if at_ms == -1 else at_ms or 1) for name, text, at_ms in paced(fields)]
     )
 
 
@@ -179,7 +171,7 @@ def _read_redis_hash(reader: PayloadReader) -> Hash:
     base_ms = reader.time() - 1
     fields = [(reader.length(), reader.string(), reader.string()) for _ in _read_count(reader, 3)]
     return _make_expiring_hash(
-        [(name, text, delta and base_ms + delta) for delta, name, text in fields]
+        [(name, text, delta and base_ms + delta) for delta, name, text in paced(fields)]
     )
 
 

@@ -483,7 +483,7 @@ class JobQueue:
         messages: list[Sequence[Publication]] = []
         ends_at = now() + ROUND_S
         wall_ms = int(self._backend.service.wall() * 1000)
-        state = Workspace(source, wall_ms, self._backend.limits.work_bytes)
+        state = Workspace(source, wall_ms, self._backend.limits.work)
         state.libraries = self._libraries
         while len(replies) < len(self._round):
             reply = await self._run_job(self._round[len(replies)], state)

@@ -26,11 +26,6 @@ _OTHER_SETTINGS: Final = ("max_memory", "max_idempotency_keys", "max_clients", "
 """Limits that are declared outside the section ``Limits``."""
 _FIXED: Final = """
 ## Fixed limits
-
-!!! note
-    `max_command_elements`, `max_work_steps` and `max_dump_steps` appear in error messages, but they
-    are not settings. [Redis compatibility](redis-compatibility.md#limits) explains how work
-    is counted.
 """
 _CONSTANTS: Final = {
     "Cluster and keys": {
@@ -41,22 +36,10 @@ _CONSTANTS: Final = {
         "server.recaching:MAX_FLAGS": "Value of the flags stored with a key",
         "config.types:MAX_PREFIXES": "Entries in `no_evict_prefixes` or `colocate_prefixes`",
     },
-    "Work per command": {
-        "cache.commands.context:MAX_COMMAND_ELEMENTS": "Elements that one command pops, sorts,"
-        " stores or combines (`max_command_elements`)",
-        "cache.keyspace.store:MAX_WORK_STEPS": "Steps of one command, transaction or script"
-        " (`max_work_steps`). Raising `max_work_bytes` above its default raises this limit"
-        " proportionally.",
-        "cache.engine.execute:MAX_DUMP_STEPS": "Steps to serialize one stream (`max_dump_steps`)",
-        "cache.engine.execute:MAX_EXPORT_BYTES": "Size of a collection that a command such as"
-        " `RENAME` copies between groups",
-    },
     "Transactions": {
         "config.limits:MAX_ATOMIC_OPERATIONS": "Operations in an atomic HTTP batch, and keys that"
         " one client can `WATCH`",
         "config.limits:MAX_TRANSACTION_KEYS": "Keys in a `MULTI`/`EXEC` transaction",
-        "cache.engine.reply_limit:MAX_ENCODED_ELEMENTS": "Reply elements that a transaction encodes"
-        " before it commits",
         "server.resp.dispatch:MAX_QUEUED_SERVER_COMMANDS": "Server commands, such as `INFO`, in a"
         " transaction",
         "server.resp.dispatch:MAX_QUEUED_ARITHMETIC": "`INCRBYFLOAT`, `BITFIELD` and `BITFIELD_RO`"
@@ -75,7 +58,7 @@ _CONSTANTS: Final = {
         "server.http.commands:MAX_COMMAS": "Commas in the body of `POST /v1/commands`",
     },
     "Redis protocol": {
-        "server.resp.parser:MAX_ARGUMENTS": "Arguments of a command",
+        "cache.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
         "server.resp.parser:MAX_REQUEST_BYTES": "Total size of the arguments of a command",
         "server.resp.parser:MAX_LINE_BYTES": "Length of an inline command",
         "server.resp.parser:MAX_UNAUTHENTICATED_ARGUMENTS": "Arguments before authentication",

@@ -6,7 +6,6 @@ import itertools
 
 import pytest
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cluster.blocking.wait_queues import GRACE_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.server.resp import RespServer
@@ -296,7 +295,7 @@ def test_blocked_client_is_reported_and_can_be_unblocked(
 
 
 def test_lmove_of_large_list_across_groups(shared: BlockingCluster) -> None:
-    a, b, length = shared.a, shared.b, MAX_COMMAND_ELEMENTS + 1
+    a, b, length = shared.a, shared.b, 20_001
     for start in range(0, length, 7000):
         shared.admin.pipeline(("RPUSH", a, *map(str, range(start, min(length, start + 7000)))))
     assert shared.call(f"LMPOP 2 {b} {a} LEFT") == resp_array(a, resp_array("0"))

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from raftcache.cache.commands.context import MAX_COMMAND_ELEMENTS
 from raftcache.cache.errors import RedisError
 from raftcache.server.resp.rdb.packed import listpack
 from raftcache.server.resp.rdb.payload import PayloadReader, footer, length, string
@@ -214,16 +213,6 @@ def test_restore_options_apply_to_collections(node: CommandRunner, name: str) ->
     assert (node("TTL", "k").text, contents(node)) == (b"50", expected)
 
 
-def test_restore_replaces_value_too_large_to_dump(node: CommandRunner) -> None:
-    store_value(node, "large hash")
-    dump = node("DUMP", "k").text
-    node("RPUSH", "long", *[1] * (MAX_COMMAND_ELEMENTS + 1))
-    assert b"max_command_elements" in node("DUMP", "long").texts[0]
-    assert node("RESTORE", "long", 0, dump).texts[0].startswith(b"BUSYKEY")
-    assert node("RESTORE", "long", 0, dump, "REPLACE").text == b"OK"
-    assert node("DUMP", "long").text == dump
-
-
 def with_footer(body: bytes, version: int = 11) -> bytes:
     return body + footer(version, body)
 
@@ -240,10 +229,9 @@ def with_footer(body: bytes, version: int = 11) -> bytes:
         (b"\x10" + string(listpack([b"odd"])), "Bad data format"),
         (b"\x07\1a", "RDB type 7 is not supported"),
         (b"\1\1\xc3\1" + length(2**40) + b"\0", "max_value_bytes"),
-        (b"\1" + length(MAX_COMMAND_ELEMENTS + 1) + bytes(30_000), "max_command_elements"),
-        (b"\x12\1\2" + string(listpack([0] * 70_000)), "max_command_elements"),
+        (b"\x12\1\2" + string(listpack([0] * 70_000)), "Bad data format"),
     ],
-    ids=range(11),
+    ids=range(10),
 )
 def test_restore_rejects_malicious_dump(node: CommandRunner, body: bytes, message: str) -> None:
     assert message.encode() in node("RESTORE", "new", 0, with_footer(body)).texts[0]

@@ -1,0 +1,82 @@
+"""Iteration and sorting in runs, so that a command on a million elements can be suspended.
+
+A command is suspended only when it charges work to its meter (see ``meter``). Containers do so in
+every method, but loops over lists and built-in functions such as ``sorted`` do not.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+from raftcache.cache.types.btree import Elements
+from raftcache.cache.types.meter import charge
+
+RUN_ITEMS = 4096
+"""Number of items that are processed without a chance to suspend."""
+
+_T = TypeVar("_T")
+
+
+def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
+    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and charge one step per item."""
+    rest = iter(items)
+    while run := [*islice(rest, RUN_ITEMS)]:
+        charge(len(run), 0)
+        yield run
+
+
+def paced(items: Collection[_T]) -> Iterable[_T]:
+    """Return ``items`` for a single iteration that charges one step per item if there are many."""
+    return items if len(items) <= RUN_ITEMS else chain.from_iterable(runs(items))
+
+
+def release(items: list[Any]) -> None:
+    """Empty ``items`` one run at a time. Freeing a million objects at once takes up to 100 ms."""
+    while len(items) > RUN_ITEMS:
+        del items[-RUN_ITEMS:]
+        charge(RUN_ITEMS // 4, 0)
+    items.clear()
+
+
+def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
+    """Append ``keys`` to ``elements``, each with the next item of ``values``."""
+    rest, values = iter(keys), iter(values)
+    while run := [*islice(rest, RUN_ITEMS)]:
+        elements.extend(run, [*islice(values, len(run))])
+
+
+def sort_in_runs(
+    items: Sequence[_T], key: Callable[[_T], Any] | None = None, reverse: bool = False
+) -> list[_T]:
+    """Return the same list as ``sorted``, without sorting many items in one call.
+
+    This is sorting by regular sampling (Shi and Schaeffer, 1992). The runs are sorted separately,
+    and then merged one key range at a time.
+    """
+    order: Any = key
+    if len(items) <= RUN_ITEMS:
+        return sorted(items, key=order, reverse=reverse)
+    parts = [sorted(run, key=order) for run in runs(reversed(items) if reverse else items)]
+    samples = [item for part in parts for item in part[:: max(2, RUN_ITEMS // 32)]]
+    result: list[_T] = []
+    starts = [0] * len(parts)
+    for sample in sort_in_runs(samples, key)[:: 32 if RUN_ITEMS >= 64 else 2]:
+        bound: Any = sample if key is None else key(sample)
+        below, equal = list[_T](), list[_T]()
+        for index, part in enumerate(parts):
+            middle = bisect_left(part, bound, starts[index], key=order)
+            stop = bisect_right(part, bound, middle, key=order)
+            below += part[starts[index] : middle]
+            equal += part[middle:stop]
+            starts[index] = stop
+        charge(len(parts) + len(below) + len(equal), 0)
+        result += sorted(below, key=order)
+        result += equal
+    rest = chain.from_iterable(part[start:] for part, start in zip(parts, starts, strict=True))
+    result += sorted(rest, key=order)
+    if reverse:
+        result.reverse()
+    return result
