@@ -16,10 +16,12 @@ import structlog
 
 from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
     Configure,
+    Eval,
     Get,
     Idempotent,
     Read,
@@ -232,6 +234,7 @@ class Node:
         self.channels = Channels(runtime, peers, topology)
         self.feeds = ChangeFeeds(self, self.reports, self.channels.subscriptions, settings)
         self.watches = Watches(self, settings)
+        self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
         self.reply_builder = ReplyBuilder(runtime.tick, settings.max_memory_clients // 4)
         self.client_memory.sources.append(self._shared_client_bytes)
         self._status = StatusReporter(self)

@@ -51,6 +51,11 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
     "cluster.routing.forwarder": {"MAX_CHUNK_BYTES": 50},
+    "cluster.replica.evaluation": {
+        "MAX_EVALUATION_OPERATIONS": 3,
+        "MAX_HELD_BYTES": 10,
+        "MAX_HOLD_S": 0.005,
+    },
     "cluster.replica.replica": {
         "MAX_ENTRY_BYTES": 200,
         "FREED_PER_TIMER": 64,

@@ -17,8 +17,9 @@ from typing import Protocol
 import msgspec
 
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cache.ops import Atomic, Get, Idempotent, Read, Result, Status, Write
+from raftcache.cache.ops import Atomic, Eval, Get, Idempotent, Read, Result, Status, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.blocking.blocked_clients import BlockedClients
@@ -351,6 +352,9 @@ class Service(Protocol):
 
     Every ``deadline`` is a value of the monotonic clock (``now``), in seconds.
     """
+
+    run_script: Callable[[Eval, Overlay], Result]
+    """Runs a Lua script for the groups that this node leads. The RESP server sets this function."""
 
     def now(self) -> float:
         """Return the monotonic time in seconds."""

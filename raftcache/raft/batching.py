@@ -232,14 +232,19 @@ class InFlight:
         """Number of batches in flight."""
         return len(self._dispatch_ticks)
 
-    def may_dispatch(self, operations: int = 1) -> bool:
+    def may_dispatch(self, operations: int = 1, *, alone: bool = False) -> bool:
         """Return whether a batch with this many ``operations`` may be sent now.
 
         If not, the caller is notified by a callback when it should retry.
+
+        Args:
+            alone: Whether the batch must wait until no other batch is in flight.
         """
         large = operations >= LARGE_OPERATIONS or buggify("small batch dispatched as large")
         limit = self._limits.in_flight if large else self._limits.small_in_flight
-        if len(self._dispatch_ticks) < limit and self._window.may_dispatch(large=large):
+        if len(self._dispatch_ticks) < (1 if alone else limit) and self._window.may_dispatch(
+            large=large
+        ):
             return True
         self._window.wait(self._resume)
         return False

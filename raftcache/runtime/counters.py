@@ -103,6 +103,9 @@ class GroupMetrics:
         "batch_operations",
         "commit_seconds",
         "elections",
+        "evaluated",
+        "evaluation_seconds",
+        "failed_validations",
         "follower_reads",
         "forwarded",
         "not_applied",
@@ -123,6 +126,12 @@ class GroupMetrics:
         """Time from proposing a batch to its result, measured at the leader."""
         self.read_seconds = Histogram(SECONDS)
         """Latency of linearizable reads."""
+        self.evaluation_seconds = Histogram(SECONDS)
+        """Time that this node took as leader to evaluate the commands of one log entry."""
+        self.evaluated = 0
+        """Commands, scripts and transactions that this node evaluated as leader."""
+        self.failed_validations = 0
+        """Evaluations whose effects were outdated when they were applied."""
         self.forwarded = 0
         """Operations that this node forwarded to the group's leader."""
         self.follower_reads = 0

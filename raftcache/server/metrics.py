@@ -193,6 +193,17 @@ _COUNTS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], float]], ...]] = (
         lambda m: m.forwarded,
     ),
     (
+        "evaluated_operations",
+        "Total number of Redis commands, scripts and transactions that this node evaluated as"
+        " leader.",
+        lambda m: m.evaluated,
+    ),
+    (
+        "failed_validations",
+        "Total number of evaluations that this node repeated because their effects were outdated.",
+        lambda m: m.failed_validations,
+    ),
+    (
         "follower_reads",
         "Total number of linearizable reads that this node served as a follower.",
         lambda m: m.follower_reads,
@@ -240,6 +251,11 @@ _HISTOGRAMS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], Histogram]], .
         "commit_duration_seconds",
         "Time from proposing a batch until its results are available.",
         lambda m: m.commit_seconds,
+    ),
+    (
+        "evaluation_duration_seconds",
+        "Time that the leader took to evaluate the Redis commands and scripts of one log entry.",
+        lambda m: m.evaluation_seconds,
     ),
     (
         "read_index_duration_seconds",

@@ -2,6 +2,8 @@
 
 The replica proposes write batches, serves read batches, and reports the outcome of each. All writes
 queued by the end of an event-loop iteration become one log entry, whichever node they came from.
+Redis commands and scripts are not logged: the leader evaluates them and logs their effects (see
+``evaluation``).
 
 The leader also maintains the group clock (the replicated monotonic clock by which keys expire),
 replicates which keys were read so that all replicas share one eviction order, and proposes an empty
@@ -22,11 +24,13 @@ from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.draft import KeyCopy
+from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
-from raftcache.cache.ops import POSTPONED, Configure, Get, Result, Status
+from raftcache.cache.ops import POSTPONED, Configure, Eval, Get, Result, Status
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
+from raftcache.cluster.replica.evaluation import Evaluator, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.scans import Scans
@@ -158,6 +162,8 @@ class ReplicaHost(Protocol):
     """Rate limiter for LRU/LFU access updates, shared by all groups on the node."""
     group_metrics: dict[int, GroupMetrics]
     reply_builder: ReplyBuilder
+    run_script: Callable[[Eval, Overlay], Result]
+    """Runs a Lua script on an overlay. The RESP server provides this function."""
 
     @property
     def clock(self) -> EpochSource:
@@ -281,6 +287,9 @@ class Replica:
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
         self.locks = LockTable(runtime, lambda: self.machine, self.submit)
+        self._evaluator = Evaluator(runtime, self, self._schedule)
+        self._plain_next = False
+        """Whether the next log entry is reserved for the write batches that need no evaluation."""
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
 
@@ -307,6 +316,8 @@ class Replica:
             self._notify_listeners(index, cleared=machine.cache.table is not table)
         if self.locks.waiting:
             self._isolated(self.locks.release)
+        if self._evaluator.blocked:
+            self._evaluator.release()
         return results
 
     def listen(self, listener: ChangeListener) -> None:
@@ -357,6 +368,7 @@ class Replica:
 
     def install(self, restored: Machine) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics."""
+        self._isolated(self._evaluator.cancel)
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms)
@@ -385,8 +397,10 @@ class Replica:
         """
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        elif batch.kind is BatchKind.WRITE or batch.kind is BatchKind.EVALUATE:
+        elif batch.kind is BatchKind.WRITE:
             self._write(batch)
+        elif batch.kind is BatchKind.EVALUATE:
+            self._evaluator.submit(batch)
         elif batch.kind is BatchKind.TRANSFER:
             self._transfer(batch)
         elif batch.kind is BatchKind.RUN:
@@ -405,11 +419,12 @@ class Replica:
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._small or self._large:
+        if self._small or self._large or self._evaluator.active:
             self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
 
     def _propose_waiting(self) -> None:
-        while self._small or self._large:
+        evaluator = self._evaluator
+        while self._small or self._large or evaluator.active:
             if not self.raft.accepts_proposals:
                 self._reject_waiting(self.raft.rejection_outcome())
                 return
@@ -417,15 +432,59 @@ class Replica:
                 return  # entries of earlier terms may lock keys; ``on_leadership`` resumes
             if not self._epoch_ms and not self._must_use_logged_epoch:
                 return  # expiration times need the epoch; ``_update_epoch`` resumes
-            if self._pauses or not self._may_propose():
+            if self._pauses:
                 return
-            batches = self._drop_abandoned(self._next_entry())
-            # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
-            # lock. Such batches are always ``heavy``.
-            if self._locked or self.locks.holds or any(batch.ops.heavy for batch in batches):
-                batches = self.locks.admit(batches)
-            if batches:
+            plain_first = (
+                self._plain_next and not evaluator.started and (self._small or self._large)
+            )
+            if evaluator.active and not plain_first:
+                self._evaluate()
+                return
+            if not self._may_propose():
+                return
+            if batches := self._admit_plain():
                 self._propose(batches)
+
+    def _admit_plain(self) -> list[Batch]:
+        """Dequeue the batches for the next log entry that need no evaluation and no locked key."""
+        self._plain_next = False
+        batches = self._drop_abandoned(self._next_entry())
+        # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
+        # lock. Such batches are always ``heavy``.
+        if self._locked or self.locks.holds or any(batch.ops.heavy for batch in batches):
+            return self.locks.admit(batches)
+        return batches
+
+    def _evaluate(self) -> None:
+        """Start an evaluation once no log entry is in flight, and propose it once it is complete.
+
+        Other write batches share the evaluation's log entry instead of overtaking it, so neither
+        kind of batch can starve the other. ``_schedule`` is called when there is more to do.
+        """
+        evaluator = self._evaluator
+        if not evaluator.started:
+            alone = not buggify("evaluation with log entries in flight")
+            if not self._may_propose(evaluator.operations, alone):
+                return
+            evaluator.start()
+        if evaluator.suspended:
+            return
+        batches, evaluated = evaluator.finish()
+        extra = evaluated - sum(len(batch.ops) for batch in batches)
+        if self._small or self._large:
+            batches += self._admit_plain()
+        if batches:
+            self._propose(batches, extra)
+        self._schedule()
+
+    def overlay(self) -> Overlay:
+        """Return a new overlay of the applied state, at the current time."""
+        overlay = self.machine.overlay(self.clock.now_ms(), self._epoch_ms, owns=self._owns)
+        overlay.run_script = self._host.run_script
+        return overlay
+
+    def _owns(self, key: bytes) -> bool:
+        return self._topology.slots.group_of(key) == self.id
 
     def pause(self) -> None:
         """Pause proposals for a backup, until ``resume`` is called."""
@@ -468,10 +527,15 @@ class Replica:
         """
         return bool(self.machine.participant.locks or self.locks.proposed)
 
-    def _may_propose(self) -> bool:
-        """Return whether a log entry may be proposed now. If not, ``_schedule`` is called later."""
+    def _may_propose(self, evaluated: int = 0, alone: bool = False) -> bool:
+        """Return whether a log entry may be proposed now. If not, ``_schedule`` is called later.
+
+        Args:
+            evaluated: Number of operations that are waiting for evaluation.
+            alone: Whether the entry must wait until no other entry is in flight.
+        """
         operations = sum(len(batch.ops) for batch in (*self._small, *self._large))
-        return self._in_flight.may_dispatch(operations)
+        return self._in_flight.may_dispatch(operations + evaluated, alone=alone)
 
     def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
         """Drop the batches that have already been answered or have timed out, and return the rest.
@@ -529,9 +593,13 @@ class Replica:
         del waiting[:count]
         return taken
 
-    def _propose(self, batches: Sequence[Batch]) -> None:
+    def _propose(self, batches: Sequence[Batch], extra: int = 0) -> None:
         """Propose one log entry that contains ``batches``, a timestamp for key expiration, and the
         recently read keys for LRU/LFU eviction.
+
+        Args:
+            extra: Number of client operations that the entry stands for in addition to its own
+                operations. One ``Effects`` can replace many operations.
         """
         now = self._runtime.now()
         now_ms, epoch_ms = self.clock.at_ms(now), self._epoch_ms or self._update_epoch()
@@ -549,7 +617,7 @@ class Replica:
             return
         for batch in batches:
             batch.in_flight_write = True
-        count, raised_term = sum(map(len, ops)), term if epoch_ms else self._raised_term
+        count, raised_term = sum(map(len, ops)) + extra, term if epoch_ms else self._raised_term
         applied = partial(self._isolated, self._entry_ended, batches, count, now, raised_term)
         self._in_flight.dispatch()
         self.raft.propose(entry, ops, applied)
@@ -627,6 +695,8 @@ class Replica:
         skipped batches move from ``completed`` to the front of the queue, so that they do not wait
         behind the expensive batch again.
         """
+        first = completed[0][0].ops
+        self._plain_next = bool(first) and is_evaluated(first[0])
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
             batch.in_flight_write = False
@@ -653,11 +723,18 @@ class Replica:
             )
             self._end_applied([*resolved], ())
 
-        self._host.reply_builder.write(long_replies, self._options.max_response_bytes, on_built)
+        self.build_replies(long_replies, on_built)
+
+    def build_replies(
+        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
+    ) -> None:
+        """Encode large replies incrementally, and call ``finish`` with one result for each."""
+        self._host.reply_builder.write(replies, self._options.max_response_bytes, finish)
 
     def _reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
         waiting = self._small + self._large
         self._small, self._large = [], []
+        self._isolated(self._evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
     # -- reads
@@ -889,6 +966,7 @@ class Replica:
         self._update_epoch()
         self._check_transfers()
         self.locks.expire_waiters()
+        self._isolated(self._evaluator.on_timer)
         if not self.raft.is_leader:
             if self._recency.due:
                 self._send_touches()
@@ -919,6 +997,8 @@ class Replica:
             )  # the budget already fits the new voters
         if not self.raft.accepts_proposals:
             return  # a leadership transfer is in progress
+        if self._evaluator.started:
+            return  # any log entry could invalidate the evaluation
         if self._recency.due or buggify("entry without operations"):
             self._propose(())
         elif not self._small and not self._large and not self._in_flight.in_flight:

@@ -1,0 +1,639 @@
+"""Evaluation of Redis commands and scripts at the leader, which logs only their effects.
+
+The leader lets the log entries in flight finish, and evaluates the waiting operations on an
+``Overlay`` of its state. The next log entry starts with the resulting ``Effects``. The results are
+released only after that entry has been applied and the effects have passed validation. If they do
+not pass, nothing has changed, and the operations are evaluated again.
+
+An evaluation runs in a fiber. While the fiber is suspended, the group proposes nothing, because any
+log entry could invalidate the evaluation. Reads, heartbeats and other groups continue.
+
+The unit of scheduling is the *pipeline*, the operations of one client in a batch. Pipelines are
+served round-robin, in short time slices, until the log entry is full. A pipeline that needs a
+locked key waits for the lock, and the others continue. The unfinished part of a batch stays at the
+leader until some of its results are due. The router then receives those results, and resubmits the
+rest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from raftcache.cache import Machine
+from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
+from raftcache.cache.commands.replies import resolve_placeholders
+from raftcache.cache.engine.effects import rebase
+from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
+from raftcache.cache.engine.participant import Lockable
+from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.errors import CrossGroupError, KeyLockedError
+from raftcache.cache.ops import POSTPONED, Atomic, Effects, Prepare, Result, Status
+from raftcache.cluster.batches import ENCODED_TOO_LARGE, Batch
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica import lock_table
+from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.callbacks import for_each, reraise
+from raftcache.runtime.counters import GroupMetrics
+from raftcache.runtime.effects import Runtime
+
+MAX_EVALUATION_S: Final = 0.02
+MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
+MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
+MAX_EVALUATION_OPERATIONS: Final = 2048
+"""Number of operations after which an evaluation starts no further time slice.
+
+The same applies after ``MAX_EVALUATION_S`` seconds, after ``MAX_EVALUATION_BYTES`` of effects, and
+after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying one byte. An
+operation that has started always completes.
+"""
+SLICES_PER_EVALUATION: Final = 16
+"""The time slice of a pipeline is this fraction of each limit on an evaluation."""
+MAX_HOLD_S: Final = 0.1
+"""Maximum time for which the leader keeps the results of an unfinished pipeline.
+
+Results show the client's node that the request makes progress, which restarts its timeout.
+"""
+MAX_HELD_BYTES: Final = 1024 * 1024
+"""Maximum size of the results that the leader keeps for an unfinished batch."""
+
+_LOCKED: Final = Result(Status.LOCKED)
+_CROSS_GROUP: Final = Result(Status.CROSS_GROUP)
+_INVALID: Final = Result(Status.INVALID)
+_APPLIED: Final = ProposalOutcome.APPLIED
+_NOT_APPLIED: Final = ProposalOutcome.NOT_APPLIED
+
+
+class Leader(Protocol):
+    """The replica interface that an ``Evaluator`` requires."""
+
+    id: int
+    machine: Machine
+    metrics: GroupMetrics
+    locks: lock_table.LockTable
+
+    def overlay(self) -> Overlay:
+        """Return a new overlay of the applied state, at the current time."""
+        ...
+
+    def build_replies(
+        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
+    ) -> None:
+        """Encode large replies incrementally, and call ``finish`` with one result for each."""
+        ...
+
+
+class _Submission:
+    """One attempt to execute a batch, and its results so far."""
+
+    __slots__ = (
+        "batch",
+        "due",
+        "ended",
+        "held_bytes",
+        "ops",
+        "pending",
+        "pipelines",
+        "progress",
+        "results",
+        "since",
+        "unfinished",
+    )
+
+    def __init__(self, batch: Batch, now: float) -> None:
+        self.batch, self.ops = batch, [*batch.ops]
+        self.results = [POSTPONED] * len(self.ops)
+        self.pipelines: list[_Pipeline] = []
+        self.unfinished = len(batch.pipelines)
+        """Number of pipelines that still have operations to apply."""
+        self.pending = 0
+        """Number of pipelines whose latest results await a log entry or the encoding of replies."""
+        self.progress = False
+        """Whether any result is final."""
+        self.since = now
+        """Monotonic time of the first final result, or of the batch's arrival if there is none."""
+        self.held_bytes = 0
+        self.due = False
+        """Whether the attempt is to end as soon as nothing is ``pending``."""
+        self.ended = False
+
+
+class _Pipeline:
+    """The operations of one client, as a range of indexes into a batch."""
+
+    __slots__ = ("applied", "crosses", "evaluated", "lock", "long_replies", "stop", "submission")
+
+    def __init__(self, submission: _Submission, start: int, stop: int) -> None:
+        self.submission, self.stop = submission, stop
+        self.applied = self.evaluated = start
+        """Indexes of the first operations that have not been applied and evaluated."""
+        self.lock: Lockable | None = None
+        """The lock that the operation at ``evaluated`` needs, if it had to stop."""
+        self.crosses = False
+        """Whether the operation at ``evaluated`` needs a key of another group."""
+        self.long_replies: Sequence[Iterator[bytes]] = ()
+        """The replies to the evaluated operations that remain to be encoded."""
+
+
+class _Evaluation:
+    """The work that goes into one log entry."""
+
+    __slots__ = ("bytes", "effects", "fiber", "operations", "pipelines", "prepared", "started")
+
+    fiber: Fiber
+
+    def __init__(self, started: float) -> None:
+        self.started = started
+        self.operations = self.bytes = 0
+        self.pipelines: dict[_Pipeline, None] = {}
+        self.effects: Effects | None = None
+        """The effects of ``pipelines``; None if there are no operations or an error occurred."""
+        self.prepared: dict[Batch, list[Prepare]] = {}
+        """Batches of ``Prepare`` operations, each with the operations to log in its place."""
+
+
+class Evaluator:
+    """The queue of batches that a group's leader has to evaluate.
+
+    The replica calls ``start`` when no log entry is in flight, and proposes the batches that
+    ``finish`` returns once the evaluation is no longer ``suspended``.
+
+    Args:
+        schedule: Called when the replica may have something to propose.
+    """
+
+    def __init__(self, runtime: Runtime, leader: Leader, schedule: Callable[[], None]) -> None:
+        self._runtime, self._leader, self._schedule = runtime, leader, schedule
+        self._submissions: dict[_Submission, None] = {}
+        self._runnable: deque[_Pipeline] = deque()
+        self.blocked: list[_Pipeline] = []
+        """The pipelines that wait for a lock."""
+        self._prepares: deque[Batch] = deque()
+        """Batches of ``Prepare`` operations that contain commands.
+
+        Each ``Prepare`` has effects of its own, which the effects of pipelines could invalidate.
+        The two kinds of evaluations therefore alternate.
+        """
+        self._prepares_next = False
+        self._evaluation: _Evaluation | None = None
+        self._isolated = 0
+        """Number of upcoming evaluations that take a single command, in order to find the one whose
+        effects cannot be logged.
+        """
+        self.active = False
+        """Whether operations are ready for evaluation, or an evaluation has not been proposed."""
+
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` has been called more recently than ``finish``."""
+        return self._evaluation is not None
+
+    @property
+    def suspended(self) -> bool:
+        """Whether an evaluation is incomplete. ``schedule`` is called when it completes."""
+        return self._evaluation is not None and self._evaluation.fiber.suspended
+
+    @property
+    def operations(self) -> int:
+        """Approximate number of waiting operations."""
+        return sum(len(each.ops) for each in self._submissions) + len(self._prepares)
+
+    def submit(self, batch: Batch) -> None:
+        """Queue a batch of the kind ``EVALUATE``."""
+        if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
+            self._prepares.append(batch)
+        else:
+            submission, start = _Submission(batch, self._runtime.now()), 0
+            for length in batch.pipelines:
+                submission.pipelines.append(_Pipeline(submission, start, start + length))
+                start += length
+            self._submissions[submission] = None
+            self._runnable += submission.pipelines
+        self._update()
+
+    def _update(self) -> None:
+        self.active = bool(self._runnable or self._prepares or self._evaluation)
+        self._schedule()
+
+    # -- evaluation
+
+    def start(self) -> None:
+        """Evaluate the operations for one log entry, or until the evaluation is suspended."""
+        evaluation = self._evaluation = _Evaluation(self._runtime.now())
+        prepares = bool(self._prepares) and (self._prepares_next or not self._runnable)
+        self._prepares_next = not prepares
+        run = self._evaluate_prepares if prepares else self._evaluate_pipelines
+        evaluation.fiber = Fiber(self._runtime.tick, partial(self._run, run, evaluation))
+        evaluation.fiber.start()
+
+    def _run(self, run: Callable[[_Evaluation], None], evaluation: _Evaluation) -> None:
+        try:
+            run(evaluation)
+        except Exception as error:  # ``finish`` fails the operations that have no effects
+            self._runtime.call_soon(reraise, error)
+        self._leader.metrics.evaluation_seconds.observe(self._runtime.now() - evaluation.started)
+        self._schedule()
+
+    def _is_full(self, evaluation: _Evaluation, work: int) -> bool:
+        return evaluation.operations > 0 and (
+            evaluation.operations >= MAX_EVALUATION_OPERATIONS
+            or evaluation.bytes >= MAX_EVALUATION_BYTES
+            or work >= MAX_EVALUATION_WORK
+            or self._runtime.now() - evaluation.started >= MAX_EVALUATION_S
+            or self._isolated > 0
+        )
+
+    def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
+        overlay = self._leader.overlay()
+        # Operations that arrive from now on must not take effect at the overlay's earlier time.
+        queue, self._runnable = self._runnable, deque()
+        try:
+            while queue and not self._is_full(evaluation, overlay.work):
+                pipeline = queue.popleft()
+                submission = pipeline.submission
+                if submission.due or submission.batch.is_abandoned(evaluation.started):
+                    submission.due = True  # ``on_timer`` ends the batch, if nothing else does
+                    continue
+                if pipeline not in evaluation.pipelines:
+                    evaluation.pipelines[pipeline] = None
+                    submission.pending += 1
+                if self._run_slice(evaluation, pipeline, overlay):
+                    queue.append(pipeline)
+                if buggify("evaluation suspended"):
+                    self._sleep(self._runtime.random.random() * MAX_HOLD_S / 4)
+                elif queue:
+                    checkpoint()
+        finally:
+            unserved = [each for each in queue if each not in evaluation.pipelines]
+            self._runnable.extendleft(reversed(unserved))
+        if evaluation.operations:
+            evaluation.effects = overlay.effects()
+
+    def _sleep(self, seconds: float) -> None:
+        """Suspend the current fiber."""
+        wait(lambda finish: self._runtime.call_later(seconds, finish, None))
+
+    def _run_slice(self, evaluation: _Evaluation, pipeline: _Pipeline, overlay: Overlay) -> bool:
+        """Evaluate the next operations of ``pipeline`` for one time slice.
+
+        A command such as ``MGET`` consists of several ``LIGHT`` operations. Consecutive operations
+        of those types therefore always go into the same log entry.
+
+        Returns:
+            Whether this evaluation can take further operations of the pipeline.
+        """
+        submission, now = pipeline.submission, self._runtime.now
+        assert overlay.deferred is not None
+        ops, results, deferred = submission.ops, submission.results, overlay.deferred.deferred
+        size = submission.batch.size // len(ops) + 1
+        index = start = pipeline.evaluated
+        count = (
+            min(MAX_EVALUATION_OPERATIONS, MAX_EVALUATION_BYTES // size) // SLICES_PER_EVALUATION
+        )
+        last = start + (0 if self._isolated else count)
+        max_work = overlay.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
+        deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
+        light: tuple[int, Savepoint] | None = None
+        try:
+            while index < pipeline.stop:
+                op = ops[index]
+                if type(op) in LIGHT:
+                    light = light or (index, overlay.savepoint())
+                elif index > start and (
+                    index >= last
+                    or now() >= deadline
+                    or overlay.work >= max_work
+                    or len(deferred) >= MAX_BATCH_REPLY_FACTOR
+                ):
+                    break
+                else:
+                    light = None
+                try:
+                    results[index] = overlay.evaluate(op)
+                except (KeyLockedError, CrossGroupError):
+                    raise
+                except Exception as error:  # a bug; the overlay has rolled the operation back
+                    self._runtime.call_soon(reraise, error)
+                    results[index] = _INVALID
+                index += 1
+        except KeyLockedError as error:
+            pipeline.lock = error.key
+            if light is not None:
+                index = light[0]
+                overlay.roll_back(light[1])
+        except CrossGroupError:
+            pipeline.crosses = True
+        pipeline.evaluated = index
+        evaluation.operations += index - start
+        evaluation.bytes = overlay.size
+        if overlay.deferred.elements:
+            pipeline.long_replies = overlay.deferred.take()
+        stopped = pipeline.lock is not None or pipeline.crosses or pipeline.long_replies
+        return index < pipeline.stop and not stopped
+
+    def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
+        leader, work = self._leader, 0
+        while self._prepares and not self._is_full(evaluation, work):
+            for batch in leader.locks.admit((self._prepares.popleft(),)):
+                prepared = evaluation.prepared[batch] = []
+                evaluation.operations += len(batch.ops)
+                evaluation.bytes += batch.size
+                for op in batch.ops:
+                    assert type(op) is Prepare
+                    overlay = leader.overlay()
+                    prepared.append(self._evaluate_prepare(overlay, op))
+                    work += overlay.work
+                    checkpoint()
+
+    def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
+        """Return the operation to log for ``op``. If the evaluation fails, it is a no vote.
+
+        The vote is logged even then, because the group may already have voted on this transaction.
+        """
+        now_ms = overlay.cache.time_ms
+        try:
+            return evaluate_prepare(overlay, op)
+        except KeyLockedError:
+            result = Result(Status.ABORTED, number=now_ms)
+        except CrossGroupError:
+            result = _CROSS_GROUP
+        except Exception as error:
+            self._runtime.call_soon(reraise, error)
+            result = _INVALID
+        assert isinstance(op.part, Atomic)
+        digest = b"" if op.session is None else fingerprint(op.part)
+        return replace(op, part=Effects(0, 0, None, 0), evaluated=(result, digest))
+
+    # -- proposal
+
+    def finish(self) -> tuple[list[Batch], int]:
+        """End the evaluation that ``start`` began.
+
+        Returns:
+            The batches with which the next log entry must start, and the number of client
+            operations that they stand for. The caller must propose the batches immediately.
+        """
+        evaluation, self._evaluation = self._evaluation, None
+        assert evaluation is not None
+        self._isolated = max(0, self._isolated - 1)
+        self._leader.metrics.evaluated += evaluation.operations
+        finish = self._finish_prepares if evaluation.prepared else self._finish_pipelines
+        try:
+            batches = finish(evaluation, self._runtime.now())
+        finally:
+            self._update()
+        return batches, evaluation.operations if batches else 0
+
+    def _finish_prepares(self, evaluation: _Evaluation, now: float) -> list[Batch]:
+        batches = []
+        for batch, prepared in evaluation.prepared.items():
+            if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
+                self._reject_prepares(batch, _NOT_APPLIED)
+                continue
+            batch.in_flight_write = True
+            logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
+            logged.ops, logged.size = CommandBatch(prepared), batch.size
+            batches.append(logged)
+        return batches
+
+    def _reject_prepares(self, batch: Batch, outcome: ProposalOutcome) -> None:
+        """End a batch of ``Prepare`` operations that the lock table expects to be proposed."""
+        self._leader.locks.entry_ended(batch.ops)
+        batch.end_attempt(outcome)
+
+    def _finish_pipelines(self, evaluation: _Evaluation, now: float) -> list[Batch]:
+        pipelines = [*evaluation.pipelines]
+        submissions = {each.submission: None for each in pipelines if each.evaluated > each.applied}
+        if not submissions:
+            self._accept(pipelines)
+        elif any(each.batch.is_abandoned(now) for each in submissions):
+            mark("evaluation discarded after a timeout")
+            self._discard(pipelines)
+        elif evaluation.effects is None:
+            self._isolate(pipelines, _INVALID)
+        else:
+            for submission in submissions:
+                submission.batch.in_flight_write = True
+            ended = partial(self._on_entry_ended, pipelines, evaluation.effects.version)
+            logged = Batch(self._leader.id, BatchKind.WRITE, ended)
+            logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
+            return [logged]
+        return []
+
+    # -- results
+
+    def _on_entry_ended(
+        self,
+        pipelines: list[_Pipeline],
+        version: int,
+        _batch: Batch,
+        outcome: ProposalOutcome,
+        results: Results,
+    ) -> None:
+        """Handle the outcome of the log entry with the effects of ``pipelines``.
+
+        Args:
+            version: The group's version counter at the start of the evaluation.
+        """
+        if outcome is _APPLIED and results[0].status is Status.OK:
+            if results[0].number:
+                _shift_versions(pipelines, version, results[0].number)
+            self._accept(pipelines)
+            if self.blocked:
+                self.release()
+        elif outcome is _APPLIED and results[0].status is Status.INVALID:
+            self._isolate(pipelines, _INVALID)
+        elif outcome is _APPLIED:
+            mark("effects failed validation")
+            self._leader.metrics.failed_validations += 1
+            self._discard(pipelines)
+        elif outcome is ProposalOutcome.TOO_LARGE:
+            self._isolate(pipelines, ENCODED_TOO_LARGE)
+        else:
+            self._discard(pipelines, outcome)
+
+    def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
+        """Make the results of the evaluated operations of ``pipelines`` final."""
+        ready = [each for each in pipelines if not each.long_replies]
+        for pipeline in [each for each in pipelines if each.long_replies]:
+            replies, pipeline.long_replies = pipeline.long_replies, ()
+            self._leader.build_replies(replies, partial(self._on_replies_built, pipeline))
+        now = self._runtime.now()
+        for pipeline in ready:
+            submission, start, stop = pipeline.submission, pipeline.applied, pipeline.evaluated
+            if pipeline.crosses:
+                submission.results[stop : pipeline.stop] = [_CROSS_GROUP] * (pipeline.stop - stop)
+                stop = pipeline.evaluated = pipeline.stop
+            pipeline.applied = stop
+            if stop > start and not submission.progress:
+                submission.progress, submission.since = True, now
+            if stop == pipeline.stop:
+                submission.unfinished -= 1
+                submission.due = True
+                continue
+            submission.held_bytes += total_value_bytes(submission.results[start:stop])
+            submission.due |= submission.held_bytes > MAX_HELD_BYTES
+            (self._runnable if pipeline.lock is None else self.blocked).append(pipeline)
+        self._settle(ready, now)
+
+    def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
+        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results[span] = [resolve_placeholders(each, replies) for each in results[span]]
+        self._accept((pipeline,))
+
+    def _discard(
+        self, pipelines: Sequence[_Pipeline], outcome: ProposalOutcome | None = None
+    ) -> None:
+        """Drop the results of the evaluated operations of ``pipelines``.
+
+        Args:
+            outcome: The outcome with which their batches end. If it is None, the operations are
+                evaluated again.
+        """
+        for pipeline in pipelines:
+            pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
+            pipeline.lock, pipeline.crosses = None, False
+            pipeline.submission.due |= outcome is not None
+        self._runnable.extendleft(reversed(pipelines))
+        self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
+
+    def _isolate(self, pipelines: Sequence[_Pipeline], failure: Result) -> None:
+        """Handle effects that cannot be logged.
+
+        If they come from one command, its result is ``failure``. Otherwise, each command gets a log
+        entry of its own.
+        """
+        used = [each for each in pipelines if each.evaluated > each.applied]
+        ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
+        if len(used) > 1 or any(type(op) not in LIGHT for op in ops[1:]):
+            self._isolated = len(ops)
+            self._discard(pipelines)
+            return
+        (pipeline,) = used
+        pipeline.submission.results[pipeline.applied : pipeline.evaluated] = [failure] * len(ops)
+        pipeline.long_replies = ()
+        self._accept(pipelines)
+
+    def _settle(
+        self, pipelines: Sequence[_Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
+    ) -> None:
+        """Record that ``pipelines`` are no longer pending, and end the batches that are due."""
+        for pipeline in pipelines:
+            pipeline.submission.pending -= 1
+        submissions = {each.submission: None for each in pipelines}
+        try:
+            for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
+        finally:
+            self._update()
+
+    def _end_if_due(self, submission: _Submission, now: float, outcome: ProposalOutcome) -> None:
+        """End the attempt to execute a batch, unless the batch can wait or has pending results.
+
+        Args:
+            outcome: The outcome to report if no operation was applied. ``UNKNOWN`` is reported
+                immediately in any case.
+        """
+        batch, results = submission.batch, submission.results
+        if submission.ended:
+            return
+        submission.due = (
+            submission.due
+            or batch.is_abandoned(now)
+            or now - submission.since
+            >= (MAX_HOLD_S if submission.progress else lock_table.MAX_WAIT_S)
+        )
+        if outcome is not ProposalOutcome.UNKNOWN:
+            if submission.pending:
+                return
+            batch.in_flight_write = submission.progress
+            if not submission.due:
+                return
+            outcome = _APPLIED if submission.progress else outcome
+        for pipeline in submission.pipelines if submission.unfinished else ():
+            skipped = POSTPONED if pipeline.lock is None else _LOCKED
+            results[pipeline.applied : pipeline.stop] = [skipped] * (
+                pipeline.stop - pipeline.applied
+            )
+        submission.ended, submission.pipelines = True, []  # avoid a reference cycle
+        del self._submissions[submission]
+        if outcome is _APPLIED:
+            batch.end_attempt(outcome, Results(results))
+        else:
+            batch.end_attempt(outcome)
+
+    # -- events
+
+    def release(self) -> None:
+        """Resume the pipelines whose locks have been released."""
+        locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []
+        for pipeline in blocked:
+            if pipeline.submission.due:
+                continue
+            if pipeline.lock in locks:
+                self.blocked.append(pipeline)
+            else:
+                pipeline.lock = None
+                self._runnable.append(pipeline)
+        self._update()
+
+    def on_timer(self) -> None:
+        """End the batches that have waited too long. Called every half heartbeat."""
+        now, evaluation = self._runtime.now(), self._evaluation
+        if evaluation is not None and any(
+            each.submission.batch.is_abandoned(now) for each in evaluation.pipelines
+        ):
+            self.cancel()
+        for_each([*self._submissions], lambda each: self._end_if_due(each, now, _NOT_APPLIED))
+        if self.blocked:
+            self.release()
+
+    def cancel(self, outcome: ProposalOutcome | None = None) -> None:
+        """Discard the evaluation that has not been proposed yet, if there is one.
+
+        Args:
+            outcome: The outcome with which its batches end. If it is None, they are retried.
+        """
+        evaluation, self._evaluation = self._evaluation, None
+        if evaluation is not None:
+            evaluation.fiber.cancel()
+            self._discard([*evaluation.pipelines], outcome)
+            for_each(
+                evaluation.prepared, lambda x: self._reject_prepares(x, outcome or _NOT_APPLIED)
+            )
+
+    def reject(self, outcome: ProposalOutcome) -> None:
+        """End all waiting batches, because this replica cannot propose their effects.
+
+        A batch that is partly applied ends with its results so far. A batch with effects in flight
+        ends when their outcome is known.
+        """
+        self.cancel(outcome)
+        now, prepares, submissions = self._runtime.now(), self._prepares, [*self._submissions]
+        self._runnable, self.blocked, self._prepares, self.active = deque(), [], deque(), False
+        for submission in submissions:
+            submission.due = True
+        for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
+        for_each(prepares, lambda batch: batch.end_attempt(outcome))
+
+
+def is_evaluated(op: object) -> bool:
+    """Return whether ``op`` is the outcome of an evaluation."""
+    return type(op.part if type(op) is Prepare else op) is Effects
+
+
+def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:
+    batch.end_attempt(outcome, results)
+
+
+def _shift_versions(pipelines: Sequence[_Pipeline], version: int, offset: int) -> None:
+    """Add ``offset`` to the key versions above ``version`` in the results of ``pipelines``."""
+    for pipeline in pipelines:
+        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results[span] = [rebase(each, version, offset) for each in results[span]]
