@@ -218,9 +218,9 @@ class BudgetChecker:
         return lambda replica: metered(begin(replica))
 
     def _meter_planning(self, plan_of: Callable[..., Any]) -> Callable[..., Any]:
-        def metered(session: Any, args: list[bytes]) -> Any:
+        def metered(session: Any, args: list[bytes], allowed: bool = False) -> Any:
             self._spend_timed("client commands translated into operations", session, 1)
-            return plan_of(session, args)
+            return plan_of(session, args, allowed)
 
         return metered
 
