@@ -341,7 +341,7 @@ class Evaluator:
     def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
         leader, work = self._leader, 0
         while self._prepares and not self._is_full(evaluation, work):
-            for batch in leader.locks.admit((self._prepares.popleft(),)):
+            if (batch := leader.locks.without_locked(self._prepares.popleft())) is not None:
                 prepared = evaluation.prepared[batch] = []
                 evaluation.operations += len(batch.ops)
                 evaluation.bytes += batch.size
@@ -378,7 +378,7 @@ class Evaluator:
 
         Returns:
             The batches with which the next log entry must start, and the number of client
-            operations that they stand for. The caller must propose the batches immediately.
+            operations that they stand for.
         """
         evaluation, self._evaluation = self._evaluation, None
         assert evaluation is not None
@@ -395,18 +395,13 @@ class Evaluator:
         batches = []
         for batch, prepared in evaluation.prepared.items():
             if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
-                self._reject_prepares(batch, _NOT_APPLIED)
+                batch.end_attempt(_NOT_APPLIED)
                 continue
             batch.in_flight_write = True
             logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
             logged.ops, logged.size = CommandBatch(prepared), batch.size
             batches.append(logged)
         return batches
-
-    def _reject_prepares(self, batch: Batch, outcome: ProposalOutcome) -> None:
-        """End a batch of ``Prepare`` operations that the lock table expects to be proposed."""
-        self._leader.locks.entry_ended(batch.ops)
-        batch.end_attempt(outcome)
 
     def _finish_pipelines(self, evaluation: _Evaluation, now: float) -> list[Batch]:
         pipelines = [*evaluation.pipelines]
@@ -604,9 +599,7 @@ class Evaluator:
         if evaluation is not None:
             evaluation.fiber.cancel()
             self._discard([*evaluation.pipelines], outcome)
-            for_each(
-                evaluation.prepared, lambda x: self._reject_prepares(x, outcome or _NOT_APPLIED)
-            )
+            for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
 
     def reject(self, outcome: ProposalOutcome) -> None:
         """End all waiting batches, because this replica cannot propose their effects.

@@ -442,11 +442,11 @@ class Replica:
                 return
             if not self._may_propose():
                 return
-            if batches := self._admit_plain():
+            if batches := self._admit_next():
                 self._propose(batches)
 
-    def _admit_plain(self) -> list[Batch]:
-        """Dequeue the batches for the next log entry that need no evaluation and no locked key."""
+    def _admit_next(self) -> list[Batch]:
+        """Dequeue the batches for the next log entry, except for operations on locked keys."""
         self._plain_next = False
         batches = self._drop_abandoned(self._next_entry())
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
@@ -458,8 +458,9 @@ class Replica:
     def _evaluate(self) -> None:
         """Start an evaluation once no log entry is in flight, and propose it once it is complete.
 
-        Other write batches share the evaluation's log entry instead of overtaking it, so neither
-        kind of batch can starve the other. ``_schedule`` is called when there is more to do.
+        Other write batches do not overtake an evaluation. They share its log entry, and those that
+        do not fit get the next one, so neither kind of batch can starve the other. ``_schedule`` is
+        called when there is more to do.
         """
         evaluator = self._evaluator
         if not evaluator.started:
@@ -471,10 +472,11 @@ class Replica:
             return
         batches, evaluated = evaluator.finish()
         extra = evaluated - sum(len(batch.ops) for batch in batches)
-        if self._small or self._large:
-            batches += self._admit_plain()
         if batches:
+            self._small[:0], self._large_next = batches, False
+        if (self._small or self._large) and (batches := self._admit_next()):
             self._propose(batches, extra)
+        self._plain_next = bool(self._small or self._large)
         self._schedule()
 
     def overlay(self) -> Overlay:
@@ -696,7 +698,7 @@ class Replica:
         behind the expensive batch again.
         """
         first = completed[0][0].ops
-        self._plain_next = bool(first) and is_evaluated(first[0])
+        self._plain_next |= bool(first) and is_evaluated(first[0])
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
             batch.in_flight_write = False

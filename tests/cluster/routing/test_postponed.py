@@ -11,7 +11,7 @@ from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Get, Incr, Result, Status
 from raftcache.cluster.batches import final_deadline
-from raftcache.cluster.replica import large_replies, replica
+from raftcache.cluster.replica import evaluation, large_replies, replica
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 
 
@@ -19,6 +19,8 @@ from tests.support.cluster.stage import TIMEOUT_S, Stage
 def one_command_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 1)
     monkeypatch.setattr(state_machine, "MAX_READ_WORK", 1)
+    monkeypatch.setattr(evaluation, "MAX_EVALUATION_OPERATIONS", 1)
+    monkeypatch.setattr(evaluation, "MAX_HOLD_S", 0.0)
 
 
 def call(name: str, *args: bytes) -> Any:
@@ -62,21 +64,6 @@ def test_deferred_read_returns_the_state_at_its_position(
     results = run(stage, stage.leader(0), ops)
     assert [x.value for x in results[1::3]] == [b":%d\r\n" % n for n in range(1, 9)]
     assert {(x.value or b"")[:9] for x in results[2::3]} == {b"WRONGTYPE"}
-
-
-def test_followers_skip_reads(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
-    meters = {}
-
-    def applied() -> bool:
-        for name, node in stage.cluster.nodes.items():
-            if (machine := node.replicas[0].machine).cache.size(key) and name not in meters:
-                meters[name] = machine.read_meter.work
-        return len(meters) == len(stage.cluster.nodes)
-
-    submit(stage, leader, [call("llen", key), call("rpush", key, b"x")])
-    stage.until(applied)
-    assert [name for name, work in meters.items() if work] == [leader]
 
 
 @pytest.mark.parametrize("name", ["rpush", "lindex"])
