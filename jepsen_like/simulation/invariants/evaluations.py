@@ -97,7 +97,7 @@ class Evaluations:
         if result.status is not Status.OK:
             return []
         if type(op) is Prepare:
-            return [(replace(op, part=part), result) for part, _ in evaluation]
+            return [(replace(op, part=part, evaluated=None), result) for part, _ in evaluation]
         return [(each, shifted(x, effects.version, result.number)) for each, x in evaluation]
 
 
