@@ -472,12 +472,13 @@ class Connection(ClientConnection):
         """Plan the commands from ``MULTI`` to ``EXEC``, and leave the session unchanged.
 
         Returns:
-            The plan of ``EXEC``, or None if a command was rejected instead of being queued.
+            The plan of ``EXEC``, or None if a command was rejected or the time budget is used up.
         """
         session = self.session
         try:
             for index, args in enumerate(commands[:-1]):
-                if plan_of(session, args, allowed=True)[1] != (QUEUED if index else OK):
+                reply = plan_of(session, args, allowed=True)[1]
+                if reply != (QUEUED if index else OK) or self._tick.exhausted:
                     return None
             return plan_of(session, commands[-1], allowed=True)[1]
         finally:
