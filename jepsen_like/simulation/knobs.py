@@ -63,9 +63,15 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_TICK_READ_WORK": 1,
     },
     "cluster.overview": {"STEP_S": 0.5},
+    "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
     "cluster.replica.scans": {"INDEX_IDLE_TIMEOUT_S": 0.01, "MAX_EXTRA_PAGE_KEYS": 2},
     "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
-    "cluster.txn.sequencer": {"EPOCH_BYTES": 100, "EPOCH_TIMEOUT_S": 0.002, "MAX_QUEUE_S": 0.02},
+    "cluster.txn.sequencer": {
+        "EPOCH_BYTES": 100,
+        "EPOCH_TIMEOUT_S": 0.002,
+        "MAX_QUEUE_S": 0.02,
+        "MAX_SHARED_WAIT_S": 0.0,
+    },
     "cluster.txn.slices": {"KEYS_PER_STEP": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
     "cluster.replica.touches": {
         "MAX_MESSAGE_BYTES": 20,

@@ -8,10 +8,10 @@ on access.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -171,6 +171,15 @@ def decode_results(data: bytes, /) -> Results:
         raise ValueError(str(error)) from None
 
 
+def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -> Sequence[int]:
+    """Return the indexes of the operations that may need one of ``locks``.
+
+    All other operations are certain not to need one.
+    """
+    ops: Iterable[Any] = commands
+    return [index for index, op in enumerate(ops) if type(op) not in LIGHT or op.key in locks]
+
+
 EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int, int]
 """A decoded log entry as a tuple.
 
@@ -214,3 +223,4 @@ if ENABLED:
     decode_commands = core.decode_commands
     decode_results = core.decode_results
     encode_entry = core.encode_entry
+    find_locked = core.find_locked

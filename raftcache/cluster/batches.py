@@ -399,6 +399,17 @@ def _on_sub_batch_ended(
     parent.end_attempt(outcome, Results(merged))
 
 
+def split_pipelines(batch: Batch) -> list[Batch]:
+    """Return a new batch for each pipeline of ``batch``, which must have a single request."""
+    ((request, indexes, _),), ops = batch.parts, [*batch.ops]
+    batches, start = [], 0
+    for length in batch.pipelines:
+        span, start = slice(start, start + length), start + length
+        batches.append(Batch(batch.group, batch.kind, batch._attempt_ended, batch.deadline))
+        batches[-1].add(request, indexes[span], ops[span], keys_and_size(ops[span])[1])
+    return batches
+
+
 def key_of(op: Op) -> bytes | None:
     """Return the key that determines the group of ``op``, or None if it has no key."""
     if isinstance(op, Idempotent):

@@ -8,7 +8,7 @@ The extension imports nothing from the layers above it. It receives their types 
 """
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MemberDescriptorType
 from typing import Any, ClassVar, Final, Self, TypeAlias, TypeVar, final, overload, type_check_only
 
@@ -106,6 +106,7 @@ def decode_entry(
     payload: bytes | memoryview, batches: list[CommandBatch] | None, /
 ) -> tuple[int, tuple[bytes, ...], CommandBatch, int, int] | None: ...
 def decode_commands(data: bytes | memoryview, /) -> CommandBatch: ...
+def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -> list[int]: ...
 def decode_results(data: bytes, /) -> Results: ...
 
 _T = TypeVar("_T")
@@ -266,8 +267,28 @@ class Table:
         max_work: int,
         max_bytes: int,
         sessions: tuple[table.AnyTable, int, int, int],
+        locks: Mapping[bytes | str, bytes],
         /,
     ) -> int: ...
+    def prepare(
+        self,
+        ops: Sequence[Op],
+        independent: bool,
+        max_reply_bytes: int,
+        epoch_ms: int,
+        refresh_leases: dict[int, Any],
+        entry_type: type[table.Entry],
+        /,
+    ) -> tuple[tuple[Result, ...], tuple[tuple[bytes, table.Entry | None], ...], int] | None: ...
+    def commit(
+        self,
+        entries: tuple[tuple[bytes, Any], ...],
+        changes: array[int],
+        scope: int,
+        protected_prefixes: tuple[tuple[bytes, ...], ...],
+        protected_names: tuple[tuple[bytes, ...], ...],
+        /,
+    ) -> bool: ...
     def read(
         self,
         commands: CommandBatch,

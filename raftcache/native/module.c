@@ -220,6 +220,7 @@ static PyMethodDef functions[] = {
     {"decode_entry", decode_entry, METH_VARARGS, NULL},
     {"decode_commands", decode_commands, METH_O, NULL},
     {"decode_results", decode_results, METH_O, NULL},
+    {"find_locked", find_locked, METH_VARARGS, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
     {"declare_command", declare_command, METH_VARARGS, NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},

@@ -81,8 +81,6 @@ command syntax.
 
 Each value makes a key either expire immediately or not expire during the run.
 """
-NON_ATOMIC_COMMANDS: Final = (b"del", b"unlink")
-"""Multi-key commands that are not atomic across groups, unless they run in a transaction."""
 _WHOLE_RUN: Final = ExecutionInterval(EPOCH, EPOCH + 1000)
 
 
@@ -197,8 +195,7 @@ class _ContendingClient:
             transaction = [(b"multi",), mget, (b"exec",)]
             await self._call(keys, rng.choice(([mget], [mget], [script], transaction)))
         elif roll < 0.7:
-            args = self._command()
-            await self._call(keys, [args[:2] if args[0].lower() in NON_ATOMIC_COMMANDS else args])
+            await self._call(keys, [self._command()])
         else:
             sessions = await self._watch(keys) if roll < 0.9 else [ModelSession()]
             commands = [self._command() for _ in range(rng.randint(0, 3))]
@@ -223,7 +220,7 @@ class _ContendingClient:
             elif (roll := rng.random()) < 0.5:
                 calls = [[(b"mset", *(part for key in order for part in (key, value)))]]
             elif roll < 0.75:
-                calls = [[(b"multi",), (b"del", *order), (b"exec",)]]
+                calls = [[(b"del", *order)]]
             else:
                 calls = [[(b"set", order[0], value)], [(b"del", order[1])]]
             await self._pipeline(keys, calls)

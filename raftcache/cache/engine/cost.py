@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import OPERATIONS, copies
 from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare, Query
 
@@ -94,6 +95,8 @@ class WorkEstimator:
         match op:
             case Atomic():
                 self._unshared.clear()  # a transaction may fail, so it works on copies
+                if LIGHT.issuperset(map(type, op.ops)):
+                    return ENTRY_WORK * (len(op.watched) + len(op.ops))
                 return ENTRY_WORK * len(op.watched) + sum(map(self.estimate, op.ops))
             case Effects():
                 return ENTRY_WORK * (1 + len(op.changes))

@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine import effects
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.sessions import Sessions, fingerprint
@@ -54,6 +55,10 @@ Lockable = bytes | str
 """The name of a lock: either a key, or the name that ``session_lock`` returns for an idempotency
 session (the stored result of a retryable write).
 """
+
+
+_Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int]
+"""The result of a group's part of a transaction, its changes, and their memory cost in bytes."""
 
 
 class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
@@ -128,7 +133,7 @@ class Participant:
         """Return whether a transaction holds a lock on any key of ``op`` or on its idempotency
         session.
         """
-        return bool(self.locks) and any(name in self.locks for name in locks_of(op))
+        return bool(self.locks) and not self.locks.keys().isdisjoint(locks_of(op))
 
     def count_changes(self, txn: bytes) -> int:
         """Return the number of cache entries that the prepared transaction ``txn`` will change.
@@ -167,6 +172,19 @@ class Participant:
                 return self._vote_no(
                     op, replace(cached, status=Status.CREATED) if succeeded else cached
                 )
+        result, changes, cost = _reserve_in_table(cache, op) or self._reserve(cache, sessions, op)
+        if result.status is not Status.OK:
+            return self._vote_no(op, result)
+        locked = tuple(dict.fromkeys(all_keys(op.part)))
+        transaction = self.prepared[op.txn] = PreparedTransaction(
+            op.groups, op.until_ms, now_ms, locked, result, changes, session, cost=cost
+        )
+        self.locks.update(dict.fromkeys(transaction.locks, op.txn))
+        self.bytes += cost
+        return result
+
+    def _reserve(self, cache: Cache, sessions: Sessions, op: Prepare) -> _Reservation:
+        """Evaluate this group's part of a transaction, and reserve its versions if it succeeds."""
         writes = Transaction(cache)
         if isinstance(op.part, Effects):
             result = _prepare_effects(writes, sessions, op.part, op.evaluated)
@@ -175,22 +193,11 @@ class Participant:
             if result.status is Status.OK and not writes.reserve():
                 result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
-            return self._vote_no(op, result)
-        self.prepared[op.txn] = PreparedTransaction(
-            op.groups,
-            op.until_ms,
-            now_ms,
-            tuple(dict.fromkeys(all_keys(op.part))),
-            result,
-            tuple((k, None if e is None else Entry(*e)) for k, e in writes.new_entries()),
-            session,
-            cost=writes.cost,
-        )
-        self.locks.update(dict.fromkeys(locks_of(op), op.txn))
-        self.bytes += writes.cost
+            return result, (), 0
         if cache.notifies:
             self._events[op.txn] = writes.events
-        return result
+        changes = tuple((k, None if e is None else Entry(*e)) for k, e in writes.new_entries())
+        return result, changes, writes.cost
 
     def _vote_no(self, op: Prepare, result: Result) -> Result:
         self.outcomes[op.txn] = op.until_ms, False
@@ -246,11 +253,12 @@ class Participant:
         def expired(entry: Entry) -> bool:
             return 0 < entry.deadline <= now_ms
 
-        apply_changes(cache, {k: None if e is None or expired(e) else e for k, e in changes})
+        if not cache.commit(changes):
+            apply_changes(cache, {k: None if e is None or expired(e) else e for k, e in changes})
         events = self._events.pop(txn, None)
-        if events is None:
+        if events is None and cache.table.events is not None:
             events = [("del" if entry is None else "set", key) for key, entry in changes]
-        cache.emit_events(events)
+        cache.emit_events(events or ())
         cache.emit_events(("expired", key) for key, entry in changes if entry and expired(entry))
         cache.table.evict(len(changes))  # the budget may have shrunk since the vote
         if transaction.session is not None:
@@ -318,8 +326,26 @@ def _prepare_effects(
     return result
 
 
+def _reserve_in_table(cache: Cache, op: Prepare) -> _Reservation | None:
+    """Do the work of ``Participant._reserve`` in C, if C supports the operations and they succeed.
+
+    Otherwise, change nothing and return None.
+    """
+    part = op.part
+    if type(part) is not Atomic or part.watched or cache.notifies or cache.changing_policy:
+        return None
+    limit = part.max_reply_bytes and part.max_reply_bytes - op.reply_bytes
+    if part.max_reply_bytes and not 0 < limit <= part.max_reply_bytes:
+        return None
+    context = cache.epoch_ms, cache.refresh_leases.table, Entry
+    reserved = cache.table.prepare(part.ops, part.independent, limit, *context)
+    return reserved and (Result(Status.OK, parts=reserved[0]), reserved[1], reserved[2])
+
+
 def all_keys(op: Any) -> Sequence[bytes]:
     """Return every key that ``op`` or its nested operations read or write."""
+    if type(op) is Atomic and not op.watched and LIGHT.issuperset(map(type, op.ops)):
+        return [each.key for each in op.ops]
     if type(op) is Atomic:
         return [*(k for k, _ in op.watched), *(k for each in op.ops for k in keys_used(each))]
     if type(op) is Idempotent:

@@ -375,9 +375,9 @@ class Machine:
                     _postpone(results, stop - index)
                 return
             # The fast path does not emit keyspace notifications.
-            if not (self.participant.locks or cache.changing_policy) and cache.table.events is None:
-                start, sessions = index, self.sessions.native
-                index = cache.run(commands, index, stop, results, MAX_APPLIED_WORK, sessions)
+            if not cache.changing_policy and cache.table.events is None:
+                start, sessions, locks = index, self.sessions.native, self.participant.locks
+                index = cache.run(commands, index, stop, results, MAX_APPLIED_WORK, sessions, locks)
                 while self._edited and start < index:
                     self._charge_edit(commands[start])
                     start += 1
@@ -482,7 +482,7 @@ class Machine:
         Eviction may have become possible because the operation made a non-evictable entry
         evictable. ``needed`` is False if the caller ignores the result.
         """
-        if self.participant.blocks(op) and not isinstance(op, TwoPhaseCommit):
+        if not isinstance(op, TwoPhaseCommit) and self.participant.blocks(op):
             # Happens only if the leader was unaware of the lock (see ``cluster.replica.replica``).
             return Result(Status.LOCKED)
         is_read = type(op) is Query or type(op) is Export

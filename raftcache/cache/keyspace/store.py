@@ -341,6 +341,7 @@ class Cache:
         results: Results | None,
         max_work: int,
         sessions: tuple[AnyTable, int, int, int],
+        locks: Mapping[bytes | str, bytes],
     ) -> int:
         """Apply ``commands[start:stop]`` on the C fast path, up to the first operation that it does
         not support.
@@ -349,6 +350,7 @@ class Cache:
             max_work: Limit on the CPU cost of the current log entry. Once it is reached, only cheap
                 single-key operations (``LIGHT``) are applied.
             sessions: The group's idempotency sessions (``Sessions.native``).
+            locks: ``Participant.locks``. An operation that needs one of them is not applied.
 
         Returns:
             The index of the first operation that was not applied, or ``stop`` if all were.
@@ -364,8 +366,20 @@ class Cache:
             max_work,
             self.limits.size,
             sessions,
+            locks,
         )
         return self.table.run(commands, start, stop, results, *context)
+
+    def commit(self, entries: tuple[tuple[bytes, Entry | None], ...]) -> bool:
+        """Apply the writes of a prepared cross-group transaction in C.
+
+        Returns:
+            False if C does not support the writes. Nothing has then changed.
+        """
+        protected = self.protected
+        return not self.changing_policy and self.table.commit(
+            entries, self.changes, self.scope.value, protected.prefixes, protected.names
+        )
 
     def emit_events(self, events: Iterable[Event]) -> None:
         """Emit keyspace notifications for changes that were just applied, if there are

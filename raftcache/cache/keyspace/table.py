@@ -427,6 +427,20 @@ class Table:
         """
         return start
 
+    def prepare(self, ops: Any, *_context: object) -> Any:
+        """Return None, which leaves the vote on a cross-group transaction to ``participant``.
+
+        The C table evaluates common operations itself.
+        """
+        return None
+
+    def commit(self, entries: Any, *_context: object) -> bool:
+        """Return False, which leaves the writes of a cross-group transaction to ``participant``.
+
+        The C table stores strings itself.
+        """
+        return False
+
     def read(self, commands: Any, start: int, *_context: object) -> tuple[int, bool]:
         """Return ``(start, False)`` without serving any reads.
 

@@ -6,7 +6,8 @@ In two-phase commit, a key is locked from the group's yes vote until the transac
 treats the keys of proposed but unapplied votes as locked. Only operations on locked keys wait,
 along with later operations of the same batch that share a key with them. Those operations end as
 ``Status.LOCKED`` when the rest of the batch completes. The router resubmits them, and they then
-wait here until the transactions end.
+wait here until the transactions end. A large batch first waits briefly as a whole, which is cheaper
+than splitting it.
 
 A Lua script that had to be retried reserves its keys with a ``KeyHold``. Writes wait for reserved
 keys as they do for locked keys. Reads do not wait, and neither do cross-group transactions, which
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from raftcache.cache import Machine
+from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
 from raftcache.cache.ops import Atomic, Count, Prepare, RandomKey, Scan, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, Batch, sub_batch
@@ -30,6 +32,12 @@ MAX_WAIT_S: Final = 2.5
 
 The batch then ends as ``NOT_APPLIED``, and the node that submitted it retries until the request's
 deadline.
+"""
+LARGE_BATCH_OPERATIONS: Final = 64
+"""Minimum size of a batch that waits as a whole if only some of its keys are locked.
+
+Locks are normally released within two rounds of replication. If they are still held at the next
+timer call, the batch is split like a smaller one.
 """
 _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
 
@@ -81,9 +89,9 @@ class LockTable:
         self._runtime = runtime
         self._machine = machine
         self._resubmit = resubmit
-        self.proposed: dict[bytes, frozenset[Lockable]] = {}
+        self.proposed: dict[bytes, dict[Lockable, bytes]] = {}
         """For each cross-group transaction whose ``Prepare`` is proposed but not yet applied, the
-        keys that it will lock.
+        locks that it will take, in the form of ``Participant.locks``.
         """
         self.holds: dict[KeyHold, set[bytes]] = {}
         """The keys of this group that are reserved for Lua scripts, by reservation.
@@ -95,6 +103,8 @@ class LockTable:
         """The batches that wait for keys, each with the transactions and script reservations that
         block it.
         """
+        self._unsplit: set[Batch] = set()
+        """The batches in ``waiting`` that also have operations on keys that are not locked."""
 
     def _holders(self) -> set[Holder]:
         """Return all transactions that have locked keys or are about to."""
@@ -114,7 +124,13 @@ class LockTable:
             return batch
         if batch.waiting_since and all(isinstance(op, _WHOLE_KEYSPACE_OPS) for op in batch.ops):
             return batch  # do not wait for transactions that began later
-        indexes: list[int] = []
+        suspects = {
+            index
+            for held in (locks, *self.proposed.values())
+            for index in find_locked(batch.ops, held)
+        }
+        count, blocked = len(batch.ops), set[int]()
+        remaining = iter(range(count) if holds else sorted(suspects))
         holders: set[Holder] = set()
         ahead: dict[Lockable, set[Holder]] = {}
         """Keys that an earlier operation of this batch is waiting for or will lock.
@@ -122,7 +138,8 @@ class LockTable:
         Each key maps to the transactions and Lua scripts that hold or will hold it. Later
         operations on the key must wait for them too, which preserves the order of operations.
         """
-        for index, op in enumerate(batch.ops):
+        while (index := next(remaining, None)) is not None:
+            op = batch.ops[index]
             keys = locks_of(op)
             if isinstance(op, _WHOLE_KEYSPACE_OPS):
                 blocked_by = self._holders()
@@ -131,7 +148,7 @@ class LockTable:
             else:
                 blocked_by = {locks[key] for key in keys if key in locks}
                 blocked_by |= {
-                    txn for txn, held in self.proposed.items() if not held.isdisjoint(keys)
+                    txn for txn, held in self.proposed.items() if not held.keys().isdisjoint(keys)
                 }
                 blocked_by = blocked_by.union(*(ahead[key] for key in keys if key in ahead))
                 # A repeated step does not wait for its own transaction.
@@ -143,15 +160,21 @@ class LockTable:
                         hold for hold, held in holds.items() if not held.isdisjoint(keys)
                     }
             holders |= blocked_by
-            if not blocked_by:
-                indexes.append(index)
+            if blocked_by:
+                blocked.add(index)
             blockers: set[Holder] = {op.txn} if type(op) is Prepare else blocked_by
             if blockers:
                 ahead |= dict.fromkeys(keys, blockers)
+                if len(keys) > 1:  # later operations may now have to wait for an unlocked key
+                    remaining = iter(range(index + 1, count))
         if not holders:
             return batch
-        if indexes:
-            return sub_batch(batch, indexes)
+        if len(blocked) < count:
+            # A step of a two-phase commit must not wait for another, which could deadlock.
+            is_step = isinstance(batch.ops[0], TwoPhaseCommit)
+            if count < LARGE_BATCH_OPERATIONS or batch.waiting_since or is_step:
+                return sub_batch(batch, [index for index in range(count) if index not in blocked])
+            self._unsplit.add(batch)
         # Keep the original start time: the batch may wait for several holders in a row.
         batch.waiting_since = batch.waiting_since or self._runtime.now()
         self.waiting.append((batch, holders))
@@ -170,7 +193,7 @@ class LockTable:
             # Steps of a two-phase commit share a batch with nothing else (see ``Router._add``).
             if unlocked.ops and isinstance(unlocked.ops[0], TwoPhaseCommit):
                 votes = [op for op in unlocked.ops if type(op) is Prepare]
-                self.proposed |= {op.txn: frozenset(locks_of(op)) for op in votes}
+                self.proposed |= {op.txn: dict.fromkeys(locks_of(op), op.txn) for op in votes}
         return admitted
 
     def entry_ended(self, ops: Iterable[Any]) -> None:
@@ -182,15 +205,18 @@ class LockTable:
                 self.proposed.pop(op.txn, None)
         self.release()
 
-    def release(self) -> None:
+    def release(self, *, split: bool = False) -> None:
         """Resubmit the batches that were waiting for keys, if the transactions and Lua scripts that
         held those keys have all released them.
+
+        If ``split`` is set, also resubmit the batches that have operations on other keys.
         """
         if not self.waiting:
             return
         held, waiting, self.waiting = self._holders().union(self.holds), self.waiting, []
         for batch, holders in waiting:
-            if held.isdisjoint(holders):
+            if held.isdisjoint(holders) or (split and batch in self._unsplit):
+                self._unsplit.discard(batch)
                 self._resubmit(batch)
             else:
                 self.waiting.append((batch, holders))
@@ -199,8 +225,12 @@ class LockTable:
         """Fail the batches that have waited ``MAX_WAIT_S`` for locked keys, with the outcome
         ``NOT_APPLIED``.
 
-        If ``force`` is set, fail all waiting batches.
+        If ``force`` is set, fail all waiting batches. Otherwise, first resubmit the batches that
+        have waited as a whole, so that they are split.
         """
+        if self._unsplit and not force:
+            self.release(split=True)
+        self._unsplit.clear()
         if self.waiting:
             cutoff = self._runtime.now() - (0.0 if force else MAX_WAIT_S)
             expired = [batch for batch, _ in self.waiting if batch.waiting_since <= cutoff]

@@ -28,7 +28,7 @@ from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import POSTPONED, Configure, Eval, Get, Result, Status
-from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch, sub_batch
+from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, MUTATING_KINDS, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.evaluation import Evaluator, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
@@ -286,7 +286,7 @@ class Replica:
         """Monotonic time at which this node last became the leader."""
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
-        self.locks = LockTable(runtime, lambda: self.machine, self.submit)
+        self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
         self._evaluator = Evaluator(runtime, self, self._schedule)
         self._plain_next = False
         """Whether the next log entry is reserved for the write batches that need no evaluation."""
@@ -410,6 +410,15 @@ class Replica:
                 batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         else:
             self._read(batch)
+
+    def _on_unlocked(self, batch: Batch) -> None:
+        """Resume a batch that has waited for locked keys, ahead of the next transaction on them."""
+        if batch.kind not in MUTATING_KINDS:
+            # The read was confirmed before it began to wait, so any later state is recent enough.
+            self._serve_read(batch, self.clock.now_ms())
+            return
+        self._large_next = batch.size > self._options.large_bytes
+        self.submit(batch)
 
     # -- writes
 

@@ -58,6 +58,7 @@ from raftcache.cluster.batches import (
     final_deadline,
     keys_and_size,
     size_of,
+    split_pipelines,
 )
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
@@ -603,9 +604,11 @@ class Router:
         self.operations -= len(batch.ops) - len(rest.ops)
         self.bytes -= batch.size - rest.size
         if rest.ops:
-            self.outstanding[rest] = None
-            if not self.memory.postpone(rest, total_value_bytes(results), self._dispatch):
-                self._dispatch(rest)
+            size = total_value_bytes(results)
+            for each in split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,):
+                self.outstanding[each] = None
+                if not self.memory.postpone(each, size, self._dispatch):
+                    self._dispatch(each)
         for each in crossing:
             self._call_guarded(partial(self._resume_across_groups, batch, each))
         self._call_guarded(

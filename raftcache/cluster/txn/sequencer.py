@@ -16,11 +16,9 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-import msgspec
-
-from raftcache.cache.command_batch import Results, decode_results, total_value_bytes
+from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
-from raftcache.cache.ops import Atomic, Get, Idempotent, Inspect, Result, Status
+from raftcache.cache.ops import POSTPONED, Atomic, Eval, Get, Idempotent, Inspect, Result, Status
 from raftcache.cluster.batches import Batch, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
@@ -46,28 +44,44 @@ MAX_QUEUE_S: Final = 1.0
 
 It then waits for the locks at the groups' leaders, where later transactions cannot overtake it.
 """
+MAX_SHARED_WAIT_S: Final = 0.25
+"""Time for which a pipeline waits for locked keys while other clients wait for its batch.
+
+The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
+happens at once if the pipeline must run alone or wait for a leader.
+"""
 EXPIRY_MARGIN_S: Final = 0.1
 """Time before its deadline at which a waiting transaction fails, but at most 10% of its timeout.
 
 The client's node thus learns in time that the transaction was not applied. At the deadline, it
 would have to report an unknown outcome.
 """
-MAX_COPIED_BYTES: Final = 1024 * 1024
-"""Size up to which results are copied into the form from which the fast path encodes replies."""
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+_LOCKED: Final = Result(Status.LOCKED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
-_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def suits_sequencer(op: Atomic) -> bool:
+    """Return whether a cross-group transaction writes and is small enough for an epoch."""
+    return (
+        count_keys(op.ops) <= EPOCH_KEYS
+        and size_of(op) <= SLICE_BYTES
+        and not is_long(op)
+        and not all(type(each) in (Get, Inspect) for each in op.ops)
+    )
 
 
 class _Submission:
     """A batch of transactions from the router, and the results so far."""
 
-    __slots__ = ("batch", "expires_at", "remaining", "results")
+    __slots__ = ("batch", "expires_at", "remaining", "reply_bytes", "results", "shared")
 
     def __init__(self, batch: Batch, now: float) -> None:
         self.batch, self.remaining = batch, len(batch.ops)
-        self.results = [_UNAVAILABLE] * self.remaining
+        self.results, self.reply_bytes = [_UNAVAILABLE] * self.remaining, 0
+        self.shared = len(batch.pipelines) > 1
+        """Whether the batch has pipelines of several clients, which get their results together."""
         self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
 
 
@@ -112,21 +126,17 @@ class Sequencer:
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
         """Apply ``op`` atomically. See ``Service.atomically``.
 
-        This node coordinates the transaction itself if a sequencer has nothing to contribute: if
-        the transaction only reads, involves one group, or is too large for an epoch.
+        This node coordinates the transaction itself if it involves one group, or if
+        ``suits_sequencer`` is false for it. The keys of a script are not known in advance.
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
-        if (
-            count_keys(atomic.ops) > EPOCH_KEYS
-            or size_of(atomic) > SLICE_BYTES
-            or is_long(atomic)
-            or all(type(each) in (Get, Inspect) for each in atomic.ops)
-            or len({*self._slots.groups_of(all_keys(atomic))}) == 1
+        if suits_sequencer(atomic) and (
+            len({*self._slots.groups_of(all_keys(atomic))}) > 1 or Eval in map(type, atomic.ops)
         ):
-            self._transactions.begin(op, deadline, finish)
-        else:
             self._router.sequence((op,), deadline, finish)
+        else:
+            self._transactions.begin(op, deadline, finish)
 
     def submit(self, batch: Batch) -> None:
         """Execute each operation of ``batch`` atomically, and each client's operations in order.
@@ -135,7 +145,12 @@ class Sequencer:
         """
         now, slots = self._runtime.now(), self._slots
         members = [Member(op, slots) for op in batch.ops]
-        self._pipelines.append(_Pipeline(_Submission(batch, now), 0, members, now))
+        submission, start = _Submission(batch, now), 0
+        for length in batch.pipelines:
+            self._pipelines.append(
+                _Pipeline(submission, start, members[start : start + length], now)
+            )
+            start += length
         self._schedule()
 
     def on_timer(self) -> None:
@@ -164,6 +179,8 @@ class Sequencer:
             submission = pipeline.submission
             if submission.batch.finished or now >= submission.expires_at:
                 self._complete(pipeline, [_UNAVAILABLE] * len(pipeline.members))
+            elif submission.reply_bytes > self._router.limits.max_response_bytes:
+                self._complete(pipeline, [POSTPONED] * len(pipeline.members))
             elif collecting or pipeline.members[0].parts is None:
                 waiting.append(pipeline)
         if waiting:
@@ -185,11 +202,19 @@ class Sequencer:
         indexed = keys = size = 0
         for pipeline in waiting:
             first, batch = pipeline.members[0], pipeline.submission.batch
-            if leaderless and self._involves(first, leaderless):
+            stranded = leaderless and self._involves(first, leaderless)
+            waited_s = 0.0 if locked.isdisjoint(first.keys) else now - pipeline.since
+            if pipeline.submission.shared and (
+                stranded or first.parts is None or waited_s > MAX_SHARED_WAIT_S
+            ):
+                mark("pipeline leaves a shared batch of transactions")
+                self._complete(pipeline, [_LOCKED] * len(pipeline.members))
+                continue
+            if stranded:
                 if self._involves(first, failed):
                     self._complete(pipeline, (_UNAVAILABLE,))
                 continue
-            overdue = now - pipeline.since > MAX_QUEUE_S and not locked.isdisjoint(first.keys)
+            overdue = waited_s > MAX_QUEUE_S
             if first.parts is None or overdue:
                 merged_keys.update(chain.from_iterable(each.keys for each in epoch[indexed:]))
                 indexed = len(epoch)
@@ -309,6 +334,7 @@ class Sequencer:
         submission, count = pipeline.submission, len(results)
         submission.results[pipeline.index : pipeline.index + count] = results
         submission.remaining -= count
+        submission.reply_bytes += total_value_bytes(results)
         del pipeline.members[:count]
         if pipeline.members:
             pipeline.index, pipeline.since = pipeline.index + count, self._runtime.now()
@@ -318,6 +344,4 @@ class Sequencer:
         batch, results = submission.batch, submission.results
         if batch.maybe_applied:  # the attempt of another sequencer may still commit
             results = [x if x.status is Status.OK else _UNKNOWN for x in results]
-        small = total_value_bytes(results) <= MAX_COPIED_BYTES
-        encoded = decode_results(_encode(results)) if small else Results(results)
-        batch.end_attempt(ProposalOutcome.APPLIED, encoded)
+        batch.end_attempt(ProposalOutcome.APPLIED, Results(results))

@@ -183,6 +183,8 @@ def merge_results(
     for each, reply in zip(slices, replies, strict=False):
         if done or reply.status is not Status.OK:
             for index, result in zip(each.indexes, reply.parts, strict=False):
-                if results[index].status in _REPLACEABLE:
+                if done and results[index].status is Status.OK is result.status:
+                    results[index] = Result(Status.OK)  # the parts have different versions
+                elif results[index].status in _REPLACEABLE:
                     results[index] = result
     return tuple(results)

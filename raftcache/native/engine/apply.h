@@ -5,6 +5,7 @@
 
 #include "collections.h"
 #include "command_batch.h"
+#include "locks.h"
 
 /* Maximum number of entries evicted after an operation if memory usage already exceeded the group's memory budget. Must
  * match ``state_machine.py``. */
@@ -427,14 +428,14 @@ static int apply_idempotent(Table *table, const CommandBatch *batch, const Recor
  * the first one that requires Python. Returns the index of the first command that was not applied. */
 static PyObject *table_run(Table *table, PyObject *args)
 {
-    PyObject *commands, *results, *changes;
+    PyObject *commands, *results, *changes, *locks;
     Py_ssize_t index, stop;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK(O!LLL)", &CommandBatchType, &commands, &index, &stop, &results,
+    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK(O!LLL)O!", &CommandBatchType, &commands, &index, &stop, &results,
                           &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type, &ctx.names,
                           &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes,
                           Py_TYPE(table), &ctx.sessions.table, &ctx.sessions.ttl_ms, &ctx.sessions.max_count,
-                          &ctx.sessions.max_bytes))
+                          &ctx.sessions.max_bytes, &PyDict_Type, &locks))
         return NULL;
     if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
         return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");
@@ -455,6 +456,7 @@ static PyObject *table_run(Table *table, PyObject *args)
         const Record *record = &batch->records[index];
         if (record->code == OTHER || record->code == READ_UNCHANGED || record->bytes == 0
             || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= ctx.max_work)
+            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
             || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
             || (table->collections && needs_collection_value(table, batch, record, 1)))
             break;

@@ -170,6 +170,8 @@ typedef struct {
     uint8_t code, condition, group, resp2, is_inspect;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
     uint8_t evaluated;
+    /* Whether the operations that it contains belong to several groups. */
+    uint8_t cross_group;
     /* The name of a collection command. */
     const char *name;
     /* Python object of an operation created in Python, or NULL. If set, ``value`` is the raw

@@ -1,6 +1,6 @@
 /* Atomic multi-key operations. ``cache.engine.transaction`` defines the behavior.
  *
- * A transaction buffers its writes and reads everything else from the table. ``commit`` then applies the writes. */
+ * A transaction buffers its writes and reads everything else from the table. ``apply_changes`` then applies the writes. */
 
 #pragma once
 
@@ -263,10 +263,9 @@ static int has_capacity_for_all(const Transaction *transaction)
     return new_cost <= old_cost || pinned_bytes + new_cost <= table->budget;
 }
 
-/* Apply a transaction's buffered changes to the table: first the deletions, then the writes. No
- * key that the transaction writes is evicted to free memory for its other writes. Returns false
- * on a Python error or if out of memory. */
-static int commit(Transaction *transaction)
+/* Reserve the versions of a transaction's changes, and report its reads to the eviction policy. Returns false on a
+ * Python error or if out of memory. */
+static int reserve(Transaction *transaction)
 {
     Table *table = transaction->table;
     const KeyList *changed = &transaction->changed;
@@ -277,6 +276,16 @@ static int commit(Transaction *transaction)
         if (entry != NULL && !record_read(table, entry))
             return 0;
     }
+    return 1;
+}
+
+/* Apply a transaction's buffered changes to the table: first the deletions, then the writes. No
+ * key that the transaction writes is evicted to free memory for its other writes. Returns false
+ * on a Python error or if out of memory. */
+static int apply_changes(Transaction *transaction)
+{
+    Table *table = transaction->table;
+    const KeyList *changed = &transaction->changed;
     for (uint32_t i = 0; i < changed->count; i++) {
         if (transaction->changes[i].replaced)
             continue;
@@ -458,7 +467,7 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
             ok = append_result(&results->parts, OUT_OF_MEMORY) != NULL;
     }
     if (status == OK) {
-        ok = commit(&transaction);
+        ok = reserve(&transaction) && apply_changes(&transaction);
         count_reads(table, results, first, &batch->parts[op->parts_start]);
     }
     if (ok && status >= 0 && status != LIMIT_EXCEEDED && ctx->results != NULL) {

@@ -50,6 +50,8 @@ typedef struct {
     /* ``kind`` is the index in the protocol's command table. ``queued`` marks a command inside ``MULTI``, and
      * ``noreply`` suppresses the reply. */
     uint8_t kind, queued, noreply;
+    /* Whether the command's operations are nested in one ``Atomic`` or ``SetMany``. */
+    uint8_t nested;
     /* HTTP: the request's precondition. ``version`` is its entity tag. */
     uint8_t condition;
     /* Range of the command's operations in the pipeline. */
@@ -236,6 +238,8 @@ typedef struct {
     int snapshot_read;
     /* Whether all operations must belong to one group (``OpsPlan.confined``). */
     int confined;
+    /* Whether the pipeline includes a cross-group write. All of it then goes to the sequencer, which keeps its order. */
+    int sequenced;
     /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
     SessionId session;
     Command commands[MAX_COMMANDS];

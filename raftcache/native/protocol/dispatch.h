@@ -27,11 +27,13 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     if ((client->protocol == HTTP || client->database) && !reserve_keys(pipeline, (size_t)PyBytes_GET_SIZE(data)))
         return FALLBACK;
     uint32_t commands = 0, operations = 0, same_group = 0;
+    /* Whether Python planned a command, or a command has several operations. The sequencer could separate those. */
+    int unsequenceable = 0;
     while (input.pos < input.end) {
         int outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
             : client->protocol == MEMCACHED    ? parse_memcached(fastpath, &input, pipeline)
                                                : parse_redis(fastpath, &input, pipeline);
-        if (outcome == FALLBACK && pipeline->snapshot_read)
+        if (outcome == FALLBACK && (pipeline->snapshot_read || pipeline->sequenced))
             outcome = DEFERRED;
         if (outcome == FALLBACK && fastpath->plan != Py_None) {
             input.pos = pipeline->end, pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
@@ -52,6 +54,14 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
                 same_group++;
             outcome = same_group < pipeline->operation_count ? DEFERRED : PARSED;
         }
+        if (outcome == PARSED && pipeline->operation_count > operations) {
+            const Operation *first = &pipeline->operations[operations];
+            unsequenceable |= pipeline->plans != NULL || pipeline->operation_count - operations > 1u + first->parts;
+            if (unsequenceable && (pipeline->sequenced || first->cross_group))
+                outcome = DEFERRED;
+            else
+                pipeline->sequenced |= first->cross_group;
+        }
         if (outcome == PARSED) {
             pipeline->end = input.pos;
             commands = pipeline->command_count, operations = pipeline->operation_count;
@@ -66,7 +76,7 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     /* The input ends inside a transaction. The client may be waiting for the reply to ``MULTI``, so Python must handle
      * it. */
     pipeline->command_count = commands, pipeline->operation_count = operations;
-    return pipeline->plans != NULL && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
+    return (pipeline->plans != NULL || pipeline->sequenced) && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
 
 /* Schedule ``fastpath_end_tick``, which submits the open batches, for the end of the event-loop
@@ -134,19 +144,21 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
         client->pending_operations++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
-        uint32_t kind = idempotent ? IDEMPOTENT_BATCH
-            : !writes[op->group]   ? READ_BATCH
-            : evaluated[op->group] ? EVALUATED_BATCH
-                                   : WRITE_BATCH;
-        uint32_t batch_index = BATCH_KINDS * (uint32_t)op->group + kind;
+        uint32_t group = pipeline->sequenced ? 0 : op->group;
+        uint32_t kind = pipeline->sequenced ? SEQUENCED_BATCH
+            : idempotent                    ? IDEMPOTENT_BATCH
+            : !writes[op->group]            ? READ_BATCH
+            : evaluated[op->group]          ? EVALUATED_BATCH
+                                            : WRITE_BATCH;
+        uint32_t batch_index = BATCH_KINDS * group + kind;
         CommandBatch *batch = fastpath->open_batches[batch_index].batch;
         /* All of a client's operations on a group go into one batch, so that its reads see its writes. */
         int batch_full = batch != NULL
             && (batch_bytes(batch) > knobs.max_batch_bytes || batch->count > knobs.max_operations
                 || batch->changes > knobs.max_operations);
-        if (batch_full && !seen[op->group] && !submit_batch(fastpath, batch_index))
+        if (batch_full && !seen[group] && !submit_batch(fastpath, batch_index))
             return 0;
-        seen[op->group] = 1;
+        seen[group] = 1;
         if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
             return PyErr_NoMemory() != NULL;
     }
@@ -185,6 +197,7 @@ static int process_input(Client *client, PyObject *data)
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
     pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
     pipeline.session.key.length = 0;
+    pipeline.sequenced = 0;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
     Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;

@@ -10,8 +10,9 @@
 
 /* The kinds of batches. The router retries a batch after an unknown outcome only if it is safe to repeat as a whole, so
  * idempotent writes are kept apart from other writes. The leader evaluates the writes in an ``EVALUATED_BATCH`` and
- * logs their effects. Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
-enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, BATCH_KINDS };
+ * logs their effects. Only group 0 has a ``SEQUENCED_BATCH``, for the pipelines with a cross-group write.
+ * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
+enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, BATCH_KINDS };
 
 static PyTypeObject FastPathType, CallersType;
 
@@ -243,6 +244,7 @@ static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, u
     pipeline->commands[pipeline->command_count++] = (Command){
         .kind = kind,
         .queued = pipeline->transaction > 0,
+        .nested = ops[first].parts > 0,
         .first = (uint16_t)first,
         /* An operation with parts has a single result. */
         .count = ops[first].code <= EXPIRE ? (uint16_t)(pipeline->operation_count - first) : 1,
@@ -254,7 +256,7 @@ static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, u
 /* Complete the ``Atomic`` or ``SetMany`` operation at index ``first`` of the pipeline.
  *
  * All operations after that index become its nested operations. Returns ``FALLBACK`` if there
- * are none, or if they belong to different groups. */
+ * are none, or if they only read and belong to different groups. Python then reads without locks. */
 static int add_parts(Pipeline *pipeline, uint32_t first)
 {
     Operation *parent = &pipeline->operations[first];
@@ -262,12 +264,13 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
     if (parent->parts == 0)
         return FALLBACK;
     parent->key = parent[1].key, parent->group = parent[1].group;
-    for (uint16_t i = 1; i <= parent->parts; i++)
+    int writes = 0;
+    for (uint16_t i = 1; i <= parent->parts; i++) {
+        parent->cross_group |= parent[i].group != parent->group;
         parent->evaluated |= parent[i].evaluated;
-    for (uint16_t i = 2; i <= parent->parts; i++)
-        if (parent[i].group != parent->group)
-            return FALLBACK;
-    return PARSED;
+        writes |= !reads_keys(parent[i].code);
+    }
+    return !parent->cross_group || writes || pipeline->sequenced ? PARSED : FALLBACK;
 }
 
 /* -- reply helpers */

@@ -344,6 +344,12 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
         if ((outcome = parse_pairs(fastpath, input, pipeline, argc - 1)) != PARSED)
             return outcome;
     }
+    /* Several deletions are atomic only as a transaction. */
+    int nests = keys > 1 && RESP_COMMANDS[kind].code == DELETE && !pipeline->transaction;
+    if (nests && first >= knobs.max_operations)
+        return pipeline_full(pipeline);
+    if (nests)
+        pipeline->operations[pipeline->operation_count++] = (Operation){.code = ATOMIC};
     for (; keys > 0; keys--) {
         Operation op = {.code = RESP_COMMANDS[kind].code, .number = RESP_COMMANDS[kind].number};
         if (RESP_COMMANDS[kind].reply == REPLY_CREATED)
@@ -355,10 +361,12 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
                                        : parse_arguments(fastpath, input, RESP_COMMANDS[kind].arguments, argc - 2, &op);
         if (outcome != PARSED || (outcome = add_operation(fastpath, pipeline, &op)) != PARSED)
             return outcome;
-        cross_group |= op.code == GET && op.group != pipeline->operations[first].group;
+        cross_group |= op.code == GET && !pipeline->transaction && op.group != pipeline->operations[first].group;
     }
+    if (nests && add_parts(pipeline, first) != PARSED)
+        return FALLBACK;
     if (cross_group && !pipeline->snapshot_read && !is_read_only(pipeline))
-        return pipeline->transaction ? FALLBACK : DEFERRED;
+        return DEFERRED;
     if ((outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED)
         pipeline->snapshot_read |= cross_group;
     return outcome;
@@ -496,6 +504,18 @@ static int put_exec_reply(const FastPath *fastpath, const Client *client, const 
     return ok ? 1 : -1;
 }
 
+/* Append the reply to a ``DEL`` whose deletions are the parts of the transaction with the result ``ref``. */
+static int put_deleted_count(const ResultRef *ref, Output *out)
+{
+    const OpResult *res = deref_result(ref);
+    int64_t deleted = 0;
+    if (res->status != OK || res->part_count == 0)
+        return 0;
+    for (uint32_t i = 0; i < res->part_count; i++)
+        deleted += ref->results->parts.items[res->parts_start + i].status == OK;
+    return put_integer_reply(&out->text, deleted) ? 1 : -1;
+}
+
 /* Append the reply to a command. Returns 1 on success, 0 if Python must render the reply, or -1 if out of memory. */
 static int put_redis_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
@@ -506,6 +526,8 @@ static int put_redis_reply(const FastPath *fastpath, const Client *client, const
         return put_text(&out->text, command->queued ? "+QUEUED\r\n" : "+OK\r\n") ? 1 : -1;
     if (RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
         return put_exec_reply(fastpath, client, command, out);
+    if (command->nested && RESP_COMMANDS[command->kind].code == DELETE)
+        return put_deleted_count(refs, out);
     if (!can_render(fastpath, command, refs, &found, &size))
         return 0;
     return put_reply(client, command, refs, found, size, out) ? 1 : -1;

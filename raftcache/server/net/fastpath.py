@@ -30,7 +30,13 @@ from raftcache.server.net.output_buffer import LazyReply
 
 REDIS, HTTP, MEMCACHED = range(3)
 """Values of ``Client.protocol``."""
-_BATCH_KINDS: Final = (BatchKind.READ, BatchKind.WRITE, BatchKind.WRITE, BatchKind.EVALUATE)
+_BATCH_KINDS: Final = (
+    BatchKind.READ,
+    BatchKind.WRITE,
+    BatchKind.WRITE,
+    BatchKind.EVALUATE,
+    BatchKind.SEQUENCE,
+)
 """The kind of each of a group's open batches, in the order of ``native/protocol/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
 """Time limit for retrying a cross-group read in the fast path.

@@ -21,6 +21,7 @@ import structlog
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.commands.spec import TABLE, CommandSpec
+from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
@@ -33,6 +34,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
+from raftcache.cluster.txn.epochs import Member
 from raftcache.native import core
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
@@ -49,6 +51,7 @@ from raftcache.server.resp.commands.pubsub import (
     publish_messages,
     subscriptions_allowed,
 )
+from raftcache.server.resp.commands.transactions import atomic_steps
 from raftcache.server.resp.dispatch import delayed_error
 from raftcache.server.resp.dispatch import plan as plan_of
 from raftcache.server.resp.parser import Parser
@@ -60,6 +63,7 @@ from raftcache.server.resp.plans import (
     Job,
     OpsPlan,
     Plan,
+    SequencedPlan,
     Steps,
 )
 from raftcache.server.resp.replies import (
@@ -521,6 +525,7 @@ class Connection(ClientConnection):
         count = edits = 0
         groups: set[int] = set()
         """The groups of ``ops``, once the batch has a command that confines it to one group."""
+        sequenced = False  # whether the batch has a cross-group write
         read_only = session.read_only
         self.has_sent_request = self.has_sent_request or not self.reserved
         tick = self._tick
@@ -551,7 +556,12 @@ class Connection(ClientConnection):
                     command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
                 else:
                     command, plan = plan_of(session, args)
-            if isinstance(plan, OpsPlan) and (groups or plan.confined):
+            if isinstance(plan, SequencedPlan) and (sequenced or not (ops or messages)):
+                plan, sequenced = plan.plan, True
+            elif sequenced and isinstance(plan, OpsPlan) and not self._joins_epoch(plan):
+                self._first_plan = command, plan
+                break
+            elif isinstance(plan, OpsPlan) and not sequenced and (groups or plan.confined):
                 groups |= backend.groups_of(plan.ops if groups else [*ops, *plan.ops])
                 if len(groups) > 1 and ops:
                     self._first_plan = command, plan
@@ -596,11 +606,18 @@ class Connection(ClientConnection):
             self._run_exclusive(session, _publish_steps(session, messages))
         elif exclusive is not None:
             self._run_exclusive(session, exclusive)
+        elif sequenced:
+            backend.service.sequence(ops, self._deadline, self._finish)
         elif ops:
             self.pending_finish = self._finish
             backend.submit(ops, self._deadline, self._finish, read_only)
         else:
             self._finish(())
+
+    def _joins_epoch(self, plan: OpsPlan) -> bool:
+        """Return whether a command can go to the sequencer with the preceding cross-group write."""
+        slots = self._backend.topology.slots
+        return len(plan.ops) == 1 and Member(plan.ops[0], slots).parts is not None
 
     def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
         """Retry ``commands`` when the ``CLIENT PAUSE`` ends or their deadline passes."""
@@ -644,6 +661,8 @@ class Connection(ClientConnection):
         elif isinstance(plan, Job):
             self._job = plan
             self._backend.shared(JobScheduler).begin(plan, self._deadline, self._finish_exclusive)
+        elif isinstance(plan, SequencedPlan):
+            self._step(session, atomic_steps(plan.plan), None)
         elif isinstance(plan, ChainedPlan):
             self._continuation = plan.then
             self._run_exclusive(session, plan.plan)
@@ -756,7 +775,10 @@ class Connection(ClientConnection):
         self.busy, self.pending_finish = True, finish
         self.access.check_lease()
         if self.access.current and replies[0].user == self.user:
-            backend.submit(ops, deadline, finish)
+            if all(backend.in_one_group(all_keys(op)) for op in ops):
+                backend.submit(ops, deadline, finish)
+            else:
+                backend.service.sequence(ops, deadline, finish)
         # The client controls how long the resubmission is delayed, so its permissions may have been
         # revoked in the meantime.
         else:

@@ -36,6 +36,7 @@ from raftcache.server.resp.commands.keyspace import dump, keys, scan, sort
 from raftcache.server.resp.commands.keyspace.blocking import plan_standalone
 from raftcache.server.resp.commands.transactions import (
     across_groups,
+    delete_in_chunks,
     describe_size_limit,
     mset_in_chunks,
 )
@@ -138,7 +139,8 @@ def plan(
             session.backend.monitors.record(session, args)
         if command.join is not None and len(args) > CHUNK_KEYS + 1 and session.queue is None:
             command.check_size(args)
-            return command, _run_in_chunks(session, command, args)
+            run = delete_in_chunks if "write" in command.flags else _run_in_chunks
+            return command, run(session, command, args)
         is_large = len(args) > 2 * MAX_ATOMIC_OPERATIONS + 1
         if is_large and command.keys_at == PAIRS and session.queue is None:
             command.check_size(args)
@@ -259,13 +261,12 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
 
 
 def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
-    """Run a command with many independent keys, such as ``DEL``, in chunks of ``CHUNK_KEYS`` keys.
+    """Run a read of many keys, such as ``MGET``, in chunks of ``CHUNK_KEYS`` keys.
 
     Other clients are served between chunks. All keys are validated before the first chunk runs. The
     first error stops the command and becomes its reply.
 
-    The command is not atomic as a whole. This is acceptable, because such commands are not atomic
-    across groups either.
+    The command is not atomic as a whole.
     """
     assert command.join is not None
     name = args[0]

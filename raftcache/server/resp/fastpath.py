@@ -16,7 +16,7 @@ from raftcache.native import core
 from raftcache.server.net.fastpath import Deferred, FastPath
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.slowlog import SlowLog
-from raftcache.server.resp.commands.transactions import plan_for_reply
+from raftcache.server.resp.commands.transactions import plan_for_reply, standalone
 from raftcache.server.resp.connection import Connection, PendingReply, PlannedCommand
 from raftcache.server.resp.parser import Parser
 from raftcache.server.resp.plans import OpsPlan
@@ -90,7 +90,7 @@ class RedisFastPath(FastPath):
             else plan_for_reply(session, calls)
         )
         assert isinstance(ops_plan, OpsPlan)
-        pending = PendingReply(ops_plan, results, self._backend)
+        pending = PendingReply(standalone(ops_plan), results, self._backend)
         pending.wait_for_returned(client.user)
         return _defer_if_needed(pending) or join_chunks(pending.render())
 

@@ -41,6 +41,16 @@ class AcrossGroups(NamedTuple):
     op: Atomic
 
 
+class SequencedPlan(NamedTuple):
+    """A command whose only operation writes to keys of several groups.
+
+    The operation must go to the sequencer (``Service.sequence``). Later commands of the pipeline
+    can go with it.
+    """
+
+    plan: OpsPlan
+
+
 class DeferredPlan(NamedTuple):
     """A request to suspend a multi-step command until asynchronous work completes.
 
@@ -225,7 +235,7 @@ class ChainedPlan(NamedTuple):
     then: Callable[[bytes], Plan]
 
 
-Plan = bytes | OpsPlan | Steps | Job | ChainedPlan | Publication
+Plan = bytes | OpsPlan | SequencedPlan | Steps | Job | ChainedPlan | Publication
 """The result of a command handler: an encoded reply, or a description of the work that produces
 one.
 

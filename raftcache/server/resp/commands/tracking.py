@@ -434,7 +434,7 @@ def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator
             continue
         if type(op) is Atomic:
             yield from _written_versions(op.ops, result.parts)
-        elif type(op) is SetMany:
+        elif type(op) is SetMany and result.version:  # across groups, there is no one version
             yield from ((key, result.version) for key, _ in op.items)
         elif type(op) is Delete or (type(op) in _ALWAYS_WRITING and result.version):
             yield op.key, result.version

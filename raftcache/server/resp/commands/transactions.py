@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
     LIMITS,
     Atomic,
     Call,
+    Delete,
     Get,
     Inspect,
     Move,
@@ -42,7 +43,8 @@ from raftcache.cache.ops import (
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.messages import Publication
-from raftcache.cluster.txn.coordinator import split_result
+from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.sequencer import suits_sequencer
 from raftcache.cluster.txn.slices import can_be_split
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp import permissions
@@ -57,6 +59,7 @@ from raftcache.server.resp.plans import (
     JobBudget,
     OpsPlan,
     Plan,
+    SequencedPlan,
     Steps,
 )
 from raftcache.server.resp.replies import (
@@ -72,6 +75,7 @@ from raftcache.server.resp.replies import (
     checked,
     error,
     exec_abort_error,
+    integer,
     join_chunks,
 )
 from raftcache.server.resp.session import Session
@@ -242,10 +246,12 @@ def _plan_queue(
     session: Session,
     queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
+    applied: bool = False,
 ) -> Steps:
     """Build the plan (the work to execute) of each command queued since ``MULTI``.
 
-    If planning takes long, yield to the event loop between commands.
+    If planning takes long, yield to the event loop between commands. If the transaction has already
+    been ``applied``, the plan is only for its reply.
     """
     resp3, settings = session.resp3, session.settings
     tick, remaining = session.backend.tick, session.backend.limits.max_payload_bytes
@@ -279,6 +285,8 @@ def _plan_queue(
     except RedisError as exc:
         restore_settings()
         raise _exec_error(exc) from None
+    if applied:
+        return combined
     # Later commands may change the same settings, so they must wait for the outcome.
     return (
         _as_steps(session, combined)
@@ -296,7 +304,7 @@ def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[byt
     Args:
         calls: The commands of the transaction, including ``MULTI`` and ``EXEC``.
     """
-    steps = _plan_queue(session, calls[1:-1], ())
+    steps = _plan_queue(session, calls[1:-1], (), applied=True)
     while True:
         try:
             next(steps)
@@ -469,9 +477,24 @@ def mset_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) ->
     return ops_plan.reply(split_result((yield AcrossGroups(atomic))[0], 1))
 
 
+def delete_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+    """Execute a large ``DEL`` or ``UNLINK`` atomically, yielding to other clients periodically."""
+    deletions: dict[bytes, Delete] = {}
+    for start in range(1, len(args), CHUNK_KEYS):
+        # Include the first key, because a cluster-aware client must keep all keys in one slot.
+        chunk = [*args[:2], *args[start : start + CHUNK_KEYS]]
+        command.check(session, chunk)
+        plan = command.plan(session, chunk)
+        assert isinstance(plan, OpsPlan)
+        deletions |= {op.key: op for op in plan.ops if type(op) is Delete}
+        yield None
+    (result,) = yield AcrossGroups(Atomic(tuple(deletions.values()), True))
+    return integer([each.status for each in checked(cause_of(result)).parts].count(Status.OK))
+
+
 def _as_steps(session: Session, ops_plan: OpsPlan) -> Steps:
     if _spans_groups(session, ops_plan):
-        return (yield from _atomic_steps(ops_plan))
+        return (yield from atomic_steps(ops_plan))
     return ops_plan.with_results((yield ops_plan.ops))
 
 
@@ -566,9 +589,23 @@ def across_groups(session: Session, plan: Plan) -> Plan:
 
     For any other command, return ``plan`` (the command's work to execute) unchanged.
     """
-    if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan):
+    if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan := standalone(plan)):
         return plan
-    return OptimisticCommand(plan) if isinstance(plan.ops[0], Move | Call) else _atomic_steps(plan)
+    op = plan.ops[0]
+    if isinstance(op, Move | Call):
+        return OptimisticCommand(plan)
+    atomic = Atomic((op,)) if isinstance(op, SetMany) else op
+    if isinstance(atomic, Atomic) and suits_sequencer(atomic):
+        return SequencedPlan(plan)
+    return atomic_steps(plan)
+
+
+def standalone(plan: OpsPlan) -> OpsPlan:
+    """Return the plan for a command outside a transaction. Several deletions become atomic."""
+    if len(plan.ops) < 2 or type(plan.ops[0]) is not Delete:
+        return plan
+    ops = tuple(op for op in plan.ops if isinstance(op, Simple))
+    return OpsPlan((Atomic(ops, True),), lambda r: plan.render(split_result(r[0], len(ops))))
 
 
 def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
@@ -587,7 +624,8 @@ def _reads(ops_plan: OpsPlan) -> list[Get]:
     return [op for op in ops_plan.ops if isinstance(op, Get)]
 
 
-def _atomic_steps(ops_plan: OpsPlan) -> Steps:
+def atomic_steps(ops_plan: OpsPlan) -> Steps:
+    """Execute a command with keys in several groups as one transaction."""
     op = ops_plan.ops[0]
     if isinstance(op, Get):
         (result,) = yield AcrossGroups(Atomic(tuple(_reads(ops_plan))))

@@ -24,7 +24,6 @@ from raftcache.cache.ops import (
     Result,
     RevokeRefreshLeases,
     Status,
-    mark_indeterminate,
 )
 from raftcache.cache.types.integers import parse_integer
 from raftcache.server.resp.commands.keyspace.scan import delete_all
@@ -69,14 +68,9 @@ _command = partial(CommandSpec, "generic")
 def delete(session: Session, args: list[bytes]) -> Plan:
     """Handle ``DEL`` and ``UNLINK``.
 
-    Each key is deleted by a separate operation, so a failed command may have deleted some of its
-    keys.
+    Outside a transaction, ``transactions.standalone`` makes the deletions atomic.
     """
-    return OpsPlan(tuple(Delete(key) for key in args[1:]), _render_deleted_count)
-
-
-def _render_deleted_count(results: Sequence[Result]) -> bytes:
-    return render_found_count(mark_indeterminate(results))
+    return OpsPlan(tuple(Delete(key) for key in args[1:]), render_found_count)
 
 
 # -- keyspace-wide commands

@@ -1,0 +1,156 @@
+/* The two phases of a cross-group transaction in one group. ``cache.engine.participant`` defines the behavior. */
+
+#pragma once
+
+#include "transaction.h"
+
+/* Maximum number of operations in a ``Prepare`` that C evaluates. Positions in a ``KeyList`` have 16 bits. */
+#define MAX_PREPARED_PARTS 8192
+
+/* Decode the operations in ``batch->data`` into ``batch->parts``. Returns false if C does not support one of them. */
+static int unpack_parts(CommandBatch *batch)
+{
+    const uint8_t *begin = batch_data(batch);
+    Input input = {begin, begin + batch->data.used};
+    uint64_t count;
+    if (batch->data.used >= UINT32_MAX || !unpack_array(&input, &count) || count == 0 || count > MAX_PREPARED_PARTS)
+        return 0;
+    for (; count > 0; count--) {
+        Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
+        if (part == NULL)
+            return PyErr_NoMemory() != NULL;
+        if (!unpack_inspect(&input, part, begin) && !unpack_single(&input, part, begin))
+            return 0;
+    }
+    return 1;
+}
+
+/* Return a buffered change as an instance of ``entry_type``, or None for a deletion. */
+static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type)
+{
+    const Content *content = &change->content;
+    if (change->removed)
+        Py_RETURN_NONE;
+    PyObject *args = Py_BuildValue("((NKLILK))",
+                                   content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value),
+                                   (unsigned long long)content->version, (long long)content->deadline, content->flags,
+                                   (long long)content->date, (unsigned long long)content->token);
+    PyObject *entry = args == NULL ? NULL : PyTuple_Type.tp_new(entry_type, args, NULL);
+    Py_XDECREF(args);
+    return entry;
+}
+
+/* Return the changes of a transaction as a tuple, like ``Transaction.new_entries``. */
+static PyObject *new_entries(const Transaction *transaction, PyTypeObject *entry_type)
+{
+    PyObject *pairs = PyList_New(0);
+    for (uint32_t i = 0; pairs != NULL && i < transaction->changed.count; i++) {
+        if (transaction->changes[i].replaced)
+            continue;
+        PyObject *key = as_bytes(transaction->changed.keys[i]);
+        PyObject *entry = key == NULL ? NULL : change_as_entry(&transaction->changes[i], entry_type);
+        if (entry == NULL || !append(pairs, PyTuple_Pack(2, key, entry)))
+            Py_CLEAR(pairs);
+        Py_XDECREF(key);
+        Py_XDECREF(entry);
+    }
+    PyObject *changes = pairs == NULL ? NULL : PyList_AsTuple(pairs);
+    Py_XDECREF(pairs);
+    return changes;
+}
+
+/* ``Table.prepare(ops, independent, max_reply_bytes, epoch_ms, refresh_leases, entry_type)``: evaluate the operations
+ * of a transaction, and reserve their versions without applying their writes.
+ *
+ * Returns the results, the changes and their cost in bytes. Returns None and changes nothing if the transaction fails
+ * or requires Python. */
+static PyObject *table_prepare(Table *table, PyObject *args)
+{
+    PyObject *ops, *vote = NULL;
+    PyTypeObject *entry_type;
+    int independent;
+    unsigned long long max_reply_bytes;
+    long long epoch_ms;
+    ApplyContext ctx = {0};
+    if (!PyArg_ParseTuple(args, "OpKLO!O!", &ops, &independent, &max_reply_bytes, &epoch_ms, &PyDict_Type,
+                          &ctx.refresh_leases, &PyType_Type, &entry_type))
+        return NULL;
+    if (!PyType_IsSubtype(entry_type, &PyTuple_Type))
+        return PyErr_Format(PyExc_TypeError, "entry_type must be a subclass of tuple");
+    Transaction transaction = {.table = table, .ctx = &ctx, .version = table->version};
+    CommandBatch *batch = new_batch();
+    ctx.results = new_results(), ctx.epoch_ms = epoch_ms;
+    if (batch == NULL || ctx.results == NULL || !pack_py_object(&batch->data, ops))
+        goto end;
+    int supported = unpack_parts(batch), status = ABORTED;
+    uint64_t version = 0;
+    Record op = {.code = ATOMIC,
+                 .part_count = batch->part_count,
+                 .independent = (uint8_t)independent,
+                 .max_reply_bytes = max_reply_bytes};
+    if (supported && !(PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, &op))
+        && !(table->collections && needs_collection_value(table, batch, &op, 0)))
+        status = allocate_transaction(&transaction, op.part_count)
+            ? evaluate_atomic(&transaction, ctx.results, batch, &op, &version)
+            : -1;
+    if (status < 0 || PyErr_Occurred())
+        goto end;
+    if (status != OK || !has_capacity_for_all(&transaction))
+        vote = Py_NewRef(Py_None);
+    else if (reserve(&transaction))
+        vote = Py_BuildValue("NNL", parts_as_tuple(ctx.results, &(OpResult){.part_count = op.part_count}),
+                             new_entries(&transaction, entry_type), (long long)transaction.cost);
+end:
+    for (uint32_t i = 0; i < transaction.changed.count; i++)
+        Py_XDECREF(transaction.changes[i].value_ref);
+    raw_free(transaction.changes);
+    Py_XDECREF(ctx.results);
+    Py_XDECREF(batch);
+    return vote != NULL || PyErr_Occurred() ? vote : PyErr_NoMemory();
+}
+
+/* Buffer a (key, entry) pair of ``PreparedTransaction.changes``. An entry that has expired since the vote is deleted.
+ * Returns false if the pair does not hold a string or a deletion, and on a Python error. */
+static int stage_prepared(Transaction *transaction, PyObject *pair)
+{
+    Change *change = &transaction->changes[transaction->changed.count];
+    if (!PyTuple_Check(pair) || PyTuple_GET_SIZE(pair) != 2
+        || !as_key(PyTuple_GET_ITEM(pair, 0), &transaction->changed.keys[transaction->changed.count++]))
+        return 0;
+    PyObject *entry = PyTuple_GET_ITEM(pair, 1);
+    if (entry != Py_None
+        && !(PyTuple_Check(entry) && PyTuple_GET_SIZE(entry) == 6 && PyBytes_Check(PyTuple_GET_ITEM(entry, 0))
+             && PyBytes_GET_SIZE(PyTuple_GET_ITEM(pair, 0)) <= UINT16_MAX && as_content(entry, &change->content)))
+        return 0;
+    int64_t deadline = change->content.deadline;
+    change->removed = entry == Py_None || (deadline > 0 && deadline <= transaction->table->time_ms);
+    return 1;
+}
+
+/* ``Table.commit(changes, cells, scope, prefixes, names)``: apply the changes of a prepared transaction. The other
+ * arguments are as for ``Table.run``. Returns False and changes nothing if the changes require Python. */
+static PyObject *table_commit(Table *table, PyObject *args)
+{
+    PyObject *changes;
+    Py_buffer cells;
+    ApplyContext ctx = {0};
+    if (!PyArg_ParseTuple(args, "O!w*iO!O!", &PyTuple_Type, &changes, &cells, &ctx.scope, &PyTuple_Type, &ctx.prefixes,
+                          &PyTuple_Type, &ctx.names))
+        return NULL;
+    Transaction transaction = {.table = table, .ctx = &ctx};
+    size_t cell_count = (size_t)cells.len / sizeof *ctx.changes;
+    ctx.changes = cells.buf, ctx.change_mask = cell_count - 1;
+    int ok = 0;
+    if (cell_count == 0 || (cell_count & ctx.change_mask) || PyTuple_GET_SIZE(ctx.prefixes) != 256
+        || PyTuple_GET_SIZE(ctx.names) != 256)
+        PyErr_SetString(PyExc_ValueError, "invalid change buckets or protected keys");
+    else if (!(ok = allocate_transaction(&transaction, (size_t)PyTuple_GET_SIZE(changes))))
+        PyErr_NoMemory();
+    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(changes); i++)
+        ok = stage_prepared(&transaction, PyTuple_GET_ITEM(changes, i));
+    if (ok && !apply_changes(&transaction) && !PyErr_Occurred())
+        PyErr_NoMemory();
+    raw_free(transaction.changes);
+    PyBuffer_Release(&cells);
+    return PyErr_Occurred() ? NULL : PyBool_FromLong(ok);
+}
