@@ -1,0 +1,205 @@
+"""The sequencer and its epochs, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
+from raftcache.cache.ops import Atomic, Condition, Get, Incr, Match, Result, Set, Status
+from raftcache.cluster.txn.coordinator import cause_of
+from raftcache.native import ENABLED
+from raftcache.runtime.counters import SequencerCounters
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import run_transaction, start_transaction
+from tests.support.resp.simulated_client import Client, front_end
+
+both_paths = pytest.mark.parametrize("native", sorted({False, ENABLED}))
+
+
+def increments(*keys: bytes) -> Atomic:
+    return Atomic(tuple(map(Incr, keys)), independent=True)
+
+
+def counters(stage: Stage) -> SequencerCounters:
+    return stage.node(stage.leader(0)).sequencer.counters
+
+
+def results_of(stage: Stage, *ops: Atomic) -> list[Result]:
+    """Submit ``ops`` to the sequencer's node in one event-loop iteration."""
+    pending = [start_transaction(stage, op, stage.leader(0)) for op in ops]
+    stage.until(lambda: all(pending))
+    return [result for (result,) in pending]
+
+
+def silence(stage: Stage, group: int) -> None:
+    """Drop all Raft messages of ``group``."""
+    for node in stage.cluster.nodes.values():
+        node.peers.groups[group] = lambda *message: None
+
+
+def test_epoch_orders_transactions_of_all_nodes_identically_in_every_group(stage: Stage) -> None:
+    op = increments(stage.key_of(0), stage.key_of(1))
+    pending = [start_transaction(stage, op, via) for via in stage.cluster.names * 20]
+    stage.until(lambda: all(pending))
+    numbers = sorted([part.number for part in result.parts] for (result,) in pending)
+    assert numbers == [[number, number] for number in range(1, 61)]
+    assert counters(stage).epoch_transactions.total == 60
+    assert counters(stage).epoch_transactions.count < 10
+    assert counters(stage).aborted_epochs == 0
+
+
+def test_conditional_transaction_fails_without_affecting_others(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    blind = increments(one, two)
+    conditional = Atomic((Incr(one), Set(two, b"x", condition=Condition(Match.ABSENT))))
+    watching = Atomic(blind.ops, True, watched=((one, 0),))
+    results = results_of(stage, blind, conditional, watching, blind)
+    failed = Status.PRECONDITION_FAILED
+    assert [result.status for result in results] == [Status.OK, failed, failed, Status.OK]
+    assert (stage.read(one).value, stage.read(two).value) == (b"2", b"2")
+    assert (counters(stage).unmerged, counters(stage).aborted_epochs) == (2, 0)
+
+
+def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
+    one, two, large = stage.key_of(0), stage.key_of(1), stage.key_of(1, 1)
+    stage.set(large, bytes(400))
+    fits = Atomic((Incr(one), Get(large), Get(large)), True, (), 1000)
+    exceeds = Atomic((Incr(one), Incr(two), *[Get(large)] * 3), True, (), 1000)
+    first, rejected, last = results_of(stage, fits, exceeds, fits)
+    assert (first.status, cause_of(rejected), last.status) == (
+        Status.OK,
+        REPLY_TOO_LARGE,
+        Status.OK,
+    )
+    assert (stage.read(one).value, stage.read(two).value) == (b"2", None)
+
+
+def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
+    node, op = stage.node(stage.leader(0)), increments(stage.key_of(0), stage.key_of(1))
+    hurried: list[Result] = []
+    node.atomically(op, node.now() + 1e-6, hurried.extend)
+    assert results_of(stage, op)[0].status is Status.OK
+    stage.until(lambda: bool(hurried))
+
+
+@pytest.mark.parametrize("lost", [0, 2])
+def test_transactions_survive_loss_of_another_group(lost: int) -> None:
+    stage = Stage(groups=3)
+    healthy = [stage.key_of(group) for group in range(3) if group != lost]
+    silence(stage, lost)
+    stage.wait(1.0)
+    stranded = start_transaction(stage, increments(*healthy, stage.key_of(lost)))
+    for via in stage.cluster.names:
+        assert run_transaction(stage, increments(*healthy), via).status is Status.OK
+    stage.until(lambda: bool(stranded), 6.0)
+    assert stranded[0].status is Status.UNAVAILABLE
+    assert [stage.read(key).value for key in healthy] == [b"3", b"3"]
+
+
+def test_crash_of_sequencer_is_reported_as_unknown_outcome(stage: Stage) -> None:
+    stage.lead(0, "n2")
+    one, two = stage.key_of(0), stage.key_of(1)
+    result = start_transaction(stage, increments(one, two), "n1")
+    stage.until(lambda: bool(stage.node("n2").replicas[0].machine.participant.prepared))
+    stage.cluster.crash("n2", power=False)
+    stage.until(lambda: bool(result))
+    assert result[0].status in (Status.UNKNOWN, Status.OK)
+    assert stage.read(one).value == stage.read(two).value
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_single_key_commands_are_not_starved_by_epochs(stage: Stage, via: str) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n1")
+    node, one = stage.node("n1"), stage.key_of(0)
+    op = Atomic((Incr(one), Incr(stage.key_of(1)), Set(stage.key_of(0, 1), bytes(70_000))), True)
+
+    def repeat(_: object = None) -> None:
+        node.atomically(op, node.now() + 5.0, repeat)
+
+    repeat()
+    epochs = counters(stage).epoch_transactions
+    for _ in range(5):
+        before = epochs.count
+        assert stage.write(Incr(one), via).status <= Status.CREATED
+        assert stage.read(one, via).status is Status.OK
+        assert epochs.count - before < 8
+
+
+@both_paths
+def test_pipeline_of_transactions_and_plain_commands_is_one_epoch(native: bool) -> None:
+    stage = Stage(native=native)
+    client = Client(stage, "n2", front_end(stage, "n2", native))
+    one, two = stage.key_of(0), stage.key_of(1)
+    client.pipeline(("GET", one))
+    replies = client.pipeline(
+        ("MSET", one, "1", two, "x"),
+        ("INCR", one),
+        *[("MULTI",), ("INCR", one), ("INCR", two), ("MGET", one, two), ("EXEC",)],
+        ("SET", two, "y", "NX"),
+        ("DEL", one, two, one),
+        ("GET", two),
+    )
+    assert replies[:2] + replies[6:] == [
+        b"+OK\r\n",
+        b":2\r\n",
+        b"*3\r\n:3\r\n-ERR value is not an integer or out of range\r\n*2\r\n$1\r\n3\r\n$1\r\nx\r\n",
+        b"$-1\r\n",
+        b":2\r\n",
+        b"$-1\r\n",
+    ]
+    epochs = counters(stage).epoch_transactions
+    assert (epochs.count, epochs.total) == (1, 6)
+
+
+@both_paths
+def test_pipeline_keeps_order_when_its_epoch_runs_out_of_memory(native: bool) -> None:
+    stage = Stage(native=native, policy="noeviction")
+    client = Client(stage, "n2", front_end(stage, "n2", native))
+    one, two = stage.key_of(0), stage.key_of(1)
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", "2mb")) == [b"+OK\r\n"]
+    number = 1
+    while stage.set(stage.key_of(1, number), bytes(20_000)).status is Status.CREATED:
+        number += 1
+    other = client.another()
+    other.send(("MSET", stage.key_of(0, 1), "1", stage.key_of(1, number), bytes(50_000)))
+    replies = client.pipeline(
+        ("MSET", one, "1", stage.key_of(1, number), bytes(50_000)),
+        ("INCR", one),
+        ("DEL", one, stage.key_of(1, 1)),
+        ("MSET", one, "5", two, "5"),
+        ("INCR", one),
+    )
+    assert replies[0].startswith(b"-OOM") and other.replies(1)[0].startswith(b"-OOM")
+    assert replies[1:] == [b":1\r\n", b":2\r\n", b"+OK\r\n", b":6\r\n"]
+
+
+@both_paths
+def test_client_does_not_wait_for_transaction_of_another_client(native: bool) -> None:
+    stage = Stage(groups=3, native=native)
+    client = Client(stage, "n2", front_end(stage, "n2", native))
+    stranded, keys = client.another(), [stage.key_of(group) for group in range(3)]
+    for each in (client, stranded):
+        each.pipeline(("GET", keys[0]))
+    silence(stage, 2)
+    stage.wait(1.0)
+    stranded.send(("MSET", keys[0], "lost", keys[2], "lost"))
+    assert client.pipeline(("MSET", keys[0], "1", keys[1], "1")) == [b"+OK\r\n"]
+    assert not stranded.unread
+    assert stranded.replies(1)[0].startswith(b"-CLUSTERDOWN")
+
+
+@both_paths
+@pytest.mark.parametrize("count", [2, 600, 5000])
+def test_del_across_groups_is_atomic(native: bool, count: int) -> None:
+    stage = Stage(groups=3, native=native)
+    client = Client(stage, "n2", front_end(stage, "n2", native))
+    one, two, lost = (stage.key_of(group) for group in range(3))
+    missing = [b"{%b}%d" % (one, number) for number in range(count - 2)]
+    client.pipeline(("MSET", one, "1", two, "2"))
+    assert client.pipeline(("UNLINK", one, *missing, two, one)) == [b":2\r\n"]
+    client.pipeline(("SET", one, "1"))
+    silence(stage, 2)
+    stage.wait(3.0)
+    assert client.pipeline(("DEL", one, *missing, lost))[0].startswith(b"-CLUSTERDOWN")
+    assert client.pipeline(("GET", one)) == [b"$1\r\n1\r\n"]
