@@ -389,6 +389,22 @@ class FastPath:
         self, callers: Callers, results: Iterable[Result], may_retry: bool, late: bool, /
     ) -> list[tuple[int, int]]: ...
 
+# -- replies
+
+@final
+class ReplyEncoder:
+    def __new__(
+        cls,
+        reply: object,
+        resp3: bool,
+        max_elements: int,
+        max_bytes: int,
+        open: Callable[[Any, bool], tuple[bytes, Iterable[Any] | None]],
+        /,
+    ) -> Self: ...
+    def __iter__(self) -> Self: ...
+    def __next__(self) -> bytes: ...
+
 # -- the write-ahead log
 
 @final

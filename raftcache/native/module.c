@@ -7,6 +7,7 @@
 #include "engine/table_type.h"
 #include "keyspace/glob.h"
 #include "types/bitops.h"
+#include "types/replies.h"
 #include "wal_writer.h"
 
 /* Checksum of the C sources at build time, defined by ``setup.py``. ``raftcache.native``
@@ -258,10 +259,15 @@ PyMODINIT_FUNC PyInit__core(void)
         const char *name;
         PyTypeObject *type;
     } types[] = {
-        {"Table", &TableType},       {"CommandBatch", &CommandBatchType},
-        {"Results", &ResultsType},   {"Client", &ClientType},
-        {"FastPath", &FastPathType}, {"BlockWriter", &BlockWriterType},
-        {"Elements", &ElementsType}, {"Meter", &MeterType},
+        {"Table", &TableType},
+        {"CommandBatch", &CommandBatchType},
+        {"Results", &ResultsType},
+        {"Client", &ClientType},
+        {"FastPath", &FastPathType},
+        {"BlockWriter", &BlockWriterType},
+        {"Elements", &ElementsType},
+        {"Meter", &MeterType},
+        {"ReplyEncoder", &ReplyEncoderType},
     };
     PyObject *module = PyModule_Create(&definition), *redis = PyList_New(0), *memcached = PyList_New(0);
     int ok = module != NULL && redis != NULL && memcached != NULL && PyType_Ready(internal_types[0]) == 0

@@ -13,13 +13,14 @@ import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from itertools import chain
-from math import isinf
+from math import copysign, isinf
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from msgspec.structs import replace
 
 from raftcache.cache.ops import Result, Status
 from raftcache.cache.types.meter import Meter, charge
+from raftcache.native import ENABLED, core
 
 CHUNK_ELEMENTS: Final = 1024
 CHUNK_BYTES: Final = 128 * 1024
@@ -65,6 +66,9 @@ class Double(NamedTuple):
     text: bytes
 
 
+_LAZY: Final = frozenset((Array, Members, Map, Pairs))
+
+
 class _Null(enum.Enum):
     ARRAY = enum.auto()
 
@@ -85,7 +89,9 @@ def format_double(number: float) -> bytes:
     """
     if isinf(number):
         return b"inf" if number > 0 else b"-inf"
-    if number and abs(number) <= 2**62 and number == int(number):
+    if not number:
+        return b"-0" if copysign(1, number) < 0 else b"0"
+    if abs(number) <= 2**62 and number == int(number):
         return b"%d" % number
     if 1e-3 <= abs(number) < 1e15:
         return b"%r" % number
@@ -116,9 +122,11 @@ def _encode_scalar(reply: Any, resp3: bool) -> bytes | None:
     return b"+%b\r\n" % reply.encode() if kind is str else None
 
 
-def _open_aggregate(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any]]:
-    """Return the encoded header of an aggregate reply, and its elements."""
+def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
+    """Return the encoded header of an aggregate and its elements, or an encoded scalar and None."""
     kind = type(reply)
+    if kind not in _LAZY and (text := _encode_scalar(reply, resp3)) is not None:
+        return text, None
     if kind is dict:
         kind, reply = Map, Map(len(reply), reply.items())
     if kind is Array or kind is Members:
@@ -132,7 +140,7 @@ def _open_aggregate(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any]]:
     return b"%%%d\r\n" % reply.length, chain.from_iterable(reply.pairs)
 
 
-def encode_chunks(reply: Reply, resp3: bool) -> Iterator[bytes]:
+def encode_chunks_in_python(reply: Reply, resp3: bool) -> Iterator[bytes]:
     """Encode a reply incrementally, yielding chunks."""
     stack: list[Iterator[Any]] = [iter((reply,))]
     parts, size = list[bytes](), 0
@@ -144,16 +152,22 @@ def encode_chunks(reply: Reply, resp3: bool) -> Iterator[bytes]:
             if type(item) is bytes:
                 parts.append(b"$%d\r\n%b\r\n" % (len(item), item))
                 size += len(item)
-            elif (text := _encode_scalar(item, resp3)) is not None:
-                parts.append(text)
-            else:
-                header, items = _open_aggregate(item, resp3)
-                parts.append(header)
+                continue
+            text, items = _open(item, resp3)
+            parts.append(text)
+            if items is not None:
                 stack.append(iter(items))
                 break
         else:
             stack.pop()
     yield b"".join(parts)
+
+
+def _encode_chunks_in_c(reply: Reply, resp3: bool) -> Iterator[bytes]:
+    return core.ReplyEncoder(reply, resp3, CHUNK_ELEMENTS, CHUNK_BYTES, _open)
+
+
+encode_chunks = _encode_chunks_in_c if ENABLED else encode_chunks_in_python
 
 
 def encode_reply(reply: Reply, resp3: bool = True) -> bytes:

@@ -40,6 +40,9 @@ FANOUT = 32
 """Maximum number of elements in a leaf, and of children in a branch."""
 _MAX_CHUNK_ELEMENTS: Final = 256
 _CHUNK_BYTES: Final = 256 * 1024
+_EAGER_ELEMENTS: Final = 32
+_EAGER_BYTES: Final = 4096
+"""Size up to which ``walk`` copies the elements at once, which is cheaper than lazy iteration."""
 """Maximum number of elements (``_MAX_CHUNK_ELEMENTS``) and of bytes (``_CHUNK_BYTES``) that
 ``walk`` copies at a time.
 
@@ -405,6 +408,9 @@ def walk(
 ) -> Iterator[Element]:
     """Iterate lazily, in chunks, over a point-in-time copy of the elements ``start:stop``."""
     stop = len(elements) if stop is None else min(stop, len(elements))
+    if 0 < stop - start <= _EAGER_ELEMENTS and elements.size_between(start, stop) <= _EAGER_BYTES:
+        items = elements.items(start, stop)
+        return reversed(items) if reverse else iter(items)
     elements = elements.copy()
     return chain.from_iterable(_chunks(elements, elements.items, start, stop, reverse))
 
