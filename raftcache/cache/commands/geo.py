@@ -336,7 +336,7 @@ _store_command = partial(
 @_store_command(
     "georadius",
     -6,
-    "write denyoom",
+    "write denyoom movablekeys",
     Keys,
     find_keys=partial(_radius_keys, 5),
     summary="Finds the members near a point, and optionally stores them.",
@@ -344,7 +344,7 @@ _store_command = partial(
 @_store_command(
     "georadiusbymember",
     -5,
-    "write denyoom",
+    "write denyoom movablekeys",
     Keys,
     find_keys=partial(_radius_keys, 4),
     summary="Finds the members near a member, and optionally stores them.",

@@ -183,7 +183,7 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
 @command(
     "sort",
     -2,
-    "write denyoom",
+    "write denyoom movablekeys",
     Keys,
     find_keys=partial(_keys, True),
     keys_at=(1, 1, 1),
@@ -195,7 +195,7 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
 @command(
     "sort_ro",
     -2,
-    "readonly",
+    "readonly movablekeys",
     Keys,
     find_keys=partial(_keys, False),
     keys_at=(1, 1, 1),

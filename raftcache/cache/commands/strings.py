@@ -331,7 +331,7 @@ def _parse_pairs(caller: Caller, args: list[bytes], name: str) -> tuple[tuple[by
     max_args=2 * MAX_KEYS,
     values=2,
     key_flags="OW update",
-    summary="Atomically sets the string values of several keys.",
+    summary="Sets the string values of several keys atomically.",
 )
 def mset(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((SetMany(_parse_pairs(caller, args, "mset")),), _render_ok)
@@ -345,7 +345,7 @@ def mset(caller: Caller, args: list[bytes]) -> OpsPlan:
     max_args=2 * MAX_KEYS,
     values=2,
     key_flags="OW insert",
-    summary="Atomically sets the string values of several keys if none of them exists.",
+    summary="Sets the string values of several keys atomically if none of them exists.",
 )
 def msetnx(caller: Caller, args: list[bytes]) -> OpsPlan:
     write = SetMany(_parse_pairs(caller, args, "msetnx"), only_new=True)

@@ -169,7 +169,13 @@ _COMBINE: Final = {"zunion": _union, "zinter": _intersection, "zdiff": _differen
 def _read_command(name: str, *, summary: str) -> CommandSpec:
     keys = partial(_parse_numkeys, name)
     return command(
-        name, -3, "readonly", Keys, summary=summary, find_keys=keys, options=_OPTIONS[name]
+        name,
+        -3,
+        "readonly movablekeys",
+        Keys,
+        summary=summary,
+        find_keys=keys,
+        options=_OPTIONS[name],
     )
 
 
@@ -177,7 +183,7 @@ def _store_command(name: str, *, summary: str) -> CommandSpec:
     return command(
         name,
         -4,
-        "write denyoom",
+        "write denyoom movablekeys",
         Keys,
         summary=summary,
         keys_at=(1, 1, 1),

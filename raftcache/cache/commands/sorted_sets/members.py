@@ -274,7 +274,7 @@ class SortedSetPopArgs(NamedTuple):
 @_pop_command(
     "zmpop",
     -4,
-    "write",
+    "write movablekeys",
     Keys,
     find_keys=lambda argv: SortedSetPopArgs.parse(argv).names,
     options="MIN MAX COUNT",

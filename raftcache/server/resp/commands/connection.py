@@ -84,7 +84,9 @@ def ping(session: Session, args: list[bytes]) -> Plan:
     return bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
 
-@_command("echo", 2, "fast", values=1, over_http=True, summary="Returns its argument.")
+@_command(
+    "echo", 2, "loading stale fast", values=1, over_http=True, summary="Returns its argument."
+)
 def echo(session: Session, args: list[bytes]) -> Plan:
     return bulk(args[1])
 
@@ -98,7 +100,7 @@ def select(session: Session, args: list[bytes]) -> Plan:
 @_command(
     "quit",
     -1,
-    f"{CONNECTION} no_auth",
+    f"{CONNECTION} no_auth allow_busy",
     queued=False,
     while_subscribed=True,
     summary="Closes the connection.",
@@ -111,7 +113,7 @@ def quit_(session: Session, args: list[bytes]) -> Plan:
 @_command(
     "reset",
     1,
-    f"{CONNECTION} no_auth",
+    f"{CONNECTION} no_auth allow_busy",
     queued=False,
     while_subscribed=True,
     summary="Resets the state of the connection.",
@@ -126,7 +128,7 @@ def reset(session: Session, args: list[bytes]) -> Plan:
 @_command(
     "auth",
     -2,
-    f"{CONNECTION} no_auth",
+    f"{CONNECTION} no_auth allow_busy",
     values=1,
     secret_at=1,
     summary="Authenticates the connection.",
@@ -191,7 +193,7 @@ def _log_in(
 @_command(
     "hello",
     -1,
-    f"{CONNECTION} no_auth",
+    f"{CONNECTION} no_auth allow_busy",
     values=1,
     secret_at=2,
     summary="Selects the protocol version, and optionally authenticates.",
@@ -400,7 +402,7 @@ def readwrite(session: Session, args: list[bytes]) -> Plan:
     return OK
 
 
-@_command("asking", 1, "fast", summary="Has no effect, and is accepted for cluster clients.")
+@_command("asking", 1, "fast", summary="Does nothing, and is accepted for cluster clients.")
 def asking(session: Session, args: list[bytes]) -> Plan:
     session.cluster_aware = True
     return OK

@@ -106,7 +106,7 @@ Its only argument is the error with which it replies.
 """
 
 
-@_command("multi", 1, CONNECTION, queued=False, summary="Starts a transaction.")
+@_command("multi", 1, f"{CONNECTION} allow_busy", queued=False, summary="Starts a transaction.")
 def multi(session: Session, args: list[bytes]) -> Plan:
     if session.queue is not None:
         raise RedisError("ERR MULTI calls can not be nested")
@@ -114,7 +114,7 @@ def multi(session: Session, args: list[bytes]) -> Plan:
     return OK
 
 
-@_command("discard", 1, CONNECTION, queued=False, summary="Discards a transaction.")
+@_command("discard", 1, f"{CONNECTION} allow_busy", queued=False, summary="Discards a transaction.")
 def discard(session: Session, args: list[bytes]) -> Plan:
     if session.queue is None:
         raise RedisError("ERR DISCARD without MULTI")
@@ -125,7 +125,7 @@ def discard(session: Session, args: list[bytes]) -> Plan:
 @_command(
     "watch",
     -2,
-    CONNECTION,
+    f"{CONNECTION} allow_busy",
     keys_at=ALL_KEYS,
     max_args=MAX_ATOMIC_KEYS,
     queued=False,
@@ -157,7 +157,7 @@ def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
     return OK
 
 
-@_command("unwatch", 1, CONNECTION, summary="Stops watching all keys.")
+@_command("unwatch", 1, f"{CONNECTION} allow_busy", summary="Stops watching all keys.")
 def unwatch(session: Session, args: list[bytes]) -> Plan:
     session.unwatch_all()
     return OK

@@ -344,7 +344,7 @@ def lastsave(session: Session, args: list[bytes]) -> Plan:
 @_command(
     "shutdown",
     -1,
-    f"admin {SERVER}",
+    f"admin {SERVER} allow_busy",
     summary="Returns an error, because clients cannot stop a node.",
 )
 def shutdown(session: Session, args: list[bytes]) -> Plan:
