@@ -9,12 +9,12 @@ any other collection. This exposes both aliasing bugs in copies and bugs in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from typing import Any, NamedTuple
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
-from raftcache.cache.commands.context import WRONG_TYPE, Args, Keys
+from raftcache.cache.commands.context import WRONG_TYPE, Args, Expiry, Keys
 from raftcache.cache.commands.replies import encode_reply, resolve_placeholders
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS, result_of_error
@@ -40,6 +40,8 @@ class CallResult(NamedTuple):
     ``value`` is the new value, or None if the key was removed. ``keeps_ttl`` is true if the key
     keeps its expiration time.
     """
+    expiries: Mapping[bytes, Expiry] = {}
+    """The new expirations of changed keys."""
 
 
 def declaration_of(op: Call) -> CommandSpec | None:
@@ -90,7 +92,7 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
         names = keys_of_call(op)
         values = ((key, value_of(key)) for key in names.values())
         keys = Keys({key: Entry(deep_copy(x), 0) for key, x in values if x is not None}.get, names)
-        return CallResult(spec.handler(keys, args, *parsed), [*keys.changes()])
+        return CallResult(spec.handler(keys, args, *parsed), [*keys.changes()], keys.expiries)
     if old is not None and type(old) is not spec.kind:
         raise RedisError(WRONG_TYPE)
     if spec.kind is bytes:

@@ -17,7 +17,7 @@ entry (``engine.reply_limit``).
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
@@ -33,7 +33,7 @@ from jepsen_like.reference.sizes import (
     session_bytes,
     value_bytes,
 )
-from raftcache.cache.commands import COMMANDS_BY_NAME, StringUpdate
+from raftcache.cache.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
 from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS
@@ -42,6 +42,7 @@ from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
+from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
@@ -50,8 +51,6 @@ from raftcache.cache.ops import (
     MAX_TTL_MS,
     Append,
     Atomic,
-    BitField,
-    BitFieldAction,
     Call,
     Check,
     Clear,
@@ -71,12 +70,10 @@ from raftcache.cache.ops import (
     Idempotent,
     Import,
     Incr,
-    IncrFloat,
     Inspect,
     LogCommand,
     Match,
     Move,
-    OverflowMode,
     Prepare,
     Query,
     QueryVote,
@@ -87,14 +84,12 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Set,
     SetMany,
-    SetRange,
     Status,
     TakeRefreshLease,
     WriteLibraries,
     WriteUsers,
 )
 from raftcache.cache.types.collection import Collection, pack, unpack
-from raftcache.cache.types.floats import FloatError, add_floats
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10
@@ -111,7 +106,7 @@ RULES: Final = (
 )
 _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
-_EDITS: Final = (Incr, Append, SetRange, IncrFloat, BitField)
+_EDITS: Final = (Incr, Append)
 _GROWING_TYPES: Final = (Set, Import, SetMany, *_EDITS)
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
@@ -1078,7 +1073,7 @@ class ReferenceModel:
         return self._store(key, value, old.deadline, old.flags, old.unix_ms, op)
 
     def _holds(
-        self, op: Set | Delete | Incr | Expire | Check, deadline: int = 0, unix_ms: int = 0
+        self, op: Set | Delete | Incr | Expire | Check | Append, deadline: int = 0, unix_ms: int = 0
     ) -> bool:
         """Return whether the condition of ``op`` holds.
 
@@ -1124,21 +1119,13 @@ class ReferenceModel:
                 return Result(Status.OK, value=old.value if op.get else None)
             case Incr():
                 return self._incr(op, old)
-            case IncrFloat():
-                try:
-                    total = add_floats(b"0" if old is None else old.value, op.by)
-                except FloatError as error:
-                    return Result(Status.OVERFLOW if error.overflow else Status.NOT_AN_INTEGER)
-                return replace(self._edit(op.key, total), value=total)
             case Append():
+                if not self._holds(op):
+                    return condition_failed(old)
                 value = (b"" if old is None else old.value) + op.value
                 if len(value) > op.max_bytes:
                     return Result(Status.TOO_LARGE)
                 return replace(self._edit(op.key, value), number=len(value))
-            case SetRange():
-                return self._set_range(op, old)
-            case BitField():
-                return self._bit_field(op, old)
             case Move():
                 return self._move(op, old)
             case SetMany():
@@ -1157,7 +1144,7 @@ class ReferenceModel:
         if spec is None:
             return Result(Status.INVALID)
         try:
-            outcome, changes = call(op, self._value, self.time_ms + self.epoch_ms)
+            outcome, changes, expiries = call(op, self._value, self.time_ms + self.epoch_ms)
             reply = encode_reply(
                 outcome.reply if type(outcome) is StringUpdate else outcome, not op.resp2
             )
@@ -1167,20 +1154,27 @@ class ReferenceModel:
             return Result(Status.PRECONDITION_FAILED, value=str(error).encode(errors="replace"))
         except HANDLER_BUGS:
             return Result(Status.INVALID)
+        if type(outcome) is StringUpdate and isinstance(outcome.value, Edit):
+            edited = bytearray((b"" if old is None else old.value).ljust(outcome.value.size, b"\0"))
+            for offset, chunk in outcome.value.chunks:
+                edited[offset : offset + len(chunk)] = chunk
+            return replace(self._edit(op.key, bytes(edited)), status=Status.OK, value=reply)
         if type(outcome) is StringUpdate:
             done = self._apply_single(_write_of(op.key, old, outcome))
             invalid = done.status is Status.INVALID
             return done if invalid else replace(done, status=Status.OK, value=reply)
         if spec.kind is bytes and type(op) is Execute:
             return Result(Status.OK, value=reply)
-        self._change_all(changes)
+        self._change_all(changes, expiries)
         now = self.entries.get(op.key)
         return Result(Status.OK, 0 if now is None else now.version, reply)
 
     def _value(self, key: bytes) -> Any:
         return self.entries[key].value if key in self.entries else None
 
-    def _change_all(self, changes: list[tuple[bytes, Any, bool]]) -> None:
+    def _change_all(
+        self, changes: list[tuple[bytes, Any, bool]], expiries: Mapping[bytes, Expiry]
+    ) -> None:
         """Apply the key changes of one command (``CallResult.changes``), giving all changed keys
         the same new version.
         """
@@ -1193,6 +1187,10 @@ class ReferenceModel:
             self.version = version
             if value is None:
                 self._remove(key)
+            elif key in expiries:
+                ttl_ms, at_ms, _ = expiries[key]
+                at_deadline = at_ms and min(at_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS)
+                self._store(key, value, self.time_ms + ttl_ms if ttl_ms else at_deadline, 0, at_ms)
             elif old is not None and keeps_expiry:
                 self._store(key, value, old.deadline, old.flags, old.unix_ms)
             else:
@@ -1254,61 +1252,6 @@ class ReferenceModel:
             return Result(Status.OVERFLOW)
         return replace(self._edit(op.key, b"%d" % total, op), number=total)
 
-    def _set_range(self, op: SetRange, old: ReferenceEntry | None) -> Result:
-        value = b"" if old is None else old.value
-        end = op.offset + len(op.value)
-        if op.offset < 0:
-            return Result(Status.INVALID)
-        if not op.value:
-            return Result(Status.NOT_FOUND if old is None else Status.OK, number=len(value))
-        if end > op.max_bytes:
-            return Result(Status.TOO_LARGE)
-        changed = bytearray(max(len(value), end))
-        changed[: len(value)] = value
-        changed[op.offset : end] = op.value
-        return replace(self._edit(op.key, bytes(changed)), number=len(changed))
-
-    def _bit_field(self, op: BitField, old: ReferenceEntry | None) -> Result:
-        """Apply a ``BitField``, representing the value as a string of binary digits."""
-        value = b"" if old is None else old.value
-        digits = "".join([f"{byte:08b}" for byte in value])
-        ends = [x.offset + x.size for x in op.integers if x.action]
-        if any(
-            x.offset < 0 or x.size < 1 or x.size > (64 if x.signed else 63) for x in op.integers
-        ):
-            return Result(Status.INVALID)
-        if max(ends, default=0) > 8 * op.max_bytes:
-            return Result(Status.TOO_LARGE)
-        digits = digits.ljust(-(-max(ends, default=0) // 8) * 8, "0")
-        parts = []
-        for x in op.integers:
-            field_bits = digits[x.offset : x.offset + x.size].ljust(x.size, "0")
-            before = int(field_bits, 2) - (2**x.size if x.signed and field_bits[0] == "1" else 0)
-            minimum = -(2 ** (x.size - 1)) if x.signed else 0
-            valid_range = range(minimum, minimum + 2**x.size)
-            number = before + x.number if x.action is BitFieldAction.ADD else x.number
-            if x.action is BitFieldAction.NONE:
-                parts.append(Result(Status.OK, number=before))
-                continue
-            if number not in valid_range and x.overflow is OverflowMode.FAIL:
-                parts.append(Result(Status.OVERFLOW))
-                continue
-            if number not in valid_range and x.overflow is OverflowMode.SATURATE:
-                number = valid_range[0] if number < minimum else valid_range[-1]
-            number = (number - minimum) % 2**x.size + minimum
-            new = f"{number % 2**x.size:0{x.size}b}"
-            digits = digits[: x.offset] + new + digits[x.offset + x.size :]
-            parts.append(
-                Result(Status.OK, number=number if x.action is BitFieldAction.ADD else before)
-            )
-        changed = bytes(
-            [int(digits[offset : offset + 8], 2) for offset in range(0, len(digits), 8)]
-        )
-        if changed == value:
-            version = 0 if old is None else old.version
-            return Result(Status.OK, version, number=len(value), parts=tuple(parts))
-        return replace(self._edit(op.key, changed), number=len(changed), parts=tuple(parts))
-
     def _move(self, op: Move, old: ReferenceEntry | None) -> Result:
         target = self.entries.get(op.to)
         if old is None:
@@ -1350,6 +1293,7 @@ def _write_of(key: bytes, old: ReferenceEntry | None, changed: StringUpdate) -> 
     expiry = changed.expiry
     keep = expiry is None or (expiry.keep_existing and old is not None and old.deadline > 0)
     ttl_ms, at_ms = (0, 0) if keep or expiry is None else expiry[:2]
+    assert isinstance(changed.value, bytes)
     return Set(key, changed.value, ttl_ms, old.flags if old else 0, None, keep, False, at_ms)
 
 

@@ -134,9 +134,8 @@ def node_settings(
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
         readonly_staleness=READONLY_STALENESS_S,
-        max_value_bytes=MAX_VALUE_BYTES,
         default_timeout=REQUEST_TIMEOUT_S,
-        **values,
+        **{"max_value_bytes": MAX_VALUE_BYTES, **values},
     )
     # Validation requires a secret except on loopback, so bypass it to simulate a loopback cluster.
     return settings.model_copy(update={"secret": secret})

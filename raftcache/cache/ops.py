@@ -59,13 +59,9 @@ class Status(enum.IntEnum):
     version, or 0 if the key does not exist.
     """
     NOT_AN_INTEGER = 4
-    """The value is not a decimal 64-bit integer (``Incr``) or not a number (``IncrFloat``); nothing
-    changed.
-    """
+    """The value is not a decimal 64-bit integer; nothing changed."""
     OVERFLOW = 5
-    """The sum overflows a signed 64-bit integer (``Incr``) or is infinite (``IncrFloat``); nothing
-    changed.
-    """
+    """The sum overflows a signed 64-bit integer; nothing changed."""
     TOO_LARGE = 6
     """The entry can never fit in the group's memory budget; nothing was changed or evicted."""
     SESSION_MISMATCH = 7
@@ -337,92 +333,11 @@ class Append(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
     key: bytes
     value: bytes
     max_bytes: int
+    condition: Condition | None = None
 
     def size_after(self, size: int) -> int:
         """Return the length of a ``size``-byte value after this operation."""
         return size + len(self.value)
-
-
-class SetRange(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Overwrite a value starting at ``offset``, preserving the TTL.
-
-    A shorter value is padded with zero bytes. An empty ``value`` changes nothing. The result's
-    ``number`` is the new length, which must not exceed ``max_bytes``.
-    """
-
-    key: bytes
-    offset: int
-    value: bytes
-    max_bytes: int
-
-    def size_after(self, size: int) -> int:
-        """Return the length of a ``size``-byte value after this operation."""
-        return max(size, self.offset + len(self.value)) if self.value else size
-
-
-class IncrFloat(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Add the decimal number ``by`` to a value, preserving the TTL.
-
-    The result's ``value`` is the sum as text. ``cache.types.floats`` implements the arithmetic.
-    """
-
-    key: bytes
-    by: bytes
-
-
-class BitFieldAction(enum.IntEnum):
-    """The action of a ``BitField`` subcommand: read, set or increment an integer."""
-
-    NONE = 0
-    SET = 1
-    ADD = 2
-
-
-class OverflowMode(enum.IntEnum):
-    """Overflow behavior of a ``BitField`` subcommand (``BITFIELD ... OVERFLOW``)."""
-
-    WRAP = 0
-    """Store the low-order bits."""
-    SATURATE = 1
-    """Store the nearest representable number."""
-    FAIL = 2
-    """Store nothing and return ``OVERFLOW``."""
-
-
-class BitFieldOp(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One ``BITFIELD`` subcommand, which addresses an integer of ``size`` bits within a value.
-
-    ``size`` is at most 64 for signed and 63 for unsigned integers. ``offset`` is the position of
-    the most significant bit. Bit 0 is the most significant bit of the first byte.
-    """
-
-    offset: int
-    size: int
-    signed: bool = False
-    action: BitFieldAction = BitFieldAction.NONE
-    number: int = 0
-    """The number to store or add."""
-    overflow: OverflowMode = OverflowMode.WRAP
-
-
-class BitField(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Read and modify integers within a string, in order, as ``BITFIELD`` does.
-
-    The string is first zero-padded to cover all modified integers, and must not grow beyond
-    ``max_bytes``. If the string does not change, it keeps its version.
-
-    The result's ``number`` is the length of the string, and its ``parts`` hold one result per
-    subcommand. The ``number`` of each part is the old integer, or the new integer for ``ADD``.
-    """
-
-    key: bytes
-    integers: tuple[BitFieldOp, ...]
-    max_bytes: int
-
-    def size_after(self, size: int) -> int:
-        """Return the length of a ``size``-byte value after this operation."""
-        ends = [each.offset + each.size for each in self.integers if each.action]
-        return max(size, (max(ends, default=0) + 7) // 8)
 
 
 class Move(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
@@ -648,9 +563,6 @@ Simple = (
     | Incr
     | Expire
     | Append
-    | SetRange
-    | IncrFloat
-    | BitField
     | Move
     | SetMany
     | DeleteMany
@@ -993,7 +905,7 @@ class Result(msgspec.Struct, array_like=True, gc=False):
     Other operations document their own use.
     """
     parts: tuple[Result, ...] = ()
-    """Results of the operations of an ``Atomic`` or the subcommands of a ``BitField``, in order."""
+    """Results of the operations of an ``Atomic``, in order."""
     token: int = 0
     """The entry's fencing token if it differs from ``version``, otherwise 0."""
 

@@ -29,6 +29,8 @@ MAX_TRANSACTION_KEYS: Final = 131_072
 FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 """Bytes of the ``max_frame`` limit that are reserved for a request's encoding overhead."""
 
+MAX_VALUE_BYTES: Final = 8 * 1024**2
+"""Default value of ``max_value_bytes``."""
 MAX_WORK_STEPS: Final = 100_000_000
 """Default value of ``max_work_steps``."""
 BASE_WORK_BYTES: Final = 256 * 1024 * 1024
@@ -44,6 +46,8 @@ class WorkLimits(NamedTuple):
     """Number of bytes that may be processed in an empty group."""
     data_factor: int = WORK_DATA_FACTOR
     """Number of further bytes that may be processed per byte that the group stores."""
+    value_bytes: int = MAX_VALUE_BYTES
+    """Maximum size of a value that a command creates, as ``SETRANGE`` and ``RESTORE`` do."""
 
 
 class Limits(BaseModel):
@@ -55,7 +59,7 @@ class Limits(BaseModel):
         "Limits", "Maximum length of a key.", default=1024, ge=1, le=65535
     )
     max_value_bytes: Size = setting(
-        "Limits", "Maximum size of a value.", default=8 * 1024**2, ge=1, le=2**30
+        "Limits", "Maximum size of a value.", default=MAX_VALUE_BYTES, ge=1, le=2**30
     )
     max_batch_operations: Integer = setting(
         "Limits",
@@ -274,7 +278,8 @@ class Limits(BaseModel):
         remove any stored element.
         """
         size = max(self.max_work_bytes or BASE_WORK_BYTES, 16 * self.max_value_bytes)
-        return WorkLimits(self.max_work_steps, size, 0 if self.max_work_bytes else WORK_DATA_FACTOR)
+        factor = 0 if self.max_work_bytes else WORK_DATA_FACTOR
+        return WorkLimits(self.max_work_steps, size, factor, self.max_value_bytes)
 
     @property
     def max_payload_bytes(self) -> int:

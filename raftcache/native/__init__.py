@@ -25,7 +25,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 - ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
   ``journal.h`` records their changes for replication;
   ``meter.h`` measures the CPU cost of operations on them; ``bitops.h`` implements ``BITOP``,
-  ``BITCOUNT`` and parts of the ``DUMP`` format.
+  ``BITCOUNT`` and parts of the ``DUMP`` format; ``replies.h`` encodes command replies.
 - ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
 - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
 """

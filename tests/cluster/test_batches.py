@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from raftcache.cache.ops import Atomic, Get, Incr, Result, Scan, Set, SetRange, Status, Write
+from raftcache.cache.ops import Append, Atomic, Get, Incr, Result, Scan, Set, Status, Write
 from raftcache.cluster.batches import (
     DEADLINE_TOLERANCE_S,
     MAX_BATCH_OPERATIONS,
@@ -61,11 +61,11 @@ def test_log_entry_work_is_bounded(stage: Stage, where: str) -> None:
     for key in keys:
         stage.set(key, bytes(2**21))
     before = entries(stage, 0)
-    edits = [SetRange(key, 5, b"%d" % n, MAX_LENGTH) for n in (1, 2) for key in keys]
+    edits = [Append(key, b"%d" % n, MAX_LENGTH) for n in (1, 2) for key in keys]
     written = [node.write(edit, node.now() + 5.0) for edit in edits]
-    assert {stage.result(each).number for each in written} == {2**21}
+    assert {stage.result(each).number for each in written} == {2**21 + 1, 2**21 + 2}
     assert entries(stage, 0) - before == 6
-    assert all(stage.read(key).value == b"2".rjust(6, b"\0").ljust(2**21, b"\0") for key in keys)
+    assert all(stage.read(key).value == bytes(2**21) + b"12" for key in keys)
     transaction = Atomic((Incr(stage.key_of(0, 30)),) * 1000)
     before = entries(stage, 0)
     counted = [node.write(transaction, node.now() + 5.0) for _ in range(10)]

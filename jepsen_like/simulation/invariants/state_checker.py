@@ -43,7 +43,6 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     POSTPONED,
     Atomic,
-    BitField,
     Call,
     Check,
     Configure,
@@ -682,7 +681,7 @@ def _may_reuse_version(op: Any) -> bool:
     """Return whether the result of ``op`` may carry a key's existing version rather than a newly
     assigned one. Reads are an example.
     """
-    return isinstance(op, (Get, Export, Inspect, Check, ReadUnchanged, BitField, Call)) or (
+    return isinstance(op, (Get, Export, Inspect, Check, ReadUnchanged, Call)) or (
         type(op) is Move and op.key == op.to
     )
 

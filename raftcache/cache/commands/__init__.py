@@ -28,9 +28,11 @@ added to the keys, and returns a plan. Commands such as ``SET`` use this to subm
 that they share with the HTTP and memcached APIs. The commands in ``server.resp`` use it to access
 the connection or the node.
 
-Command families: ``keys``, ``strings``, ``bitmaps``, ``hashes`` with ``field_expiry``, ``sets``,
-``lists``, ``sorted_sets``, ``streams``, ``geo``, ``hyperloglogs``, ``sort``, and ``blocking`` (one
-attempt of each blocking command). They share ``spec`` (the registry), ``arguments`` (validation),
+Command families: ``keys``, ``strings``, ``lcs``, ``bitmaps``, ``hashes`` with ``field_expiry``,
+``sets``, ``lists``, ``sorted_sets``, ``streams``, ``geo``, ``hyperloglogs``, ``sort``, ``dump``
+with ``rdb`` (its format), and ``blocking`` (one attempt of each blocking command).
+
+They share ``spec`` (the registry), ``arguments`` (validation),
 ``context`` (handler inputs), ``replies`` (handler outputs), ``plans`` and ``rendering`` (operations
 and the replies to them) and ``sampling`` (cursors and random members).
 """
@@ -42,31 +44,25 @@ from pkgutil import iter_modules
 from typing import NamedTuple
 
 from raftcache.cache.commands.context import Args as Args
+from raftcache.cache.commands.context import Expiry as Expiry
 from raftcache.cache.commands.context import Keys as Keys
 from raftcache.cache.commands.replies import Reply as Reply
 from raftcache.cache.commands.spec import COMMANDS_BY_NAME as COMMANDS_BY_NAME
 from raftcache.cache.commands.spec import CommandSpec as CommandSpec
 from raftcache.cache.commands.spec import operation_for as operation_for
-
-
-class Expiry(NamedTuple):
-    """The new expiration of a key. If ``ttl_ms`` and ``at_ms`` are both 0, the key does not
-    expire.
-    """
-
-    ttl_ms: int = 0
-    at_ms: int = 0
-    """Expiration as a Unix time."""
-    keep_existing: bool = False
-    """Whether to leave an existing expiration time unchanged instead of replacing it."""
+from raftcache.cache.keyspace.table import Edit
 
 
 class StringUpdate(NamedTuple):
     """The outcome of a command that writes a string."""
 
     reply: Reply
-    value: bytes | None
-    """The new value, or None to delete the key."""
+    value: bytes | Edit | None
+    """The new value, or None to delete the key.
+
+    An ``Edit`` overwrites parts of the string without copying or logging the rest. It keeps the
+    expiration, and its ``version`` is ignored.
+    """
     expiry: Expiry | None = None
     """The new expiration, or None to keep the current one."""
 

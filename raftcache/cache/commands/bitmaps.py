@@ -5,32 +5,29 @@ Bit 0 is the most significant bit of the first byte.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, reduce
+from operator import and_, or_, xor
 from typing import Final
 
+from raftcache.cache.commands import Args, Keys, Reply, StringUpdate
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
-from raftcache.cache.commands.plans import Caller, OpsPlan
 from raftcache.cache.commands.rendering import (
-    NULL,
     TOO_LONG,
-    array,
-    checked,
-    integer,
 )
-from raftcache.cache.commands.spec import ONE_KEY, READ, WRITE, CommandSpec
-from raftcache.cache.errors import RedisError
-from raftcache.cache.ops import (
-    BitField,
+from raftcache.cache.commands.spec import MAX_NAMES, READ, WRITE, CommandSpec
+from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.keyspace.table import Edit
+from raftcache.cache.types.bitfield import (
     BitFieldAction,
     BitFieldOp,
-    Get,
     OverflowMode,
-    Result,
-    Status,
+    change_integer,
+    read_integer,
+    windows_of,
 )
-from raftcache.cache.types.bitfield import read_integer
 from raftcache.cache.types.integers import parse_integer
+from raftcache.cache.types.meter import charge
 from raftcache.native import ENABLED, core
 
 command = partial(CommandSpec, "bitmap")
@@ -38,6 +35,8 @@ MAX_BITS: Final = 2**32
 """Number of bits in Redis's largest string. ``max_value_bytes`` imposes a lower limit."""
 MAX_BITFIELD_ARGS: Final = 256
 """Maximum number of ``BITFIELD`` arguments. Each operation takes 2 to 6."""
+_FIELD_STEPS: Final = 8
+"""Work steps (about 1 us each) needed to modify one integer."""
 _INVALID_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _INVALID_BIT: Final = "ERR bit is not an integer or out of range"
 _INVALID_TYPE: Final = (
@@ -67,86 +66,72 @@ def _parse_offset(text: bytes, size: int = 0) -> int:
     return offset
 
 
-@command("getbit", 3, READ, keys_at=ONE_KEY, summary="Returns the bit at an offset.")
-def getbit(caller: Caller, args: list[bytes]) -> OpsPlan:
-    field = BitFieldOp(_parse_offset(args[2]), 1)
-    return OpsPlan(
-        (Get(args[1]),), lambda r: integer(read_integer(checked(r[0]).value or b"", field))
-    )
+@command(
+    "getbit",
+    3,
+    READ,
+    bytes,
+    parse=lambda args: _parse_offset(args[0]),
+    summary="Returns the bit at an offset.",
+)
+def getbit(value: bytes | None, args: Args, offset: int) -> int:
+    return read_integer(value or b"", BitFieldOp(offset, 1))
+
+
+def _parse_setbit(args: Args) -> BitFieldOp:
+    offset, bit = _parse_offset(args[0]), integer_argument(args[1], _INVALID_BIT)
+    if bit not in (0, 1):
+        raise RedisError(_INVALID_BIT)
+    return BitFieldOp(offset, 1, False, BitFieldAction.SET, bit)
 
 
 @command(
-    "setbit", 4, WRITE, keys_at=ONE_KEY, edits=True, summary="Sets or clears the bit at an offset."
+    "setbit",
+    4,
+    WRITE,
+    bytes,
+    parse=_parse_setbit,
+    edits=True,
+    summary="Sets or clears the bit at an offset.",
 )
-def setbit(caller: Caller, args: list[bytes]) -> OpsPlan:
-    offset, bit = _parse_offset(args[2]), integer_argument(args[3], _INVALID_BIT)
-    if bit not in (0, 1):
-        raise RedisError(_INVALID_BIT)
-    write = BitField(
-        args[1],
-        (BitFieldOp(offset, 1, False, BitFieldAction.SET, bit),),
-        caller.limits.max_value_bytes,
-    )
-    return OpsPlan((write,), lambda r: integer(checked(r[0], TOO_LARGE=TOO_LONG).parts[0].number))
+def setbit(value: bytes | None, args: Args, field: BitFieldOp) -> Reply | StringUpdate:
+    (old,), edit = _change_fields(value or b"", args, (field,))
+    return old if edit is None else StringUpdate(old, edit)
+
+
+def _change_fields(
+    value: bytes, args: Args, fields: Sequence[BitFieldOp]
+) -> tuple[list[int | None], Edit | None]:
+    """Apply ``fields`` in order to a copy of the bytes that they address.
+
+    The string is first padded with zeros to cover all modified integers.
+
+    Returns:
+        The reply to each subcommand, and the edit of the string, or None if it is unchanged.
+    """
+    needed = (max((x.offset + x.size for x in fields if x.action), default=0) + 7) // 8
+    if needed > args.max_value_bytes:
+        raise LimitError(TOO_LONG)
+    charge(_FIELD_STEPS * len(fields), 0)
+    size, windows = max(needed, len(value)), windows_of(value, fields)
+    numbers = [change_integer(windows[index], each) for index, each in enumerate(fields)]
+    chunks = [(size - 1, b"\0")] if size > len(value) else []
+    for first, window in dict(windows.values()).items():
+        new = bytes(window[: max(0, size - first)])
+        if new != value[first : first + len(new)]:
+            chunks.append((first, new))
+    if not chunks:
+        return numbers, None
+    args.notify("setbit")
+    return numbers, Edit(tuple(chunks), size)
 
 
 # -- bit fields
 
 
-def _bitfield_key_flags(args: Sequence[bytes]) -> str | None:
-    return None if {b"SET", b"INCRBY"} & {*map(bytes.upper, args)} else "RO access"
-
-
-@command(
-    "bitfield",
-    -2,
-    WRITE,
-    keys_at=ONE_KEY,
-    key_flags_for=_bitfield_key_flags,
-    max_args=MAX_BITFIELD_ARGS,
-    edits=True,
-    arithmetic=True,
-    summary="Reads and modifies integers of any width within a string.",
-)
-@command(
-    "bitfield_ro",
-    -2,
-    READ,
-    keys_at=ONE_KEY,
-    max_args=MAX_BITFIELD_ARGS,
-    edits=True,
-    arithmetic=True,
-    summary="Reads integers of any width within a string.",
-)
-def bitfield(caller: Caller, args: list[bytes]) -> OpsPlan:
-    """Handle ``BITFIELD`` and ``BITFIELD_RO``.
-
-    Syntax: ``BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET | INCRBY type offset
-    number] ...``
-    """
-    fields, resp3 = _parse_fields(args), caller.resp3
-
-    def render_field(result: Result) -> bytes:
-        return NULL[resp3] if result.status is Status.OVERFLOW else integer(result.number)
-
-    if any(each.action for each in fields):
-        if args[0].upper() == b"BITFIELD_RO":
-            raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
-        write = BitField(args[1], fields, caller.limits.max_value_bytes)
-        return OpsPlan(
-            (write,), lambda r: array(map(render_field, checked(r[0], TOO_LARGE=TOO_LONG).parts))
-        )
-
-    def read(results: Sequence[Result]) -> bytes:
-        value = checked(results[0]).value or b""
-        return array(integer(read_integer(value, each)) for each in fields)
-
-    return OpsPlan((Get(args[1]),), read)
-
-
-def _parse_fields(args: list[bytes]) -> tuple[BitFieldOp, ...]:
+def _parse_fields(args: Args) -> tuple[BitFieldOp, ...]:
     fields: list[BitFieldOp] = []
-    overflow, index = OverflowMode.WRAP, 2
+    overflow, index = OverflowMode.WRAP, 0
     while index < len(args):
         name, remaining = args[index].upper(), len(args) - index - 1
         if name == b"OVERFLOW" and remaining:
@@ -166,6 +151,8 @@ def _parse_fields(args: list[bytes]) -> tuple[BitFieldOp, ...]:
             number %= 2**64  # same conversion as in Redis
         fields.append(BitFieldOp(offset, size, signed, change, number, overflow))
         index += 3 + (change > 0)
+    if args.name == "bitfield_ro" and any(each.action for each in fields):
+        raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
     return tuple(fields)
 
 
@@ -175,6 +162,40 @@ def _parse_type(text: bytes) -> tuple[bool, int]:
     if size is None or text[:1] not in (b"i", b"u") or not 1 <= size <= 63 + signed:
         raise RedisError(_INVALID_TYPE)
     return signed, size
+
+
+def _bitfield_key_flags(args: Sequence[bytes]) -> str | None:
+    return None if {b"SET", b"INCRBY"} & {*map(bytes.upper, args)} else "RO access"
+
+
+_field_command = partial(
+    command,
+    kind=bytes,
+    parse=_parse_fields,
+    max_args=MAX_BITFIELD_ARGS,
+    edits=True,
+    arithmetic=True,
+)
+
+
+@_field_command(
+    "bitfield",
+    -2,
+    WRITE,
+    key_flags_for=_bitfield_key_flags,
+    summary="Reads and modifies integers of any width within a string.",
+)
+def bitfield(value: bytes | None, args: Args, fields: Sequence[BitFieldOp]) -> Reply | StringUpdate:
+    """Execute ``BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET | INCRBY type
+    offset number] ...``.
+    """
+    numbers, edit = _change_fields(value or b"", args, fields)
+    return numbers if edit is None else StringUpdate(numbers, edit)
+
+
+@_field_command("bitfield_ro", -2, READ, summary="Reads integers of any width within a string.")
+def bitfield_ro(value: bytes | None, args: Args, fields: Sequence[BitFieldOp]) -> Reply:
+    return [read_integer(value or b"", each) for each in fields]
 
 
 # -- ranges
@@ -254,42 +275,91 @@ def find_bit(value: bytes, bit: int, first: int, stop: int) -> int:
     return -1
 
 
-@command("bitcount", -2, "readonly", keys_at=ONE_KEY, summary="Counts the set bits in a string.")
-def bitcount(caller: Caller, args: list[bytes]) -> OpsPlan:
-    if len(args) == 3:
+def _parse_bitcount(args: Args) -> _Range:
+    if len(args) == 1:
         raise RedisError(SYNTAX)
-    bounds = _Range(args[2:])
+    return _Range(args)
 
-    def count(results: Sequence[Result]) -> bytes:
-        value = checked(results[0]).value or b""
-        return integer(
-            0 if bounds.end < bounds.start < 0 else count_bits(value, *bounds.bit_range(value))
-        )
 
-    return OpsPlan((Get(args[1]),), count)
+@command(
+    "bitcount",
+    -2,
+    "readonly",
+    bytes,
+    parse=_parse_bitcount,
+    summary="Counts the set bits in a string.",
+)
+def bitcount(value: bytes | None, args: Args, bounds: _Range) -> int:
+    value = value or b""
+    return 0 if bounds.end < bounds.start < 0 else count_bits(value, *bounds.bit_range(value))
+
+
+def _parse_bitpos(args: Args) -> tuple[int, _Range]:
+    bit = integer_argument(args[0])
+    if bit not in (0, 1):
+        raise RedisError("ERR The bit argument must be 1 or 0.")
+    return bit, _Range(args[1:])
 
 
 @command(
     "bitpos",
     -3,
     "readonly",
-    keys_at=ONE_KEY,
+    bytes,
+    parse=_parse_bitpos,
     summary="Finds the first set or clear bit in a string.",
 )
-def bitpos(caller: Caller, args: list[bytes]) -> OpsPlan:
-    bit = integer_argument(args[2])
-    if bit not in (0, 1):
-        raise RedisError("ERR The bit argument must be 1 or 0.")
-    bounds, has_end = _Range(args[3:]), len(args) > 4
+def bitpos(value: bytes | None, args: Args, parsed: tuple[int, _Range]) -> int:
+    (bit, bounds), has_end = parsed, len(args) > 2
+    if value is None:
+        return -bit
+    first, stop = bounds.bit_range(value)
+    found = find_bit(value, bit, first, stop)
+    if found < 0 and not bit and not has_end and first < stop:
+        return stop  # without an explicit end, the value is padded with zeros
+    return found
 
-    def find(results: Sequence[Result]) -> bytes:
-        value = checked(results[0]).value
-        if value is None:
-            return integer(-bit)
-        first, stop = bounds.bit_range(value)
-        found = find_bit(value, bit, first, stop)
-        if found < 0 and not bit and not has_end and first < stop:
-            found = stop  # without an explicit end, the value is padded with zeros
-        return integer(found)
 
-    return OpsPlan((Get(args[1]),), find)
+# -- bitwise operations
+
+_FOLDS: Final[dict[bytes, Callable[[int, int], int]]] = {b"AND": and_, b"OR": or_, b"XOR": xor}
+
+
+def combine_in_python(name: bytes, values: list[bytes]) -> bytes:
+    """Apply the ``BITOP`` operation ``name`` to ``values``, padding shorter ones with zeros."""
+    size = max(map(len, values))
+    # Start with the shortest, because each step costs as much as its longer operand.
+    numbers = [int.from_bytes(value, "little") for value in sorted(values, key=len)]
+    combined = numbers[0] ^ (1 << 8 * size) - 1 if name == b"NOT" else reduce(_FOLDS[name], numbers)
+    return combined.to_bytes(size, "little")
+
+
+combine = core.combine if ENABLED else combine_in_python
+
+
+@command(
+    "bitop",
+    -4,
+    WRITE,
+    Keys,
+    keys_at=(2, -1, 1),
+    max_args=MAX_NAMES,
+    key_flags="OW update, RO access",
+    summary="Stores the result of a bitwise operation on strings.",
+)
+def bitop(keys: Keys, args: Args) -> int:
+    """Execute ``BITOP AND | OR | XOR | NOT destkey key [key ...]``."""
+    name, destination, sources = args[0][:4].upper(), args[1], args[2:]
+    if name != b"NOT" and name not in _FOLDS:
+        raise RedisError(SYNTAX)
+    if name == b"NOT" and len(sources) > 1:
+        raise RedisError("ERR BITOP NOT must be called with a single source key.")
+    values = [keys.string(each) for each in sources]
+    combined = b""
+    for index, value in enumerate(values):
+        charge(0, max(len(combined), len(value)))
+        combined = combine(name, [combined, value] if index else [value])
+    keys.store(destination, combined or None)
+    if combined:
+        args.notify("set", destination)
+    return len(combined)

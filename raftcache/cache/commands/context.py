@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.types.collection import Collection, Value
 from raftcache.cache.types.meter import charge
+from raftcache.config.limits import MAX_VALUE_BYTES
 
 ELEMENT_STEPS: Final = 5
 """CPU cost of processing one collection element, in work steps of about 1 us each."""
@@ -38,6 +39,18 @@ class SplitMix64:
         return (mixed ^ mixed >> 31) % limit
 
 
+class Expiry(NamedTuple):
+    """The new expiration of a key. If ``ttl_ms`` and ``at_ms`` are both 0, the key does not
+    expire.
+    """
+
+    ttl_ms: int = 0
+    at_ms: int = 0
+    """Expiration as a Unix time."""
+    keep_existing: bool = False
+    """Whether to leave an existing expiration time unchanged instead of replacing it."""
+
+
 class Args(list[bytes]):
     """The arguments of a command and its execution context."""
 
@@ -51,6 +64,8 @@ class Args(list[bytes]):
     now_ms = 0
     """The current Unix time, identical on every replica."""
     seed = 0
+    max_value_bytes = MAX_VALUE_BYTES
+    """The ``max_value_bytes`` setting of the node that evaluates the command."""
     events: tuple[tuple[str, bytes | None], ...] = ()
     """The keyspace notifications that ``notify`` has recorded."""
     _random: SplitMix64 | None = None
@@ -112,6 +127,8 @@ class Keys:
         self._live, self._stored = live, stored
         self._copies: dict[bytes, Collection] = {}
         self._new: dict[bytes, tuple[Value | None, bool]] = {}
+        self.expiries: dict[bytes, Expiry] = {}
+        """The expirations that ``expire`` has set, by stored key."""
 
     def get(self, name: bytes) -> Value | None:
         """Return a key's value, or None if the key is missing. The value must not be modified."""
@@ -121,6 +138,17 @@ class Keys:
             return self._new[name][0]
         entry = self._live(self._stored[name])
         return None if entry is None else entry.value
+
+    def string(self, name: bytes, message: str = WRONG_TYPE) -> bytes:
+        """Return a key's string, which is empty if the key is missing.
+
+        Raises:
+            RedisError: The key holds a different type. ``message`` is the error text.
+        """
+        value = self.get(name)
+        if value is not None and type(value) is not bytes:
+            raise RedisError(message)
+        return value or b""
 
     def read(self, name: bytes, kind: type[_Collection]) -> _Collection:
         """Return a key's collection for reading, or an empty one if the key is missing.
@@ -141,6 +169,10 @@ class Keys:
         is_empty = isinstance(value, Collection) and not value.exists
         self._copies.pop(name, None)
         self._new[name] = None if is_empty else value, keep_expiry
+
+    def expire(self, name: bytes, expiry: Expiry) -> None:
+        """Set the expiration, which must be in the future, of a value that ``store`` has set."""
+        self.expiries[self._stored[name]] = expiry
 
     def changes(self) -> Iterator[tuple[bytes, Value | None, bool]]:
         """Return ``(stored key, new value, keep_expiry)`` for every modified key."""

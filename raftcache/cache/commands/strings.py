@@ -25,7 +25,6 @@ from raftcache.cache.commands.rendering import (
     ZERO,
     Rendered,
     array_of,
-    bulk,
     checked,
     integer,
     value_or_null,
@@ -41,6 +40,7 @@ from raftcache.cache.commands.spec import (
     CommandSpec,
 )
 from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
@@ -50,16 +50,15 @@ from raftcache.cache.ops import (
     Expire,
     Get,
     Incr,
-    IncrFloat,
     Match,
     Result,
     Set,
     SetMany,
-    SetRange,
     Status,
 )
 from raftcache.cache.result_size import trim_results
-from raftcache.cache.types.floats import is_float
+from raftcache.cache.types.floats import MAX_TEXT_BYTES, FloatError, add_floats
+from raftcache.cache.types.meter import charge
 
 command = partial(CommandSpec, "string")
 _REDIS_MAX_BYTES: Final = 512 * 1024 * 1024
@@ -368,34 +367,33 @@ def append(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((write,), lambda r: integer(checked(r[0], TOO_LARGE=TOO_LONG).number))
 
 
-def _raise_too_long(results: Sequence[Result]) -> bytes:
-    """Raise Redis's "string exceeds maximum allowed size" error for ``SETRANGE``.
-
-    An error from reading the key, such as ``WRONGTYPE``, takes precedence. Unlike a ``LimitError``,
-    the size error does not abort a transaction.
-    """
-    checked(results[0])
-    raise RedisError(TOO_LONG)
+def _parse_offset(args: Args) -> int:
+    offset = integer_argument(args[0])
+    if offset < 0:
+        raise RedisError("ERR offset is out of range")
+    return offset
 
 
 @command(
     "setrange",
     4,
     WRITE,
-    keys_at=ONE_KEY,
+    bytes,
+    parse=_parse_offset,
     values=3,
     edits=True,
     key_flags="RW update",
     summary="Overwrites part of a string, starting at an offset.",
 )
-def setrange(caller: Caller, args: list[bytes]) -> OpsPlan:
-    offset = integer_argument(args[2])
-    if offset < 0:
-        raise RedisError("ERR offset is out of range")
-    if args[3] and offset + len(args[3]) > max(_REDIS_MAX_BYTES, caller.limits.max_value_bytes):
-        return OpsPlan((Get(args[1]),), _raise_too_long)
-    write = SetRange(args[1], offset, args[3], caller.limits.max_value_bytes)
-    return OpsPlan((write,), lambda r: integer(checked(r[0], TOO_LARGE=TOO_LONG).number))
+def setrange(value: bytes | None, args: Args, offset: int) -> Reply | StringUpdate:
+    size, end = len(value or b""), offset + len(args[1])
+    if not args[1]:
+        return size
+    if end > args.max_value_bytes:
+        # Redis's own limit is an ordinary error, which does not abort a transaction.
+        raise (RedisError if end > _REDIS_MAX_BYTES else LimitError)(TOO_LONG)
+    args.notify("setrange")
+    return StringUpdate(max(size, end), Edit(((offset, args[1]),), max(size, end)))
 
 
 @command(
@@ -471,22 +469,21 @@ def decrby(caller: Caller, args: list[bytes]) -> OpsPlan:
     "incrbyfloat",
     3,
     FAST_WRITE,
-    keys_at=ONE_KEY,
+    bytes,
     values=2,
     edits=True,
     arithmetic=True,
     summary="Increments a floating-point number.",
 )
-def incrbyfloat(caller: Caller, args: list[bytes]) -> OpsPlan:
-    if not is_float(args[2]):
-        raise RedisError(NOT_FLOAT)
-
-    def render(results: Sequence[Result]) -> bytes:
+def incrbyfloat(value: bytes | None, args: Args) -> StringUpdate:
+    charge(min(MAX_TEXT_BYTES, len(value or b"") + len(args[0])), 0)
+    try:
+        total = add_floats(b"0" if value is None else value, args[0])
+    except FloatError as error:
         overflow = "ERR increment would produce NaN or Infinity"
-        result = checked(results[0], NOT_AN_INTEGER=NOT_FLOAT, OVERFLOW=overflow)
-        return bulk(result.value or b"")
-
-    return OpsPlan((IncrFloat(args[1], args[2]),), render)
+        raise RedisError(overflow if error.overflow else NOT_FLOAT) from None
+    args.notify("incrbyfloat")
+    return StringUpdate(total, total)
 
 
 _INTEGER_OPTIONS: Final = {

@@ -11,7 +11,6 @@ import enum
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.registry import operation
 from raftcache.cache.keyspace.notifications import Event, operation_events
 from raftcache.cache.keyspace.store import Cache
@@ -21,33 +20,22 @@ from raftcache.cache.ops import (
     INT64_MIN,
     MAX_TTL_MS,
     Append,
-    BitField,
     Check,
     Delete,
     Expire,
     Get,
     Incr,
-    IncrFloat,
     Inspect,
     Match,
     Result,
     Set,
-    SetRange,
     Status,
     to_inspect_result,
 )
-from raftcache.cache.types.bitfield import change_integer, windows_of
 from raftcache.cache.types.collection import length_of
-from raftcache.cache.types.floats import MAX_TEXT_BYTES, FloatError, add_floats
 from raftcache.cache.types.integers import parse_integer
 
 MAX_FLAGS: Final = 2**32 - 1
-DIGIT_WORK: Final = 256
-"""Estimated cost of processing one byte of an ``IncrFloat`` operand.
-
-Costs are expressed as the number of bytes that can be copied in the same time. One operand byte was
-measured at 0.05 us.
-"""
 
 
 class Effect(enum.Enum):
@@ -134,7 +122,7 @@ def _is_wrong_type(op: Set | Delete | Expire, entry: Entry | None) -> bool:
 
 @operation(Set, needs_memory=True)
 def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
-    deadline, date = _deadline(cache, op.ttl_ms, op.at_ms), op.at_ms
+    deadline, date = deadline_of(cache, op.ttl_ms, op.at_ms), op.at_ms
     if deadline is None or not 0 <= op.flags <= MAX_FLAGS:
         return failed(Status.INVALID)
     if op.keep_ttl and (op.ttl_ms or date):
@@ -167,7 +155,7 @@ def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Eval
 def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Evaluated:
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
-    deadline, date = _deadline(cache, op.ttl_ms, op.at_ms), op.at_ms
+    deadline, date = deadline_of(cache, op.ttl_ms, op.at_ms), op.at_ms
     if deadline is None:
         return failed(Status.INVALID)
     if not condition_holds(cache, op, entry, deadline, date):
@@ -205,77 +193,17 @@ def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluate
     return _store_entry(cache, op.key, entry, changed, number)
 
 
-def _digit_work(op: IncrFloat, length: Callable[[bytes], int]) -> int:
-    return ENTRY_WORK + DIGIT_WORK * (len(op.by) + min(MAX_TEXT_BYTES, length(op.key)))
-
-
-@operation(IncrFloat, needs_memory=True, work=_digit_work)
-def _incr_float(cache: Cache, op: IncrFloat, entry: Entry | None, version: int) -> Evaluated:
-    if _is_collection(entry):
-        return failed(Status.WRONG_TYPE)
-    try:
-        text = add_floats(b"0" if entry is None else entry.value, op.by)
-    except FloatError as error:
-        return failed(Status.OVERFLOW if error.overflow else Status.NOT_AN_INTEGER)
-    changed = Entry(text, version)
-    if entry is not None:
-        changed = Entry(text, version, entry.deadline, entry.flags, entry.date)
-    return _store_entry(cache, op.key, entry, changed, value=text)
-
-
 @operation(Append, needs_memory=True, edits=True)
 def _append(cache: Cache, op: Append, entry: Entry | None, version: int) -> Evaluated:
     if _is_collection(entry):
         return failed(Status.WRONG_TYPE)
+    if not condition_holds(cache, op, entry):
+        return _precondition_failed(entry)
     start = 0 if entry is None else len(entry.value)
     size = op.size_after(start)
     if size > op.max_bytes:
         return failed(Status.TOO_LARGE)
-    return _overwrite_value(cache, op.key, entry, Edit(((start, op.value),), size, version))
-
-
-@operation(SetRange, needs_memory=True, edits=True)
-def _set_range(cache: Cache, op: SetRange, entry: Entry | None, version: int) -> Evaluated:
-    if _is_collection(entry):
-        return failed(Status.WRONG_TYPE)
-    before = 0 if entry is None else len(entry.value)
-    if op.offset < 0:
-        return failed(Status.INVALID)
-    if not op.value:
-        status = Status.NOT_FOUND if entry is None else Status.OK
-        return Result(status, number=before), Effect.NONE
-    if op.offset + len(op.value) > op.max_bytes:
-        return failed(Status.TOO_LARGE)
-    edit = Edit(((op.offset, op.value),), op.size_after(before), version)
-    return _overwrite_value(cache, op.key, entry, edit)
-
-
-@operation(
-    BitField, needs_memory=True, edits=True, work=lambda op, _: ENTRY_WORK * len(op.integers)
-)
-def _bit_field(cache: Cache, op: BitField, entry: Entry | None, version: int) -> Evaluated:
-    if _is_collection(entry):
-        return failed(Status.WRONG_TYPE)
-    if any(each.offset < 0 or not 1 <= each.size <= 63 + each.signed for each in op.integers):
-        return failed(Status.INVALID)
-    before = b"" if entry is None else entry.value
-    needed = op.size_after(0)
-    if needed > op.max_bytes:
-        return failed(Status.TOO_LARGE)
-    size = max(needed, len(before))
-    windows = windows_of(before, op.integers)
-    parts = tuple([change_integer(windows[index], each) for index, each in enumerate(op.integers)])
-    chunks = []
-    for first, window in dict(windows.values()).items():
-        new = bytes(window[: max(0, size - first)])
-        if new != before[first : first + len(new)]:
-            chunks.append((first, new))
-    if size > len(before):
-        chunks.insert(0, (size - 1, b"\0"))
-    if not chunks:
-        old = 0 if entry is None else entry.version
-        return Result(_OK, old, number=size, parts=parts), Effect.NONE
-    return _overwrite_value(cache, op.key, entry, Edit(tuple(chunks), size, version), parts)
+    return overwrite_value(cache, op.key, entry, Edit(((start, op.value),), size, version))
 
 
 def events_of(cache: Cache, op: Any, existed: bool, evaluated: Evaluated) -> list[Event]:
@@ -338,9 +266,7 @@ def _retained_token(op: Set | Incr, old: Entry | None) -> int:
     return old.token or old.version
 
 
-def _overwrite_value(
-    cache: Cache, key: bytes, old: Entry | None, edit: Edit, parts: tuple[Result, ...] = ()
-) -> Evaluated:
+def overwrite_value(cache: Cache, key: bytes, old: Entry | None, edit: Edit) -> Evaluated:
     """Overwrite parts of a string, if the edited string fits in the memory budget.
 
     A missing key counts as an empty string.
@@ -350,12 +276,12 @@ def _overwrite_value(
     if old is None:
         entries = {key: Entry(b"", 0)}
         overwrite(entries, key, edit.chunks, edit.version)
-        return Result(Status.CREATED, edit.version, number=edit.size, parts=parts), entries[key]
+        return Result(Status.CREATED, edit.version, number=edit.size), entries[key]
     ttl_ms = old.deadline - cache.time_ms if old.deadline else -1
-    return Result(_OK, edit.version, None, ttl_ms, 0, edit.size, parts), edit
+    return Result(_OK, edit.version, None, ttl_ms, 0, edit.size), edit
 
 
-def _deadline(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
+def deadline_of(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
     """Convert a TTL or a Unix expiration time to a deadline on the group's replicated monotonic
     clock.
 
@@ -371,7 +297,7 @@ def _deadline(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
 
 def condition_holds(
     cache: Cache,
-    op: Set | Delete | Incr | Expire | Check,
+    op: Set | Delete | Incr | Expire | Check | Append,
     entry: Entry | None,
     deadline: int = 0,
     date: int = 0,

@@ -33,7 +33,6 @@ from raftcache.cache.ops import (
     Move,
     Result,
     Set,
-    SetRange,
     Simple,
     Status,
 )
@@ -372,10 +371,8 @@ class Workspace(Transaction):
         logged = {key for op in ops for key in keys_used(op)}
         reported_dates = {copy.number for copy in self.copied.values() if copy.value is not None}
         for key in self._unlogged:
-            entry, before = self._changed[key], self.cache.table.get(key)
-            if isinstance(entry, Edit) and key not in logged:
-                ops += [SetRange(key, offset, new, entry.size) for offset, new in entry.chunks]
-            elif (entry := self.live(key)) is not None:
+            before = self.cache.table.get(key)
+            if (entry := self.live(key)) is not None:
                 old_expiry = None if before is None else (before.deadline, before.date)
                 # If the expiration is unchanged, keep the group's own deadline.
                 keep_ttl = old_expiry == (entry.deadline, entry.date) and key not in logged

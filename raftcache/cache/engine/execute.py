@@ -28,7 +28,14 @@ from raftcache.cache.commands.replies import (
     encode_reply,
 )
 from raftcache.cache.databases import PREFIXES, database_of, name_of
-from raftcache.cache.engine.apply import Effect, Evaluated, failed, read_entry
+from raftcache.cache.engine.apply import (
+    Effect,
+    Evaluated,
+    deadline_of,
+    failed,
+    overwrite_value,
+    read_entry,
+)
 from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.registry import operation, spec_of
@@ -36,7 +43,7 @@ from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.notifications import Event, with_implicit_events
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import Entry
+from raftcache.cache.keyspace.table import Edit, Entry
 from raftcache.cache.ops import (
     Call,
     Delete,
@@ -118,13 +125,13 @@ def _needs_memory(op: Call) -> bool:
 
 def _copies(op: Call) -> bool:
     declaration = COMMANDS_BY_NAME.get(op.name)
-    return declaration is None or declaration.kind is bytes
+    return declaration is None or (declaration.kind is bytes and not declaration.edits)
 
 
 def _work(op: Call, length: Callable[[bytes], int]) -> int:
     declaration = COMMANDS_BY_NAME.get(op.name)
     if declaration is None or declaration.kind is bytes:
-        return ENTRY_WORK + length(op.key)
+        return ENTRY_WORK + (length(op.key) if _copies(op) else ELEMENT_WORK * len(op.args))
     elements = len(op.args)
     if "fast" not in declaration.flags:
         stored = sum(map(length, _keys(op))) // 20
@@ -230,6 +237,7 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
     try:
         declaration, args = _arguments(op, entry is not None, cache.time_ms + cache.epoch_ms)
+        args.max_value_bytes = cache.limits.value_bytes
         outcome, value = _call(declaration, args, None if entry is None else entry.value)
         reply = _encode_now(outcome.reply if type(outcome) is StringUpdate else outcome, args)
     except (RedisError, *HANDLER_BUGS) as error:
@@ -252,6 +260,12 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
 def _change_string(
     cache: Cache, key: bytes, entry: Entry | None, version: int, update: StringUpdate, reply: bytes
 ) -> Evaluated:
+    if isinstance(update.value, Edit):
+        charge(0, update.value.size - (0 if entry is None else len(entry.value)))
+        result, effect = overwrite_value(cache, key, entry, update.value._replace(version=version))
+        if result.status > Status.CREATED:
+            return result, effect
+        return Result(Status.OK, version, reply, result.ttl_ms), effect
     write: Set | Delete
     flags, expires = (0, False) if entry is None else (entry.flags, entry.deadline > 0)
     if update.value is None:
@@ -274,6 +288,7 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     cache, live = transaction.cache, transaction.live
     try:
         declaration, args = _arguments(op, live(op.key) is not None, cache.time_ms + cache.epoch_ms)
+        args.max_value_bytes = cache.limits.value_bytes
         reply, keys = _call(declaration, args, _keys_of(declaration, op, live))
         text = _encode_now(reply, args)
     except (RedisError, *HANDLER_BUGS) as error:
@@ -286,10 +301,13 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
                 entries[key] = None
             else:
                 transaction.record_miss(key)
-        elif _fits(cache, key, value):
-            entries[key] = _entry(value, transaction.next_version, old if keeps_expiry else None)
-        else:
+        elif not _fits(cache, key, value):
             return Result(Status.TOO_LARGE)
+        elif (expiry := keys.expiries.get(key)) is not None:
+            deadline = deadline_of(cache, expiry.ttl_ms, expiry.at_ms) or 0
+            entries[key] = Entry(value, transaction.next_version, deadline, 0, expiry.at_ms)
+        else:
+            entries[key] = _entry(value, transaction.next_version, old if keeps_expiry else None)
     new = [key for key in entries if live(key) is None] if cache.notifies else []
     if entries and not transaction.change(entries):
         return Result(Status.TOO_LARGE)

@@ -48,7 +48,7 @@ from raftcache.cache.ops import (
     SessionUse,
     Status,
 )
-from raftcache.cache.types.meter import Meter
+from raftcache.cache.types.meter import STEP_WORK, Meter, charge
 
 MAX_LISTED_READS: Final = 4096
 """Maximum number of unchanged keys that an ``Effects`` validates individually.
@@ -217,6 +217,8 @@ class Overlay(Transaction):
             return entry
         pending = self._pending.get(key)
         if pending is not None:
+            if pending.edits is not None:
+                charge(pending.cost // STEP_WORK, 0)  # for the copy of the string
             self._entries[key] = entry = pending.entry
             if entry is not None and pending.edits is not None:
                 self._overwrite(key, _chunks_of(pending.edits), entry)

@@ -52,7 +52,7 @@ class OperationSpec(NamedTuple):
     far above the budget.
     """
     edits: bool = False
-    """Whether the operation overwrites parts of a string, like ``SETRANGE``. Such an operation must
+    """Whether the operation overwrites parts of a string, like ``Append``. Such an operation must
     have a ``size_after`` method and a ``max_bytes`` field.
     """
     copies: bool | Callable[[Any], bool] = False

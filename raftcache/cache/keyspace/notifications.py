@@ -12,14 +12,11 @@ from typing import Any, Final
 from raftcache.cache.databases import database_of
 from raftcache.cache.ops import (
     Append,
-    BitField,
     Expire,
     Import,
     Incr,
-    IncrFloat,
     Move,
     Set,
-    SetRange,
 )
 
 Event = tuple[str, bytes]
@@ -28,10 +25,7 @@ Event = tuple[str, bytes]
 _OF_OPERATION: Final[dict[type, str]] = {
     Set: "set",
     Incr: "incrby",
-    IncrFloat: "incrbyfloat",
     Append: "append",
-    SetRange: "setrange",
-    BitField: "setbit",
     Import: "restore",
 }
 _CLASSES: Final = {

@@ -171,7 +171,7 @@ class Cache:
 
         A transaction or script has the same limit as a single command.
         """
-        steps, size, data_factor = self.limits
+        steps, size, data_factor, _ = self.limits
         meter.allow(steps, size + data_factor * self.table.used)
 
     def add_work(self, size: int) -> None:

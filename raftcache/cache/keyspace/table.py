@@ -99,7 +99,7 @@ class Edit(NamedTuple):
 
     chunks: Chunks
     size: int
-    version: int
+    version: int = 0
 
 
 def size_of(new: Entry | Edit) -> int:

@@ -5,9 +5,45 @@ A ``BitFieldOp`` specifies the location of an integer and the action to perform 
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from raftcache.cache.ops import BitFieldAction, BitFieldOp, OverflowMode, Result, Status
+
+class BitFieldAction(enum.IntEnum):
+    """The action of a ``BITFIELD`` subcommand: read, set or increment an integer."""
+
+    NONE = 0
+    SET = 1
+    ADD = 2
+
+
+class OverflowMode(enum.IntEnum):
+    """Overflow behavior of a ``BITFIELD`` subcommand (``BITFIELD ... OVERFLOW``)."""
+
+    WRAP = 0
+    """Store the low-order bits."""
+    SATURATE = 1
+    """Store the nearest representable number."""
+    FAIL = 2
+    """Store nothing and return null."""
+
+
+class BitFieldOp(NamedTuple):
+    """One ``BITFIELD`` subcommand, which addresses an integer of ``size`` bits within a value.
+
+    ``size`` is at most 64 for signed and 63 for unsigned integers. ``offset`` is the position of
+    the most significant bit. Bit 0 is the most significant bit of the first byte.
+    """
+
+    offset: int
+    size: int
+    signed: bool = False
+    action: BitFieldAction = BitFieldAction.NONE
+    number: int = 0
+    """The number to store or add."""
+    overflow: OverflowMode = OverflowMode.WRAP
+
 
 Window = tuple[int, bytearray]
 """A mutable copy of a byte range of a value, with its start offset."""
@@ -24,28 +60,28 @@ def _integer(content: bytes | bytearray, op: BitFieldOp) -> int:
     return _signed(number, op) if op.signed else number
 
 
-def change_integer(window: Window, op: BitFieldOp) -> Result:
+def change_integer(window: Window, op: BitFieldOp) -> int | None:
     """Apply the ``BITFIELD`` subcommand ``op`` in place to ``window``, a copy of part of a string,
-    and return the subcommand's result.
+    and return the new integer for ``ADD``, the old one otherwise, or None on a failed overflow.
     """
     begin, content = window
     first, end = op.offset // 8 - begin, (op.offset + op.size + 7) // 8 - begin
     old = _integer(content[first:end], op)
     if op.action is BitFieldAction.NONE:
-        return Result(Status.OK, number=old)
+        return old
     new = op.number + (old if op.action is BitFieldAction.ADD else 0)
     minimum = -(1 << op.size - 1) if op.signed else 0
     maximum = minimum + _mask(op)
     if not minimum <= new <= maximum:
         if op.overflow is OverflowMode.FAIL:
-            return Result(Status.OVERFLOW)
+            return None
         if op.overflow is OverflowMode.SATURATE:
             new = max(minimum, min(new, maximum))
         else:
             new = _signed(new & _mask(op), op) if op.signed else new & _mask(op)
     changed = int.from_bytes(content[first:end]) ^ ((old ^ new) & _mask(op)) << _trailing_bits(op)
     content[first:end] = changed.to_bytes(end - first)
-    return Result(Status.OK, number=new if op.action is BitFieldAction.ADD else old)
+    return new if op.action is BitFieldAction.ADD else old
 
 
 def windows_of(value: bytes, ops: Sequence[BitFieldOp]) -> dict[int, Window]:

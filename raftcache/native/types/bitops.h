@@ -1,5 +1,5 @@
 /* Routines that process every byte of a value: ``BITOP`` and ``BITCOUNT`` (``cache.commands.bitmaps``), and the
- * CRC-64 and LZF decompression of the ``DUMP`` format (``server.resp.rdb``). */
+ * CRC-64 and LZF decompression of the ``DUMP`` format (``cache.commands.rdb``). */
 
 #pragma once
 

@@ -26,7 +26,6 @@ from raftcache.cache.ops import (
     Read,
     Result,
     Set,
-    SetRange,
     Status,
     Write,
 )
@@ -213,13 +212,9 @@ def store(
     Returns:
         The text protocol reply, such as ``STORED``, and the result of the cache operation.
     """
-    if mode == b"A" and cas is None:
-        # ``Append`` alone would create a missing key; the empty ``SetRange`` fails in that case.
-        (result,) = yield (
-            Atomic((SetRange(name, 0, b"", max_bytes), Append(name, value, max_bytes))),
-        )
-    elif mode == b"A":
-        result = yield from _read_modify_write(name, lambda old: old + value, max_bytes, cas)
+    if mode == b"A":
+        required = Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
+        (result,) = yield (Append(name, value, max_bytes, required),)
     elif mode == b"P":
         result = yield from _read_modify_write(name, lambda old: value + old, max_bytes, cas)
     else:
@@ -231,7 +226,7 @@ def store(
             Set(name, value, expiration.ttl_ms, flags, condition, at_ms=expiration.at_ms),
         )
     if checked(result).status in (Status.OK, Status.CREATED):
-        return STORED, result.parts[-1] if result.parts else result
+        return STORED, result
     if cas is None or mode == b"E":
         return NOT_STORED, result
     if result.version:

@@ -14,9 +14,7 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands import (
-    bitop,
     connection,
-    lcs,
     pubsub,
     transactions,
 )
@@ -32,7 +30,7 @@ from raftcache.server.resp.commands.admin import (
     unsupported,
 )
 from raftcache.server.resp.commands.admin import command as introspection
-from raftcache.server.resp.commands.keyspace import dump, keys, scan, sort
+from raftcache.server.resp.commands.keyspace import keys, scan, sort
 from raftcache.server.resp.commands.keyspace.blocking import plan_standalone
 from raftcache.server.resp.commands.transactions import (
     across_groups,
@@ -56,9 +54,6 @@ from raftcache.server.resp.session import Session
 
 COMMAND_MODULES: Final = (
     sort,
-    bitop,
-    dump,
-    lcs,
     keys,
     memory,
     scan,

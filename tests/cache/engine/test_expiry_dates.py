@@ -18,9 +18,9 @@ from raftcache.cache.ops import (
     Op,
     Result,
     Set,
-    SetRange,
     Status,
 )
+from tests.support.cache.long_values import set_range
 
 EPOCH = 1_700_000_000_000
 """The group's epoch as a Unix time."""
@@ -105,7 +105,7 @@ def test_ttl_is_compared_with_absolute_expiry_by_group_clock() -> None:
     [
         Incr(b"k"),
         Append(b"k", b"2", 100),
-        SetRange(b"k", 0, b"2", 100),
+        set_range(b"k", 0, b"2"),
         Set(b"k", b"2", keep_ttl=True),
         Move(b"k", b"k2"),
         Move(b"k", b"k2", copy=True),

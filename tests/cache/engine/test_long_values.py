@@ -13,21 +13,17 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Append,
     Atomic,
-    BitField,
-    BitFieldAction,
-    BitFieldOp,
     Configure,
+    Execute,
     Expire,
     Get,
     LogCommand,
     Move,
     Set,
-    SetRange,
     Status,
     encode_command,
 )
-from tests.support.cache.drafts import workspace_on
-from tests.support.cache.long_values import MAX_BYTES, SIZE, apply_ops, bit
+from tests.support.cache.long_values import MAX_BYTES, SIZE, apply_ops, bit, set_range
 from tests.support.cache.strategies import snapshot_of
 
 tables = pytest.mark.parametrize(
@@ -47,17 +43,10 @@ def peak_allocation(action: Callable[[], object]) -> int:
 
 EDITS = [
     bit(b"long", 12_345),
-    BitField(
-        b"long",
-        (
-            BitFieldOp(8, 8, True, BitFieldAction.ADD, 1),
-            BitFieldOp(0, 64, True, BitFieldAction.SET, -1),
-        ),
-        MAX_BYTES,
-    ),
-    SetRange(b"long", 5000, b"new", MAX_BYTES),
+    Execute("bitfield", b"long", (*b"INCRBY i8 8 1 SET i64 0 -1".split(),)),
+    set_range(b"long", 5000, b"new"),
     Append(b"long", b"", MAX_BYTES),
-    Atomic((SetRange(b"long", 0, b"", MAX_BYTES), Append(b"long", b"", MAX_BYTES))),
+    Atomic((set_range(b"long", 0, b""), Append(b"long", b"", MAX_BYTES))),
 ]
 
 
@@ -80,7 +69,7 @@ def test_transaction_copies_an_edited_value_at_most_once(
 ) -> None:
     machine = Machine(table_type=table_type)
     apply_ops(machine, Set(b"long", bytes(SIZE)))
-    edits = Atomic((bit(b"long", 1), bit(b"long", 2), SetRange(b"long", 3, b"x", MAX_BYTES)) * 100)
+    edits = Atomic((bit(b"long", 1), bit(b"long", 2), set_range(b"long", 3, b"x")) * 100)
     allowed = SIZE * (9 if table_type is Table else 5) // 4
     assert peak_allocation(lambda: apply_ops(machine, edits)) < allowed
     assert (machine.read(b"long").value or b"")[:4] == b"\x60\0\0x"
@@ -97,7 +86,7 @@ def test_edit_does_not_affect_earlier_reads(table_type: type[Table]) -> None:
     for index in range(3):
         apply_ops(
             machine,
-            SetRange(b"long", 10 * index, b"new", MAX_BYTES),
+            set_range(b"long", 10 * index, b"new"),
             Append(b"long", b"end", MAX_BYTES),
         )
     assert read.value == old == machine.read(b"copy").value
@@ -108,15 +97,16 @@ def test_edit_does_not_affect_earlier_reads(table_type: type[Table]) -> None:
     assert old_hash == hash(old) != hash(now.value) == hash(bytes(bytearray(value)))
 
 
-def test_script_commits_only_the_edited_ranges() -> None:
+def test_effects_contain_only_the_edited_ranges() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"long", bytes(SIZE), 50, 3))
-    script = workspace_on(machine, 1)
-    script.run([bit(b"long", 9), Get(b"long"), Append(b"long", b"end", MAX_BYTES)])
-    script.run([SetRange(b"long", SIZE + 5, b"x", MAX_BYTES)])
-    batch = script.to_atomic()
-    assert len(encode_command(LogCommand(0, (), (batch,)))) < 200
-    assert apply_ops(machine, batch)[0].status is Status.OK
+    overlay = machine.overlay(0, 0, 0, lambda key: True)
+    for op in (bit(b"long", 9), Get(b"long"), Append(b"long", b"end", MAX_BYTES)):
+        overlay.evaluate(op)
+    overlay.evaluate(set_range(b"long", SIZE + 5, b"x"))
+    effects = overlay.effects()
+    assert len(encode_command(LogCommand(0, (), (effects,)))) < 200
+    assert apply_ops(machine, effects)[0].status is Status.OK
     now = machine.read(b"long")
     assert now.value == b"\0\x40".ljust(SIZE, b"\0") + b"end\0\0x"
     assert (now.ttl_ms, now.flags) == (50, 3)

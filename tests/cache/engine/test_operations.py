@@ -16,15 +16,13 @@ from raftcache.cache.ops import (
     MAX_TTL_MS,
     Append,
     Atomic,
-    BitField,
-    BitFieldAction,
-    BitFieldOp,
     Clear,
     Condition,
     Configure,
     Count,
     Delete,
     DeleteMany,
+    Execute,
     Expire,
     Get,
     Incr,
@@ -34,7 +32,6 @@ from raftcache.cache.ops import (
     Result,
     Set,
     SetMany,
-    SetRange,
     Status,
 )
 from tests.support.cache.drafts import workspace_on
@@ -241,7 +238,7 @@ class Model:
         entry = self.entry(op.key)
         if type(op) is Move:
             return self.move(op, entry)
-        if type(op) in (Append, SetRange):
+        if type(op) is Append:
             return self.string(op, entry)
         version = entry[1] if entry else None
         before = entry[0] if entry and getattr(op, "get", False) else None
@@ -303,19 +300,12 @@ class Model:
         self.entries[op.to] = (entry[0], self.version, *entry[2:])
         return Result(Status.OK if target else Status.CREATED, self.version)
 
-    def string(self, op: Append | SetRange, entry: Any) -> Result:
+    def string(self, op: Append, entry: Any) -> Result:
         value, _, deadline, flags = entry or (b"", 0, 0, 0)
-        offset = len(value) if isinstance(op, Append) else op.offset
-        if offset < 0:
-            return Result(Status.INVALID)
-        if isinstance(op, SetRange) and not op.value:
-            return Result(Status.OK if entry else Status.NOT_FOUND, number=len(value))
-        content = bytearray(value.ljust(offset, b"\0"))
-        content[offset : offset + len(op.value)] = op.value
-        longest = len(content) if isinstance(op, Append) else offset + len(op.value)
-        if longest > op.max_bytes:
+        content = value + op.value
+        if len(content) > op.max_bytes:
             return Result(Status.TOO_LARGE)
-        result = self.put(op.key, bytes(content), deadline, flags)
+        result = self.put(op.key, content, deadline, flags)
         result.number = len(content)
         return result
 
@@ -366,11 +356,12 @@ def test_bitfield_read_past_the_end_changes_nothing(offset: int) -> None:
     """This also holds when the same operation writes another integer."""
     machine = Machine()
     apply_ops(machine, Set(b"k", b"\xff" * 8))
-    read, write = BitFieldOp(offset, 10), BitFieldOp(8, 8, False, BitFieldAction.SET, 5)
-    (result,) = apply_ops(machine, BitField(b"k", (read,), 100))
-    assert result.parts[0].number == int(("1" * 64).ljust(900, "0")[offset : offset + 10], 2)
+    read, write = (b"GET", b"u10", b"%d" % offset), (b"SET", b"u8", b"8", b"5")
+    (result,) = apply_ops(machine, Execute("bitfield", b"k", read))
+    expected = int(("1" * 64).ljust(900, "0")[offset : offset + 10], 2)
+    assert result.value == b"*1\r\n:%d\r\n" % expected
     assert machine.read(b"k") == Result(Status.OK, 1, b"\xff" * 8)
-    apply_ops(machine, BitField(b"k", (read, write), 100))
+    apply_ops(machine, Execute("bitfield", b"k", read + write))
     assert machine.read(b"k").value == b"\xff\x05" + b"\xff" * 6
 
 

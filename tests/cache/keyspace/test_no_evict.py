@@ -19,19 +19,19 @@ from raftcache.cache.ops import (
     Condition,
     Configure,
     Delete,
+    Execute,
     Expire,
     Get,
     Idempotent,
     Incr,
-    IncrFloat,
     LogCommand,
     Match,
     Move,
     Set,
     SetMany,
-    SetRange,
     Status,
 )
+from tests.support.cache.long_values import set_range
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.strategies import (
     ALLKEYS,
@@ -131,9 +131,9 @@ def full_machine() -> Machine:
         Set(b"new", b"v", ttl_ms=5),
         Set(b"value", bytes(500), flags=3),
         Incr(b"new"),
-        IncrFloat(b"new", b"1.5"),
+        Execute("incrbyfloat", b"new", (b"1.5",)),
         Append(b"value", bytes(500), 10_000),
-        SetRange(b"value", 700, b"v", 10_000),
+        set_range(b"value", 700, b"v"),
         Move(b"value", b"other", copy=True),
         SetMany(((b"counter", b"2"), (b"new", b"1"))),
         Atomic((Delete(b"counter"), Set(b"new", bytes(500)), Get(b"value"))),
@@ -243,7 +243,7 @@ def test_pinned_entries_are_removed_only_by_deletion_or_expiry(
         removed = {key for key in pinned if cache.table.find(key) is None}
         op = batch.ops[0] if batch.ops else None
         may_delete = getattr(op, "at_ms", 0) > 0  # an expiration in the past deletes the key
-        if type(op) in (Set, Incr, Append, SetRange, SetMany) and not may_delete:
+        if type(op) in (Set, Incr, Append, SetMany) and not may_delete:
             assert all(0 < before[key].deadline <= machine.time_ms for key in removed)
         costs = {key: cache.cost(key, len(entry.value)) for key, entry in contents(machine).items()}
         assert machine.stats.bytes == sum(costs.values())

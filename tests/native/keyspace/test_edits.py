@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
-from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set, SetRange
-from tests.support.cache.long_values import apply_ops, bit
+from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set
+from tests.support.cache.long_values import apply_ops, bit, set_range
 from tests.support.cache.strategies import snapshot_of
 from tests.support.repetitions import EXAMPLES
 
@@ -18,9 +18,7 @@ long_edits = st.one_of(
     st.builds(Set, st.just(b"a"), st.integers(4000, 4200).map(bytes), st.integers(0, 9)),
     st.builds(Set, st.just(b"b"), st.integers(0, 5000).map(bytes)),
     st.builds(Append, st.sampled_from([b"a", b"b"]), st.binary(max_size=200), st.just(9000)),
-    st.builds(
-        SetRange, st.sampled_from([b"a", b"b"]), st.integers(0, 9000), st.binary(), st.just(9000)
-    ),
+    st.builds(set_range, st.sampled_from([b"a", b"b"]), st.integers(0, 9000), st.binary()),
     st.builds(bit, st.sampled_from([b"a", b"b"]), st.integers(0, 40_000), st.integers(0, 1)),
     st.builds(Get, st.sampled_from([b"a", b"b"])),
 )

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftcache.cache.commands import bitmaps
+from raftcache.cache.commands.rdb import payload
 from raftcache.native import core
-from raftcache.server.resp.commands import bitop
-from raftcache.server.resp.rdb import payload
 from tests.support.repetitions import EXAMPLES
 
 
@@ -18,7 +18,7 @@ from tests.support.repetitions import EXAMPLES
 )
 def test_bitop_matches_python(name: bytes, values: list[bytes]) -> None:
     values = values[:1] if name == b"NOT" else values
-    assert core.combine(name, values) == bitop.combine_in_python(name, values)
+    assert core.combine(name, values) == bitmaps.combine_in_python(name, values)
 
 
 @settings(deadline=None, max_examples=4 * EXAMPLES)

@@ -9,7 +9,7 @@ from typing import Final
 import aiohttp
 import pytest
 
-from raftcache.cache.commands import replies
+from raftcache.cache.commands import lcs, replies
 from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine import reply_limit
 from raftcache.cache.keyspace.store import Cache
@@ -19,8 +19,8 @@ from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
-from raftcache.server.resp import RespServer, plans
-from raftcache.server.resp.commands import lcs, transactions
+from raftcache.server.resp import RespServer
+from raftcache.server.resp.commands import transactions
 from tests.support.repetitions import nightly
 from tests.support.resp.server import SMALL, Served, free_port
 from tests.support.resp.wire import Wire, command
@@ -60,7 +60,6 @@ LOWERED: Final = {
     "steps": (Cache, "allow", lambda _, meter: meter.allow(1, UNLIMITED), b"max_work_steps"),
     "more steps": (Cache, "allow", lambda _, x: x.allow(3 * SIZE, UNLIMITED), b"max_work_steps"),
     "bytes": (Cache, "allow", lambda _, meter: meter.allow(UNLIMITED, SIZE), b"max_work_bytes"),
-    "job bytes": (plans, "MAX_JOB_BYTES", 1, b"bytes of values"),
     "lcs bytes": (lcs, "MAX_BYTES", 1, b"for LCS"),
 }
 SCRIPT: Final = """
@@ -200,7 +199,7 @@ async def test_multi_key_command_succeeds_or_changes_nothing(
             hit.add(limit)
             assert reply.startswith(ABORTED if "multi" in mode else b"-ERR"), (line, limit, reply)
             assert text in reply and current == before, (line, limit, reply)
-    assert hit >= {"steps", "more steps", "bytes", "job bytes", "lcs bytes"}
+    assert hit >= {"steps", "more steps", "bytes", "lcs bytes"}
 
 
 @pytest.mark.parametrize("mode", MODES[1:])

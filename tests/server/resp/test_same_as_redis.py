@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.cache.commands.rdb.payload import dump_string
 from raftcache.server.resp.parser import split_inline
-from raftcache.server.resp.rdb.payload import dump_string
 from tests.support.paths import ROOT
 from tests.support.resp.comparison import replies_match
 from tests.support.resp.lua_programs import ProgramGenerator

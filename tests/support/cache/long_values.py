@@ -5,14 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from raftcache.cache import Machine
-from raftcache.cache.ops import BitField, BitFieldAction, BitFieldOp, LogCommand, Result
+from raftcache.cache.ops import Execute, LogCommand, Result
 
 SIZE = 2**20
 MAX_BYTES = 8 * SIZE
 
 
-def bit(key: bytes, offset: int, number: int = 1) -> BitField:
-    return BitField(key, (BitFieldOp(offset, 1, False, BitFieldAction.SET, number),), MAX_BYTES)
+def bit(key: bytes, offset: int, number: int = 1) -> Execute:
+    return Execute("setbit", key, (b"%d" % offset, b"%d" % number))
+
+
+def set_range(key: bytes, offset: int, value: bytes) -> Execute:
+    return Execute("setrange", key, (b"%d" % offset, value))
 
 
 def apply_ops(machine: Machine, *ops: Any) -> list[Result]:

@@ -19,9 +19,6 @@ from raftcache.cache.keyspace.table import Entry, rows
 from raftcache.cache.ops import (
     Append,
     Atomic,
-    BitField,
-    BitFieldAction,
-    BitFieldOp,
     Check,
     Clear,
     Condition,
@@ -35,15 +32,12 @@ from raftcache.cache.ops import (
     Get,
     Idempotent,
     Incr,
-    IncrFloat,
     Inspect,
     LogCommand,
     Match,
     Move,
-    OverflowMode,
     Set,
     SetMany,
-    SetRange,
     TakeRefreshLease,
 )
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
@@ -93,19 +87,27 @@ expires = st.one_of(
     st.builds(Expire, keys, st.just(0), conditions, st.booleans(), dates),
 )
 appends = st.builds(Append, keys, values, st.sampled_from([20, 1000]))
-ranges = st.builds(SetRange, keys, st.integers(-1, 9), values, st.sampled_from([20, 1000]))
-floats = st.builds(IncrFloat, keys, st.sampled_from([b"0.1", b"-1", b"1e40", b"x", b"inf"]))
-integers = st.builds(
-    BitFieldOp,
-    st.integers(0, 70),
-    st.integers(1, 64),
-    st.booleans(),
-    st.sampled_from(BitFieldAction),
-    st.one_of(st.integers(-3, 300), st.sampled_from([-(2**63), 2**63 - 1])),
-    st.sampled_from(OverflowMode),
+
+
+def _decimal(numbers: st.SearchStrategy[int]) -> st.SearchStrategy[bytes]:
+    return numbers.map(lambda number: b"%d" % number)
+
+
+ranges = st.builds(
+    Execute, st.just("setrange"), keys, st.tuples(_decimal(st.integers(-1, 9)), values)
+)
+increments = st.sampled_from([b"0.1", b"-1", b"1e40", b"x", b"inf"])
+floats = st.builds(Execute, st.just("incrbyfloat"), keys, st.tuples(increments))
+subcommands = st.tuples(
+    st.just(b"OVERFLOW"),
+    st.sampled_from([b"WRAP", b"SAT", b"FAIL"]),
+    st.sampled_from([b"SET", b"INCRBY"]),
+    st.sampled_from([b"u1", b"i5", b"u63", b"i64"]),
+    _decimal(st.integers(0, 70)),
+    _decimal(st.one_of(st.integers(-3, 300), st.sampled_from([-(2**63), 2**63 - 1]))),
 )
 bit_fields = st.builds(
-    BitField, keys, st.lists(integers, max_size=4).map(tuple), st.sampled_from([10, 1000])
+    Execute, st.just("bitfield"), keys, st.lists(subcommands, max_size=4).map(lambda x: sum(x, ()))
 )
 options = st.sampled_from([b"IFNE", b"BYINT", b"PX", b"PXAT", b"ENX", b"SATURATE"])
 command_names = st.sampled_from([name for name, x in COMMANDS_BY_NAME.items() if x.kind])
@@ -120,12 +122,14 @@ pairs = st.lists(st.tuples(keys, values), min_size=1, max_size=3).map(tuple)
 many = st.builds(SetMany, pairs, st.booleans()) | st.builds(
     DeleteMany, st.lists(keys, min_size=1, max_size=3).map(tuple)
 )
-strings = st.one_of(appends, ranges, moves, many)
+strings = st.one_of(appends, moves, many)
 simple = st.one_of(gets, sets, deletes, incrs, expires, strings, st.builds(Clear), st.builds(Count))
 writes = st.one_of(sets, deletes, incrs, expires)
 inspects = st.builds(Inspect, keys)
 checks = st.builds(Check, keys, conditions.filter(bool))
-parts = st.one_of(gets, inspects, checks, writes, writes, strings, floats, bit_fields, executes)
+parts = st.one_of(
+    gets, inspects, checks, writes, writes, strings, ranges, floats, bit_fields, executes
+)
 watch_tokens = st.sampled_from([0, 0, 1, 2, 3, -1, -2, -4])
 watched = st.lists(st.tuples(keys, watch_tokens), max_size=1).map(tuple)
 reply_limits = st.sampled_from((0, 0, 1, 8, 1000))
@@ -231,28 +235,6 @@ wild_writes = st.one_of(
     st.builds(Expire, keys, wild_integers, wild_conditions),
     st.builds(Expire, keys, st.just(0), wild_conditions, at_ms=wild_integers),
     st.builds(Append, keys, wild_values, wild_integers),
-    st.builds(
-        SetRange, keys, st.one_of(wild_integers, st.integers(0, 99)), wild_values, st.just(99)
-    ),
-    st.builds(SetRange, keys, wild_integers, wild_values, st.integers(-5, 1000)),
-    st.builds(IncrFloat, keys, wild_values),
-    st.builds(
-        BitField,
-        keys,
-        st.lists(
-            st.builds(
-                BitFieldOp,
-                wild_integers,
-                wild_integers,
-                st.booleans(),
-                st.sampled_from(BitFieldAction),
-                wild_integers,
-                st.sampled_from(OverflowMode),
-            ),
-            max_size=2,
-        ).map(tuple),
-        st.integers(-5, 1000),
-    ),
     st.builds(Move, keys, keys, st.booleans(), st.booleans()),
     st.builds(DeleteMany, st.lists(keys, max_size=3).map(tuple)),
     st.builds(Execute, st.text(max_size=4), keys, st.lists(wild_values, max_size=4).map(tuple)),
@@ -296,7 +278,7 @@ def written(op: Any) -> list[bytes]:
         return [key for key, _ in op.items]
     if type(op) is Move:
         return [op.to]
-    return [op.key] if type(op) in (Set, Incr, Append, SetRange, IncrFloat) else []
+    return [op.key] if type(op) in (Set, Incr, Append) else []
 
 
 def wild_logs() -> Strategy:

@@ -2,7 +2,6 @@
 
 All other commands are in ``cache.commands``.
 
-- ``bitop``, ``lcs``: the commands of the same names.
 - ``transactions``: ``MULTI``, ``EXEC`` and ``WATCH``.
 - ``pubsub``: Pub/Sub.
 - ``tracking``: client-side caching (``CLIENT TRACKING``).

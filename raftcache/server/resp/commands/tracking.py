@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
 from raftcache.cache.databases import database_of, name_of
@@ -32,9 +33,9 @@ from raftcache.cache.ops import (
     Append,
     Atomic,
     Delete,
+    Execute,
     Expire,
     Incr,
-    IncrFloat,
     Result,
     Set,
     SetMany,
@@ -89,7 +90,7 @@ MAX_DEFERRAL_S: Final = 0.25
 An invalidation is delayed while the client has a command in progress on the same key.
 """
 _OPTIONS: Final = (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")
-_ALWAYS_WRITING: Final = (Set, Incr, IncrFloat, Append, Expire)
+_ALWAYS_WRITING: Final = (Set, Incr, Append, Expire)
 """Operation types whose result contains the key's new version if the operation succeeded."""
 _MODE_SWITCH_ERROR: Final = (
     "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it"
@@ -438,6 +439,8 @@ def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator
             yield from ((key, result.version) for key, _ in op.items)
         elif type(op) is Delete or (type(op) in _ALWAYS_WRITING and result.version):
             yield op.key, result.version
+        elif type(op) is Execute and COMMANDS_BY_NAME[op.name].kind is bytes and result.version:
+            yield op.key, result.version  # a string command reports a version only if it wrote
 
 
 # -- ``CLIENT`` subcommands

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcache.cache.commands.arguments import check_flush
+from raftcache.cache.commands.rdb.payload import PayloadReader, check_footer, footer, string
 from raftcache.cache.commands.replies import Members, encode_reply
 from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
 from raftcache.cache.engine.draft import Workspace
@@ -23,7 +24,6 @@ from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import FinishCallback
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.plans import DeferredPlan, JobBudget, Plan, Steps
-from raftcache.server.resp.rdb.payload import PayloadReader, check_footer, footer, string
 from raftcache.server.resp.replies import OK, RedisError, bulk, checked
 from raftcache.server.resp.scripting.libraries import (
     GROUP,

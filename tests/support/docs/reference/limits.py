@@ -68,7 +68,7 @@ _CONSTANTS: Final = {
         "cache.commands.sampling:MAX_REPEATED": "Elements that `SRANDMEMBER`, `HRANDFIELD` or"
         " `ZRANDMEMBER` returns for a negative count",
         "cache.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
-        "server.resp.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
+        "cache.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
         "cache.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
         " delivers",
         "cache.commands.streams.stream:MAX_NAME_BYTES": "Length of the name of a consumer or"

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from raftcache.cache.commands.rdb.packed import listpack
+from raftcache.cache.commands.rdb.payload import PayloadReader, footer, length, string
+from raftcache.cache.commands.rdb.values import dump_collection, read_collection
 from raftcache.cache.errors import RedisError
-from raftcache.server.resp.rdb.packed import listpack
-from raftcache.server.resp.rdb.payload import PayloadReader, footer, length, string
-from raftcache.server.resp.rdb.values import dump_collection, read_collection
 from tests.support.cluster.stage import Stage
 from tests.support.paths import ROOT
 from tests.support.programs import program
@@ -138,7 +138,7 @@ def contents(call: CommandRunner) -> object:
 
 @pytest.fixture(scope="module")
 def node() -> CommandRunner:
-    client = Client(Stage(durable=False, size=1), "n1")
+    client = Client(Stage(durable=False, size=1, max_value_bytes=2**23), "n1")
     return lambda *args: Reply.parse(client.pipeline(args)[0])
 
 
@@ -200,7 +200,6 @@ def test_restore_accepts_dumps_of_other_versions(node: CommandRunner) -> None:
 
 @pytest.mark.parametrize("name", ["hash", "large hash"])
 def test_restore_options_apply_to_collections(node: CommandRunner, name: str) -> None:
-    """A small collection is decoded inline, and a large one by a job."""
     store_value(node, name)
     dump, expected = node("DUMP", "k").text, contents(node)
     for payload in (dump, b"damaged"):
@@ -238,13 +237,11 @@ def test_restore_rejects_malicious_dump(node: CommandRunner, body: bytes, messag
     assert node("EXISTS", "new").text == b"0"
 
 
-def test_restore_work_per_transaction_is_bounded(node: CommandRunner) -> None:
-    damaged = with_footer(b"\2" + length(15_000) + bytes(15_000))
-    for count, texts in ((5, [b"Bad data format"] * 5), (6, [b"EXECABORT"])):
-        node("MULTI")
-        for _ in range(count):
-            node("RESTORE", "new", 0, damaged)
-        assert all(text in found for text, found in zip(texts, node("EXEC").texts, strict=True))
+def test_restore_work_per_transaction_is_bounded() -> None:
+    client = Client(Stage(durable=False, size=1, max_work_steps=100_000), "n1")
+    restore = ("RESTORE", "new", "0", with_footer(b"\2" + length(15_000) + bytes(15_000)))
+    for count, text in ((1, b"*1\r\n-ERR Bad data format"), (10, b"-EXECABORT")):
+        assert client.pipeline(("MULTI",), *[restore] * count, ("EXEC",))[-1].startswith(text)
 
 
 @pytest.mark.parametrize(

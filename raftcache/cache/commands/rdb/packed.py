@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from raftcache.cache.commands.rdb.payload import PayloadReader, require
 from raftcache.cache.types.runs import paced
-from raftcache.server.resp.rdb.payload import PayloadReader, require
 
 _END: Final = 0xFF
 _UNKNOWN_COUNT: Final = 0xFFFF

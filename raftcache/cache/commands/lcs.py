@@ -10,18 +10,16 @@ the next row takes one addition (Hyyrö, "Bit-Parallel LCS-length Computation Re
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import reduce
 from operator import and_
 from typing import Final, NamedTuple
 
+from raftcache.cache.commands import Args, Keys, Reply
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
-from raftcache.cache.commands.spec import TWO_KEYS, CommandSpec
-from raftcache.cache.errors import LimitError
-from raftcache.server.resp.commands.bitop import Calculation, CalculationOutcome
-from raftcache.server.resp.plans import Plan
-from raftcache.server.resp.replies import RedisError, array, bulk, integer, mapping
-from raftcache.server.resp.session import Session
+from raftcache.cache.commands.spec import MAX_OPTIONS, TWO_KEYS, CommandSpec
+from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.types.meter import charge
 
 MAX_CELLS: Final = 128 * 1024 * 1024
 """Maximum number of cells in the dynamic programming table of ``LCS``.
@@ -30,13 +28,9 @@ The limit matches Redis, where the table of 4-byte cells must fit in ``proto-max
 """
 MAX_BYTES: Final = 65_536
 """Maximum string length. Preprocessing time is proportional to it."""
-_ROW_BYTES: Final = 2048
-_POSITION_BYTES: Final = 64
-"""Estimated CPU costs of ``LCS``, relative to the cost of reading one byte of a value.
-
-``_ROW_BYTES`` is the overhead per row of the dynamic programming table. ``_POSITION_BYTES`` is the
-cost of preprocessing one byte of the second string.
-"""
+_CELLS_PER_STEP: Final = 1024
+"""Number of table cells that are computed in one work step (about 1 us)."""
+_NOT_STRINGS: Final = "ERR The specified keys must contain string values"
 _DIGITS: Final = [bytes(48 + (byte >> bit & 1) for byte in range(256)) for bit in range(8)]
 """For each bit position, a translation table from a byte to the ASCII digit of that bit."""
 _TOO_LARGE: Final = "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"
@@ -55,13 +49,17 @@ class LcsMatch(NamedTuple):
     "lcs",
     -3,
     "readonly",
+    Keys,
     keys_at=TWO_KEYS,
+    max_args=MAX_OPTIONS,
+    options="LEN IDX MINMATCHLEN WITHMATCHLEN",
     summary="Finds the longest common subsequence of two strings.",
 )
-def lcs(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]``."""
+def lcs(keys: Keys, args: Args) -> Reply:
+    """Execute ``LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]``."""
+    first, second = (keys.string(name, _NOT_STRINGS) for name in args[:2])
     options: set[bytes] = set()
-    min_length, resp3, rest = 0, session.resp3, iter(args[3:])
+    min_length, rest = 0, iter(args[2:])
     for arg in rest:
         option = arg.upper()
         options.add(option)
@@ -71,47 +69,30 @@ def lcs(session: Session, args: list[bytes]) -> Plan:
             raise RedisError(SYNTAX)
     if {b"LEN", b"IDX"} <= options:
         raise RedisError("ERR If you want both the length and indexes, please just use IDX.")
-
-    def calculate(values: Sequence[bytes]) -> CalculationOutcome:
-        first, second = values
-        table = LcsTable(first, second)
-        if b"LEN" in options:
-            return integer(table.length), None
-        found = table.matches()
-        if b"IDX" not in options:
-            return bulk(b"".join(first[m.first : m.first + m.size] for m in reversed(found))), None
-        encoded = [
-            _encode_match(m, b"WITHMATCHLEN" in options) for m in found if m.size >= min_length
-        ]
-        return mapping({"matches": array(encoded), "len": integer(table.length)}, resp3), None
-
-    return Calculation(session, args[1:3], calculate, work=_estimate_work)
+    _check_lengths(len(first), len(second))
+    table = LcsTable(first, second)
+    if b"LEN" in options:
+        return table.length
+    found = table.matches()
+    if b"IDX" not in options:
+        return b"".join(first[m.first : m.first + m.size] for m in reversed(found))
+    matches = [_describe(m, b"WITHMATCHLEN" in options) for m in found if m.size >= min_length]
+    return {b"matches": matches, b"len": table.length}
 
 
-def _estimate_work(values: Sequence[bytes]) -> int:
-    """Estimate the CPU cost of ``LCS`` on two ``values``.
-
-    A cost of 1 corresponds to reading one byte of a value.
-
-    Raises:
-        RedisError: The strings are too long.
-    """
-    first, second = map(len, values)
+def _check_lengths(first: int, second: int) -> None:
+    """Raise ``RedisError`` if strings of these lengths are too long for ``LCS``."""
     if (first + 1) * (second + 1) > MAX_CELLS:
         raise RedisError(_TOO_LARGE)
     if max(first, second) > MAX_BYTES:
         raise LimitError(
             f"ERR a value of {max(first, second)} bytes exceeds the limit for LCS ({MAX_BYTES})"
         )
-    return first * (second + _ROW_BYTES) + second * _POSITION_BYTES
 
 
-def _encode_match(match: LcsMatch, with_size: bool) -> bytes:
-    ranges = [
-        array((integer(start), integer(start + match.size - 1)))
-        for start in (match.first, match.second)
-    ]
-    return array([*ranges, integer(match.size)] if with_size else ranges)
+def _describe(match: LcsMatch, with_size: bool) -> Reply:
+    ranges = [[start, start + match.size - 1] for start in (match.first, match.second)]
+    return [*ranges, match.size] if with_size else ranges
 
 
 class LcsTable:
@@ -124,9 +105,12 @@ class LcsTable:
     def __init__(self, first: bytes, second: bytes) -> None:
         self._first = first
         self._mask = row = (1 << len(second)) - 1
+        self._row_steps = 1 + len(second) // _CELLS_PER_STEP
+        charge(len(second) // 8, 0)
         self._position_masks = _position_masks(second, set(first))
         self.rows = [row]
         for byte in first:
+            charge(self._row_steps, len(second) // 8)
             grows = row & self._position_masks[byte]
             row = (row + grows | row - grows) & self._mask
             self.rows.append(row)
@@ -138,6 +122,7 @@ class LcsTable:
         found: list[LcsMatch] = []
         i, j, size = len(self._first), self._mask.bit_length(), 0
         while i and j:
+            charge(self._row_steps, 0)
             # Move left in this row until a byte matches or the length changes.
             equal = self._position_masks[self._first[i - 1]]
             stops = (self.rows[i] ^ self._mask | equal) & (1 << j) - 1

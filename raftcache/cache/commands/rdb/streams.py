@@ -18,6 +18,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import Final
 
+from raftcache.cache.commands.rdb.packed import listpack, read_listpack
+from raftcache.cache.commands.rdb.payload import PayloadReader, length, require, string
 from raftcache.cache.commands.streams.ids import ID_BYTES, MAX_PART, pack_id, unpack_id
 from raftcache.cache.commands.streams.stream import (
     NODE_BYTES,
@@ -33,8 +35,6 @@ from raftcache.cache.commands.streams.stream import (
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced, runs
-from raftcache.server.resp.rdb.packed import listpack, read_listpack
-from raftcache.server.resp.rdb.payload import PayloadReader, length, require, string
 
 OLDEST, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED = 15, 19, 21, 26, 27
 """The RDB type numbers of the stream encodings of Redis 5, 7.0, 7.2, 8.6 and 8.8.

@@ -14,6 +14,16 @@ from typing import Final
 
 from raftcache.cache.commands.hashes import Hash
 from raftcache.cache.commands.lists import List
+from raftcache.cache.commands.rdb import streams
+from raftcache.cache.commands.rdb.packed import read_intset, read_listpack, read_ziplist
+from raftcache.cache.commands.rdb.payload import (
+    BAD_FORMAT,
+    PayloadReader,
+    footer,
+    length,
+    require,
+    string,
+)
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.streams.stream import Stream
@@ -22,16 +32,6 @@ from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.btree import walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.runs import append_in_runs, paced, runs
-from raftcache.server.resp.rdb import streams
-from raftcache.server.resp.rdb.packed import read_intset, read_listpack, read_ziplist
-from raftcache.server.resp.rdb.payload import (
-    BAD_FORMAT,
-    PayloadReader,
-    footer,
-    length,
-    require,
-    string,
-)
 
 LIST, SET, HASH, SORTED_SET, EXPIRING_HASH = 1, 2, 4, 5, 22
 """The RDB types that raftcache writes."""

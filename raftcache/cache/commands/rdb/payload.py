@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from raftcache.cache.commands.context import TEMPORARY_BYTES
@@ -22,8 +21,6 @@ A server rejects payloads newer than its own version, so each type is written wi
 version that supports it.
 """
 BAD_FORMAT: Final = "ERR Bad data format"
-STRING_WORK: Final = 1024
-"""Estimated CPU cost of decoding one string. A cost of 1 corresponds to copying one byte."""
 _CHECKED_BYTES: Final = 256 * 1024
 _INTEGERS: Final = (struct.Struct("<b"), struct.Struct("<h"), struct.Struct("<i"))
 _IS_INTEGER: Final = 0xC0
@@ -159,17 +156,11 @@ class PayloadReader:
 
     All methods raise ``RedisError`` if the payload is corrupt, or if it decodes to more than
     ``max_bytes`` bytes. Decoding also counts toward ``max_work_bytes``.
-
-    Args:
-        spend: Called with the CPU cost of each decoding step before that step runs, so that it can
-            enforce a limit. The cost is the number of bytes that could be copied in the same time.
     """
 
-    def __init__(
-        self, dump: bytes, max_bytes: int, spend: Callable[[int], None] = lambda work: None
-    ) -> None:
+    def __init__(self, dump: bytes, max_bytes: int) -> None:
         self._data, self._offset, self._end = dump, 0, len(dump) - FOOTER_BYTES
-        self._max_bytes, self._spend = max_bytes, spend
+        self._max_bytes = max_bytes
         self.version = int.from_bytes(dump[-FOOTER_BYTES:-8], "little")
         self.format = self.take(1)[0]
         self.decoded_bytes = self.decoded_strings = 0
@@ -191,13 +182,12 @@ class PayloadReader:
         """
         self.decoded_strings += strings
         self.decoded_bytes += size
-        charge(strings, TEMPORARY_BYTES * strings + size)
         if self.decoded_bytes > self._max_bytes:
             raise LimitError(
                 f"ERR value of {self.decoded_bytes} bytes exceeds max_value_bytes"
                 f" ({self._max_bytes})"
             )
-        self._spend(strings * STRING_WORK + size)
+        charge(strings, TEMPORARY_BYTES * strings + size)
 
     def take(self, size: int) -> bytes:
         """Read ``size`` raw bytes."""
