@@ -101,6 +101,7 @@ from raftcache.cluster.service import ClusterStatus, Consistency, Overview
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
+from raftcache.cluster.txn.evaluation import CrossGroupEvaluator
 from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
@@ -213,7 +214,8 @@ class Node:
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
-        self.sequencer = Sequencer(self.transactions)
+        evaluator = CrossGroupEvaluator(self.transactions, self.replicas, self)
+        self.sequencer = Sequencer(self.transactions, evaluator)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router.leaders)

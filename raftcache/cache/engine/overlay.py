@@ -699,7 +699,7 @@ class Overlay(Transaction):
             value, edits = b"", _chunks_of(pending.edits)
         else:
             source, value = None, (self.live(key) or entry).value if pending.edits else value
-        step, ttl_ms = version - self._base, deadline and self._ttl_of(key, entry)
+        step, ttl_ms = version - self._base, deadline and deadline - self.cache.time_ms
         return Change(
             key, before, step, value, ttl_ms, source, kind, splices, date, flags, token,
             pending.keeps_lease, edits,
@@ -708,10 +708,6 @@ class Overlay(Transaction):
     def _can_refer(self, key: bytes, source: bytes) -> bool:
         """Return whether the change of ``key`` may refer to the stored value of ``source``."""
         return True
-
-    def _ttl_of(self, key: bytes, entry: Entry) -> int:
-        """Return ``Change.ttl_ms`` for an entry that expires."""
-        return entry.deadline - self.cache.time_ms
 
 
 def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:

@@ -589,6 +589,8 @@ class Round:
         requests: The (group, operation) pairs.
         finish: Receives the results of the submitted operations, in order.
         sequential: Run all operations one at a time, in a single queue.
+        before: Steps of other transactions, by group, to submit together with the group's first
+            operation. Their results are ignored.
     """
 
     def __init__(
@@ -599,8 +601,9 @@ class Round:
         finish: FinishCallback,
         *,
         sequential: bool = False,
+        before: Mapping[int, Sequence[TwoPhaseCommit]] | None = None,
     ) -> None:
-        self._submit = router.submit
+        self._submit, self._before = router.submit, dict(before or {})
         self._requests = requests
         self._deadline = deadline
         self._finish = finish
@@ -628,13 +631,14 @@ class Round:
         group, op = self._requests[index]
         if self._sequential and type(op) is Prepare:
             op = replace(op, reply_bytes=self._reply_bytes)
-        self._submit((op,), self._deadline, partial(self._on_result, queue, index), group=group)
+        ops = *self._before.pop(group, ()), op
+        self._submit(ops, self._deadline, partial(self._on_result, queue, index), group=group)
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
-        self._results[index] = results[0]
+        self._results[index] = result = results[len(results) - 1]
         if self._sequential:
             self._reply_bytes += total_value_bytes(results)
-        if self._queues[queue] and results[0].status <= Status.CREATED:
+        if self._queues[queue] and result.status <= Status.CREATED:
             self._submit_next(queue)
             return
         del self._queues[queue]

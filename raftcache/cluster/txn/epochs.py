@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.apply import MAX_FLAGS
-from raftcache.cache.engine.participant import locks_of
-from raftcache.cache.engine.registry import keys_used
+from raftcache.cache.engine.participant import all_keys, locks_of
+from raftcache.cache.engine.registry import keys_used, needs_evaluation
 from raftcache.cache.ops import (
     MAX_TTL_MS,
     Append,
@@ -36,6 +36,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions
+from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.slices import split_by_group
 
 _OK: Final = Status.OK
@@ -52,7 +53,7 @@ class Member:
             of its own.
     """
 
-    __slots__ = ("conflicts", "keys", "op", "parts")
+    __slots__ = ("conflicts", "evaluated", "keys", "op", "parts")
 
     def __init__(self, op: Any, slots: SlotMap) -> None:
         self.op = op
@@ -65,6 +66,8 @@ class Member:
         """
         self.keys: Sequence[Any]
         """The locks that the transaction needs. Without an idempotency session, all are keys."""
+        self.evaluated = False
+        """Whether the transaction must be evaluated over all groups (see ``evaluation``)."""
         kind = type(op)
         if kind is SetMany and not op.only_new:
             self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]
@@ -72,7 +75,12 @@ class Member:
             self.parts = None if op.watched else op.ops
             self.keys = locks_of(op) if op.watched else [each.key for each in op.ops]
         else:
-            self.parts, self.keys = _parts_of(op, slots), locks_of(op)
+            self.keys = locks_of(op)
+            # A command with the keys of one group is here because it has used an undeclared key.
+            self.evaluated = needs_all_groups(op, slots) or (
+                needs_evaluation(op) and len({*slots.groups_of(all_keys(op))}) <= 1
+            )
+            self.parts = None if self.evaluated else _parts_of(op, slots)
 
     def result(self, parts: tuple[Result, ...]) -> Result:
         """Return the result of the transaction, given the results of its ``parts`` in an epoch."""

@@ -13,15 +13,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Final
 
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
-from raftcache.cache.ops import POSTPONED, Atomic, Eval, Get, Idempotent, Inspect, Result, Status
+from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
 from raftcache.cluster.batches import Batch, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
+from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.slices import SLICE_BYTES, count_keys, is_long
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
@@ -72,6 +73,10 @@ def suits_sequencer(op: Atomic) -> bool:
     )
 
 
+def _can_share_evaluation(member: Member) -> bool:
+    return member.evaluated and type(member.op) is not Idempotent
+
+
 class _Submission:
     """A batch of transactions from the router, and the results so far."""
 
@@ -105,8 +110,8 @@ class _Pipeline:
 class Sequencer:
     """A node's scheduler for cross-group transactions."""
 
-    def __init__(self, transactions: Transactions) -> None:
-        self._transactions = transactions
+    def __init__(self, transactions: Transactions, evaluator: CrossGroupEvaluator) -> None:
+        self._transactions, self._evaluator = transactions, evaluator
         self._runtime, self._router = transactions.runtime, transactions.router
         self._slots = transactions.slots
         self.counters = SequencerCounters()
@@ -127,12 +132,12 @@ class Sequencer:
         """Apply ``op`` atomically. See ``Service.atomically``.
 
         This node coordinates the transaction itself if it involves one group, or if
-        ``suits_sequencer`` is false for it. The keys of a script are not known in advance.
+        ``suits_sequencer`` is false for it, unless it must be evaluated over all groups.
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
-        if suits_sequencer(atomic) and (
-            len({*self._slots.groups_of(all_keys(atomic))}) > 1 or Eval in map(type, atomic.ops)
+        if needs_all_groups(atomic, self._slots) or (
+            suits_sequencer(atomic) and len({*self._slots.groups_of(all_keys(atomic))}) > 1
         ):
             self._router.sequence((op,), deadline, finish)
         else:
@@ -161,6 +166,7 @@ class Sequencer:
         """Start no further transactions."""
         self._pipelines = []
         self._end_epoch()
+        self._evaluator.close()
 
     # -- scheduling
 
@@ -198,6 +204,8 @@ class Sequencer:
         epoch: list[Member] = []
         merged: list[_Pipeline] = []
         alone: list[_Pipeline] = []
+        evaluated: list[_Pipeline] = []
+        evaluated_keys: set[Lockable] = set()
         merged_keys: set[Lockable] = set()
         indexed = keys = size = 0
         for pipeline in waiting:
@@ -218,7 +226,20 @@ class Sequencer:
             if first.parts is None or overdue:
                 merged_keys.update(chain.from_iterable(each.keys for each in epoch[indexed:]))
                 indexed = len(epoch)
-                if overdue or (
+                if first.evaluated and not overdue and type(first.op) is not Idempotent:
+                    for member in takewhile(_can_share_evaluation, pipeline.members):
+                        if (
+                            len(evaluated_keys) >= EPOCH_KEYS
+                            or not evaluated_keys.issuperset(locked.intersection(member.keys))
+                            or not merged_keys.isdisjoint(member.keys)
+                            or (leaderless and self._involves(member, leaderless))
+                        ):
+                            break
+                        locked.update(member.keys)
+                        evaluated_keys.update(member.keys)
+                        pipeline.running += 1
+                    evaluated += [pipeline] if pipeline.running else []
+                elif overdue or (
                     locked.isdisjoint(first.keys) and merged_keys.isdisjoint(first.keys)
                 ):
                     locked.update(first.keys)
@@ -241,6 +262,8 @@ class Sequencer:
                 merged.append(pipeline)
         if epoch:
             self._run_epoch(merged, epoch)
+        if evaluated:
+            self._evaluate(evaluated)
         for pipeline in alone:
             self._run_alone(pipeline)
 
@@ -310,8 +333,32 @@ class Sequencer:
             start += count
         self._schedule()
 
+    def _evaluate(self, pipelines: Sequence[_Pipeline]) -> None:
+        """Evaluate the running transactions of ``pipelines`` on one overlay over all groups."""
+        members = [member for each in pipelines for member in each.members[: each.running]]
+        for pipeline in pipelines:
+            pipeline.submission.batch.in_flight_write = True
+
+        def finish(results: Sequence[Result]) -> None:
+            self.counters.unmerged += len(results)
+            start = 0
+            for pipeline in pipelines:
+                count, pipeline.running = pipeline.running, 0
+                if start < len(results):
+                    self._complete(pipeline, results[start : start + count])
+                start += count
+            self._schedule()
+
+        deadline = max(each.submission.expires_at for each in pipelines)
+        on_end = partial(self._on_unlocked, self._register(members))
+        self._evaluator.begin([each.op for each in members], deadline, finish, on_end)
+
     def _run_alone(self, pipeline: _Pipeline) -> None:
         member, submission = pipeline.members[0], pipeline.submission
+        if member.evaluated:
+            pipeline.running = 1
+            self._evaluate((pipeline,))
+            return
         op, deadline = member.op, submission.expires_at
         pipeline.running, submission.batch.in_flight_write = 1, True
         on_end = partial(self._on_unlocked, self._register((member,)))
@@ -320,6 +367,10 @@ class Sequencer:
 
         def finish(results: Sequence[Result]) -> None:
             pipeline.running = 0
+            if results[0].status is Status.CROSS_GROUP:  # a command used an undeclared key
+                member.evaluated = True
+                self._schedule()
+                return
             self._complete(pipeline, results if is_transaction else split_result(results[0], 1))
 
         # The failure of a single operation, such as ``SET NX``, is its result.

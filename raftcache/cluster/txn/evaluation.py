@@ -1,0 +1,406 @@
+"""Evaluation of operations whose effect in one group depends on keys in another.
+
+Examples are a script, ``RENAME`` and ``SUNIONSTORE`` on keys of several groups. The sequencer
+evaluates them in order on a ``ClusterOverlay``, and commits the effects by two-phase commit. Each
+group validates the keys that were used when it votes. No result, not even an error, is delivered
+unless every group has validated them.
+
+The first attempt takes no locks (Kung and Robinson, TODS 1981). If it conflicts with another write,
+the next attempt first locks the keys with a read-only transaction. The vote on the effects follows
+that transaction's commit in the same log entry, so no write can come between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+import structlog
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import keys_used
+from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import Table
+from raftcache.cache.ops import (
+    LIMITS,
+    Atomic,
+    Call,
+    Decide,
+    Effects,
+    Eval,
+    Export,
+    Idempotent,
+    Inspect,
+    Move,
+    Prepare,
+    Result,
+    SetMany,
+    Status,
+)
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn import coordinator
+from raftcache.cluster.txn.coordinator import (
+    TXN_BYTES,
+    Coordinator,
+    Round,
+    Transactions,
+    TransactionVoters,
+    extra_time_s,
+    votes_of,
+)
+from raftcache.cluster.txn.overlay import ClusterOverlay, KeyReader, ReadFailedError, sleep
+from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
+from raftcache.runtime.buggify import buggify, mark
+
+SHARED_S: Final = 0.02
+"""Time after which an evaluation starts no further operation. The rest get their own commit."""
+
+_UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+_UNKNOWN: Final = Result(Status.UNKNOWN)
+_INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
+_TRANSIENT: Final = _INDETERMINATE | {Status.OK, Status.ABORTED}
+"""Votes that are no reason to reject the operations."""
+
+_log: Any = structlog.get_logger("raftcache.cluster")
+
+
+def needs_all_groups(op: Any, slots: SlotMap) -> bool:
+    """Return whether the groups cannot each execute their share of ``op``.
+
+    This is the case if ``op`` has a script, or a command whose own keys span groups.
+    """
+    op = op.op if type(op) is Idempotent else op
+    # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
+    independent = type(op) is Atomic and op.independent
+    return any(
+        type(each) is Eval
+        or (
+            (
+                isinstance(each, Move | Call)
+                or (type(each) is SetMany and each.only_new and independent)
+            )
+            and len({*slots.groups_of(keys_used(each))}) > 1
+        )
+        for each in (op.ops if type(op) is Atomic else (op,))
+    )
+
+
+class EvaluationHost(Protocol):
+    """The parts of a node that an evaluation uses."""
+
+    run_script: Callable[[Eval, Overlay], Result]
+
+    def wall(self) -> float:
+        """Return the Unix time in seconds."""
+        ...
+
+
+class CrossGroupEvaluator:
+    """A node's evaluations over several groups.
+
+    Args:
+        replicas: The local replicas, by group.
+    """
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        replicas: Mapping[int, Replica],
+        host: EvaluationHost,
+    ) -> None:
+        self.transactions, self.replicas = transactions, replicas
+        self._host = host
+        self._fibers: dict[Fiber, None] = {}
+
+    def begin(
+        self,
+        ops: Sequence[Any],
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None],
+    ) -> None:
+        """Evaluate and commit leading operations of ``ops``, each atomically and all in order.
+
+        Args:
+            ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
+            finish: Receives the results of at least one operation. Their key versions are 0. The
+                remaining operations were not applied.
+            on_end: Called after ``finish``, once the groups have released their locks or have
+                failed to confirm that.
+        """
+
+        def run() -> None:
+            evaluation = _Evaluation(self, ops, deadline)
+            try:
+                results = [*map(_without_versions, evaluation.run())]
+            except Exception:
+                _log.exception("cross-group evaluation failed")
+                results = [Result(Status.INVALID)]
+            finally:
+                del self._fibers[fiber]
+            # Leave the fiber, because the callbacks may run code that must not be suspended.
+            self.transactions.runtime.call_soon(evaluation.end, results, finish, on_end)
+
+        fiber = Fiber(self.transactions.runtime.tick, run)
+        self._fibers[fiber] = None
+        fiber.start()
+
+    def close(self) -> None:
+        """Abandon the evaluations in progress. The groups' leaders recover their transactions."""
+        for fiber in [*self._fibers]:
+            fiber.cancel()
+
+    def overlay(self, reader: KeyReader) -> ClusterOverlay:
+        """Return an overlay at the current time that reads from ``reader``."""
+        settings = Cache(Table)
+        settings.limits = self.transactions.router.limits.work
+        caches = [replica.machine.cache for replica in self.replicas.values()]
+        settings.notifies = not caches or any(cache.notifies for cache in caches)
+        overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000))
+        overlay.run_script = self._host.run_script
+        return overlay
+
+
+class _Evaluation:
+    """The attempts to evaluate and commit operations. All methods but ``end`` run in a fiber."""
+
+    def __init__(self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float) -> None:
+        self._owner, self._transactions = owner, owner.transactions
+        self._runtime, self._deadline = owner.transactions.runtime, deadline
+        first = ops[0]
+        self._idempotent = first if type(first) is Idempotent else None
+        self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
+        self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
+        """The declared keys, and those that earlier attempts have used."""
+        self._lock: _LockingRead | None = None
+        self._pending = 1
+        """Number of events that must precede ``on_end``: the delivery of the results, and the end
+        of each decision that has been sent.
+        """
+        self._on_end: Callable[[], None] = lambda: None
+
+    def run(self) -> Sequence[Result]:
+        """Return the results of leading operations, after as many attempts as necessary."""
+        locking = buggify("cross-group evaluation locks its keys at once")
+        while self._runtime.now() < self._deadline:
+            reader = KeyReader(self._transactions, self._owner.replicas, self._deadline)
+            if locking and self._keys:
+                self._read_locked(reader)
+            results = self._attempt(reader)
+            if results is not None:
+                return results
+            mark("cross-group evaluation conflicts")
+            self._unlock()
+            if locking:
+                sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
+            locking = True
+        return [_UNAVAILABLE]
+
+    def end(
+        self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
+    ) -> None:
+        """Release any locks and deliver ``results``."""
+        self._on_end = on_end
+        self._unlock()
+        try:
+            finish(results)
+        finally:
+            self._count_down()
+
+    def _count_down(self) -> None:
+        self._pending -= 1
+        if not self._pending:
+            self._on_end()
+
+    # -- locks
+
+    def _read_locked(self, reader: KeyReader) -> None:
+        """Lock the known keys and add them to ``reader``. If that fails, continue without locks."""
+        ops = tuple(Inspect(key) if reader.has_replica(key) else Export(key) for key in self._keys)
+        # A read in a transaction does not report since when a key has been missing, so the groups
+        # must verify that no watched key was created and removed again (see ``watch_token``).
+        watched = (each for op in self._ops if type(op) is Atomic for each in op.watched)
+        read = Atomic(ops, watched=tuple(each for each in watched if each[1] < 0))
+
+        def begin(finish: FinishCallback) -> None:
+            self._lock = _LockingRead(self._transactions, read, self._deadline, finish)
+            self._lock.begin()
+
+        (result,) = wait(begin)
+        if result.status is not Status.OK:
+            self._unlock()
+        else:
+            mark("cross-group evaluation retried with locked keys")
+            for op, part in zip(ops, result.parts, strict=True):
+                if not reader.add(op, part) or reader.found[op.key][0].version != part.version:
+                    self._unlock()  # the value must be read again, which would wait for the lock
+                checkpoint()
+
+    def _unlock(self) -> None:
+        lock, self._lock = self._lock, None
+        if lock is not None and lock.held is not None:
+            self._pending += 1
+            self._transactions.decide(*lock.held, commit=True, then=self._count_down)
+
+    # -- one attempt
+
+    def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
+        """Evaluate and commit once. Return None if another attempt is needed."""
+        locked = set() if self._lock is None else self._lock.keys
+        reader.prefetch(self._keys)
+        overlay, results, size = self._owner.overlay(reader), list[Result](), 0
+        ends_at = self._runtime.now() + SHARED_S
+        for op in self._ops:
+            try:
+                results.append(overlay.evaluate(op))
+            except ReadFailedError as error:
+                if not results:
+                    return [error.result]
+                self._ops = self._ops[: len(results)]  # the failed operation has used keys
+                return self._attempt(reader)
+            size += total_value_bytes(results[-1:])
+            checkpoint()
+            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > ends_at:
+                break
+        self._ops = self._ops[: len(results)]
+        self._keys = dict.fromkeys(overlay.used_keys)
+        home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
+        parts = overlay.parts(home)
+        if not home and not any(part.changes or part.missed for _, part in parts):
+            if locked.issuperset(self._keys):
+                return results
+            if self._lock is None and len(self._keys) <= SLICE_KEYS:
+                return results if self._validate(parts) else None
+        return self._commit(parts, results, home)
+
+    def _idempotent_key(self) -> bytes:
+        """Return the key whose group stores the idempotency session."""
+        op = self._ops[0]
+        return op.key or b""
+
+    def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:
+        """Return whether the keys that ``parts`` have read are unchanged, without logging."""
+        read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
+        begin = partial(self._transactions.begin, read, self._deadline, on_end=lambda: None)
+        results: Sequence[Result] = wait(begin)
+        return results[0].status is Status.OK
+
+    def _commit(
+        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], home: list[int]
+    ) -> Sequence[Result] | None:
+        """Commit ``parts`` by two-phase commit, and return the results or None after a conflict.
+
+        Args:
+            home: The group that stores the idempotency session, if there is one.
+        """
+        transactions, groups = self._transactions, [group for group, _ in parts]
+        txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups)
+        requests = [
+            (group, Prepare(vote_id, voters, until_ms, part))
+            for (_, part), (group, vote_id, until_ms) in zip(
+                parts, votes_of(txn, voters), strict=True
+            )
+        ]
+        if (op := self._idempotent) is not None:
+            index = groups.index(home[0])
+            evaluated = _without_versions(results[0]), fingerprint(op.op)
+            prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
+            requests[index] = home[0], prepare
+        votes = self._vote(txn, voters, requests)
+        statuses = {vote.status for vote in votes}
+        self._pending += 1
+        if (
+            statuses - {Status.OK}
+            and statuses <= {Status.OK, *_INDETERMINATE}
+            and len(votes) == len(voters)
+        ):
+            mark("transaction participant's vote not received")
+            transactions.recover(txn, voters, self._count_down)
+            return [_UNKNOWN] * len(results)
+        transactions.decide(txn, voters, commit=statuses == {Status.OK}, then=self._count_down)
+        if statuses == {Status.OK}:
+            return results
+        return self._rejection(votes)
+
+    def _vote(
+        self, txn: bytes, voters: TransactionVoters, requests: Sequence[tuple[int, Prepare]]
+    ) -> Sequence[Result]:
+        """Send the ``Prepare`` operations, each group's first with the release of its locks."""
+        transactions, unlocks = self._transactions, dict[int, list[Decide]]()
+        if self._lock is not None and self._lock.held is not None:
+            for group, vote_id, until_ms in votes_of(*self._lock.held):
+                unlocks.setdefault(group, []).append(Decide(vote_id, until_ms, True))
+        extra_s = extra_time_s([group for group, _ in voters])
+        deadline = (
+            min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S) + extra_s
+        )
+        transactions.coordinated.add(txn)
+        votes: Sequence[Result] = wait(
+            lambda finish: Round(
+                transactions.router, requests, deadline, finish, before=unlocks
+            ).begin()
+        )
+        for (group, _), vote in (
+            zip(voters, votes, strict=False) if len(votes) == len(voters) else ()
+        ):
+            if vote.status is Status.ABORTED:
+                transactions.note_time(group, vote.number)
+        return [*votes[:-1], _UNKNOWN] if buggify("vote reply lost") else votes
+
+    def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
+        """Return the results for a transaction that was aborted, or None to try again."""
+        statuses = {vote.status for vote in votes}
+        for vote in votes:
+            if vote.status is Status.CREATED:  # an earlier attempt of the session has committed
+                return [replace(vote, status=Status.OK)]
+        reason = next((vote for vote in votes if vote.status not in _TRANSIENT), None)
+        # The reason may be a result of the evaluation, which is valid only if every group agrees.
+        if reason is None or (statuses & _TRANSIENT) - {Status.OK}:
+            return None
+        op = self._ops[0]
+        if len(self._ops) > 1:  # find the operation that caused the rejection
+            self._ops, self._keys = (op,), dict.fromkeys(all_keys(op))
+            return None
+        per_part = reason.status is Status.OUT_OF_MEMORY or reason.status in LIMITS
+        if type(op) is Atomic and per_part and not reason.parts:
+            return [replace(reason, parts=(reason,) * len(op.ops))]
+        return [reason]
+
+
+class _LockingRead(Coordinator):
+    """A read-only transaction that withholds its commit decision, so that its keys stay locked.
+
+    The locks end with that decision, or when a leader recovers the transaction after
+    ``RECOVER_MS``.
+    """
+
+    held: tuple[bytes, TransactionVoters] | None = None
+    """The ID and the voters of the transaction, once it has locked its keys."""
+
+    @property
+    def keys(self) -> set[bytes]:
+        """The keys that the transaction reads."""
+        return {op.key for op in self._atomic.ops}
+
+    def _execute(self) -> None:
+        self._prepare(sequential=True)
+
+    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        if commit:
+            self._owner.coordinated.discard(txn)
+            self.held = txn, voters
+        else:
+            self._owner.decide(txn, voters, commit=False)
+
+
+def _without_versions(result: Result) -> Result:
+    """Remove the provisional key versions and fencing tokens from the result of an evaluation."""
+    return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))

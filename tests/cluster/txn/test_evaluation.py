@@ -1,0 +1,155 @@
+"""Evaluation over several groups at the sequencer, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.ops import (
+    Atomic,
+    Delete,
+    Eval,
+    Get,
+    Idempotent,
+    Incr,
+    Move,
+    Result,
+    Set,
+    SetMany,
+    Status,
+)
+from raftcache.cluster.txn import overlay as cluster_overlay
+from raftcache.cluster.txn.overlay import KeyReader, sleep
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import (
+    run_transaction,
+    start_transaction,
+    transactions_settled,
+)
+from tests.support.cluster.writes import entries
+
+
+def command(name: str, *args: bytes) -> Any:
+    return operation_for(COMMANDS_BY_NAME[name], args, 0, False)
+
+
+def with_script(script: Any) -> Stage:
+    """Return a cluster that runs ``script`` for every ``Eval``, and whose sequencer is n1."""
+    stage = Stage()
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    for name in stage.cluster.names:
+        stage.node(name).run_script = script
+    return stage
+
+
+def copy_value(op: Eval, overlay: Overlay) -> Result:
+    """Copy the value of the key ``args[0]`` to the key ``args[1]``. Neither is declared."""
+    value = overlay.evaluate(Get(op.args[0])).value or b""
+    overlay.evaluate(Set(op.args[1], value))
+    return Result(Status.OK, value=value)
+
+
+@pytest.mark.parametrize("has_replicas", [True, False])
+def test_cross_group_commands_keep_values_and_expirations(
+    has_replicas: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = with_script(copy_value)
+    if not has_replicas:
+        monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
+    one, two, three = stage.key_of(0), stage.key_of(1), stage.key_of(1, 1)
+    stage.write(command("sadd", two, b"a", b"b"))
+    stage.set(three, b"text", ttl_ms=60_000, flags=7)
+    expires_ms = stage.read(three).number
+    ops = command("sunionstore", one, two), command("smove", two, one, b"a")
+    result = run_transaction(stage, Atomic(ops), "n3")
+    assert [part.value for part in result.parts] == [b":2\r\n", b":1\r\n"]
+    assert stage.write(command("smembers", two)).value == b"*1\r\n$1\r\nb\r\n"
+    assert run_transaction(stage, Atomic((Move(three, one),))).status is Status.OK
+    moved = stage.read(one)
+    assert (moved.value, moved.flags, moved.number) == (b"text", 7, expires_ms)
+    assert 59_000 < moved.ttl_ms <= 60_000 and stage.read(three).status is Status.NOT_FOUND
+    stage.until(lambda: transactions_settled(stage))
+
+
+def test_cross_group_msetnx_fails_alone_in_a_transaction(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    stage.set(two, b"old")
+    ops = SetMany(((one, b"1"), (two, b"2")), only_new=True), Incr(one)
+    parts = run_transaction(stage, Atomic(ops, independent=True)).parts
+    assert (parts[0].status, parts[1].number) == (Status.PRECONDITION_FAILED, 1)
+
+
+def test_cross_group_script_is_not_starved_by_writes() -> None:
+    def slow_copy(op: Eval, overlay: Overlay) -> Result:
+        result = copy_value(op, overlay)
+        sleep(stage.node().runtime, 0.05)
+        return result
+
+    def increment(previous: Sequence[Result]) -> None:
+        increments.extend(previous)
+        node.submit((Incr(hot),), node.now() + 5.0, increment)
+
+    stage, increments = with_script(slow_copy), list[Result]()
+    node, hot, other = stage.node("n2"), stage.key_of(1), stage.key_of(0)
+    increment(())
+    result = run_transaction(stage, Atomic((Eval(other, b"", args=(hot, other)),)), "n3")
+    assert result.status is Status.OK and stage.read(other).value == result.parts[0].value
+    done = len(increments)
+    assert stage.until(lambda: len(increments) > done + 5) < 0.5, "the keys must be unlocked"
+    assert [each.number for each in increments] == [*range(1, len(increments) + 1)]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_cross_group_result_from_outdated_state_is_not_delivered(writes: bool) -> None:
+    def compare(op: Eval, overlay: Overlay) -> Result:
+        first = overlay.evaluate(Get(one)).value
+        if not runs:
+            start_transaction(stage, Atomic((Set(one, b"new"), Set(two, b"new"))))
+            sleep(stage.node().runtime, 0.2)
+        runs.append(first == overlay.evaluate(Get(two)).value)
+        if writes:
+            overlay.evaluate(Incr(stage.key_of(0, 1)))
+        return Result(Status.OK, number=int(runs[-1]))
+
+    stage, runs = with_script(compare), list[bool]()
+    one, two = stage.key_of(0), stage.key_of(1)
+    assert run_transaction(stage, Atomic((Eval(one, b""),))).parts[0].number == 1
+    assert runs == [False, True]
+
+
+def test_cross_group_scripts_of_a_pipeline_share_one_commit() -> None:
+    stage, results = with_script(copy_value), list[Result]()
+    keys = [stage.key_of(number % 2, number) for number in range(21)]
+    stage.set(keys[0], b"value")
+    before, node = entries(stage, 1), stage.node("n3")
+    ops = [Eval(keys[0], b"", args=pair) for pair in pairwise(keys)]
+    node.sequence(ops, node.now() + 5.0, results.extend)
+    stage.until(lambda: bool(results))
+    assert [each.value for each in results] == [b"value"] * 20
+    assert entries(stage, 1) - before < 10
+
+
+def test_cross_group_retry_in_same_session_returns_first_result(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    stage.set(one, b"1")
+    op = Idempotent(b"session", 0, Atomic((Move(one, two), Incr(two))))
+    assert [run_transaction(stage, op, via).parts[1].number for via in ("n1", "n2")] == [2, 2]
+    assert stage.read(two).value == b"2"
+
+
+def test_cross_group_effects_are_split_into_several_votes(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_overlay, "SLICE_KEYS", 1)
+    keys, other = [stage.key_of(0, number) for number in range(4)], stage.key_of(1)
+    stage.set(keys[0], b"x" * 1000)
+    ops = Set(keys[3], b"3"), Move(keys[0], keys[1]), Move(keys[1], other, True), Delete(keys[2])
+    assert run_transaction(stage, Atomic(ops)).status is Status.OK
+    values = [stage.read(key).value for key in (*keys, other)]
+    assert values == [None, b"x" * 1000, None, b"3", b"x" * 1000]
