@@ -23,12 +23,14 @@ def mget_reply(value: bytes) -> bytes:
 def stage() -> Stage:
     """Start a cluster in which n1 leads the group of ``A`` and n2 that of ``B``.
 
-    All keys are set to ``old``.
+    All keys are set to ``old``. The node n3 sequences its own writes, so that a delay between the
+    other nodes does not affect them.
     """
     stage = Stage(durable=False, native=True)
     assert [stage.slots.group_of(key.encode()) for key in (A, B, OTHER)] == [0, 1, 0]
     stage.lead(0, "n1")
     stage.lead(1, "n2")
+    stage.node("n3").router.leaders.select_sequencer = lambda: None  # type: ignore[method-assign]
     Client(stage, "n3").pipeline(*(("SET", key, "old") for key in (A, B, OTHER)))
     stage.wait(0.2)
     return stage

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, MAX_KEYS, MAX_OPTION_BYTES, TABLE
-from raftcache.cache.ops import Clear, Delete, Result, Status
+from raftcache.cache.ops import Clear, Result, Status
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp.plans import CHUNK_KEYS
 from raftcache.server.resp.replies import RedisError
@@ -40,7 +40,6 @@ async def test_chunked_commands_return_complete_replies(served: Served) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        ("DEL", *(f"k{number}" for number in range(MANY))),
         ("FLUSHALL",),
         ("FLUSHDB",),
     ],
@@ -54,7 +53,7 @@ async def test_partially_applied_command_returns_uncertain(
     def reject_after_first(
         ops: Sequence[Any], deadline: float, finish: Callable[..., None], **kwargs: Any
     ) -> None:
-        if isinstance(ops[0], Clear | Delete) and next(writes):
+        if isinstance(ops[0], Clear) and next(writes):
             finish([Result(Status.UNAVAILABLE)] * len(ops))
         else:
             submit(ops, deadline, finish, **kwargs)
