@@ -47,6 +47,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "RELEASE_AFTER_INTERVALS": 2,
     },
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
+    "cluster.blocking.wait_queues": {"MAX_SERVED_BYTES": 1, "MAX_KEYS_PER_TICK": 1},
     "cluster.prefix_deletion": {"SCAN_KEYS": 5, "MAX_CHUNK_KEYS": 1},
     "cluster.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},

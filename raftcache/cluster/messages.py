@@ -12,7 +12,7 @@ import msgspec
 
 from raftcache.cache.commands.blocking import WaitCondition
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cache.ops import Configure
+from raftcache.cache.ops import Configure, Idempotent, Query, Result
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
@@ -589,12 +589,16 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
         id: Sequence number, unique on the client's node.
         since: Cluster time (the Unix time that all nodes share) at which the client blocked.
         count: Number of elements that the client consumes when it is served.
+        op: The client's command, which the leader executes as soon as a condition holds. If None,
+            the leader only wakes the client. For an ``Idempotent``, the leader reports the ID in
+            exactly one ``Wakeup``, and does not execute the command afterward.
     """
 
     id: int
     since: float
     count: int
     awaited: tuple[WaitCondition, ...]
+    op: Idempotent | Query | None = None
 
 
 class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
@@ -605,7 +609,7 @@ class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
 
     Attributes:
         added: Clients that have just blocked, or that block again after a wakeup.
-        ended: The ``Wait.id`` of each client that is no longer blocked.
+        ended: The ``Wait.id`` of each client to remove from the queues.
         reset: Whether to first discard all blocked clients that the sender registered earlier.
     """
 
@@ -616,16 +620,25 @@ class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
 
 
 class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
-    """Notice that data may be available for some of the receiver's blocked clients.
+    """Message from the leader of ``group`` about some of the receiver's blocked clients.
+
+    Each client is identified by its ``Wait.id``.
 
     Attributes:
-        ids: The ``Wait.id`` of each client to wake.
+        served: The clients whose commands were applied, each with its result.
+        woken: The clients that must attempt their commands themselves, because data may be
+            available. The sender has not executed these commands.
+        released: The clients that were removed from the queues without being served.
+        in_doubt: The clients whose commands are in a log entry with an unknown outcome.
         rejected: Whether the sender does not lead ``group``. The receiver must then register all
             its blocked clients again, with the group's leader.
     """
 
     group: int
-    ids: list[int]
+    served: list[tuple[int, Result]] = []
+    woken: list[int] = []
+    released: list[int] = []
+    in_doubt: list[int] = []
     rejected: bool = False
 
 

@@ -6,15 +6,16 @@ nodes, and one producer of unique elements. At the end of the round, the lists a
 outcome. The same holds for each pop that was applied twice, which happens if a node retries the pop
 after the cluster has dropped the stored result of the first attempt.
 
-An additional consumer blocks without a timeout on a separate list. That consumer must receive an
-element pushed to the list, as long as the consumer's node serves writes to the list.
+Two additional consumers block without a timeout on a separate list. They must receive elements
+pushed to the list, as long as their nodes serve writes to the list. While the first of them is in
+the leader's wait queue, neither the other consumer nor a nonblocking pop may receive an element.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -145,16 +146,21 @@ class QueueWorkload(SelfCheckingClient):
     async def _step(self) -> None:
         first, second, arrivals, blocking_key = (next(self._names) for _ in range(4))
         keys, history, late_retries = (first, second), QueueRound(), len(self._cluster.late_retries)
-        node = self._random.choice(self._target.nodes)
-        blocked_consumer = asyncio.ensure_future(self._block_indefinitely(node, blocking_key))
+        nodes = self._random.sample(self._target.nodes, min(2, len(self._target.nodes)))
+        blocked = {
+            node: asyncio.ensure_future(self._block_indefinitely(node, blocking_key))
+            for node in nodes
+        }
         since = self._scheduler.now
         consumers = [
             self._consume(keys, arrivals, history) for _ in range(self._random.randint(1, 4))
         ]
         await asyncio.gather(self._produce(keys, history), *consumers)
         with suppress(Rejected, OutcomeUnknown):
-            await self._check_wakeup(blocked_consumer, node, blocking_key, since)
-        blocked_consumer.cancel()
+            await self._check_fairness(blocked, blocking_key, since)
+            await self._check_wakeup(blocked[nodes[0]], nodes[0], blocking_key, since)
+        for consumer in blocked.values():
+            consumer.cancel()
         lists = await self._read(first, second, arrivals)
         if lists is not None:
             history.remaining, history.arrived = [*lists[0], *lists[1]], lists[2]
@@ -236,18 +242,72 @@ class QueueWorkload(SelfCheckingClient):
 
     # -- consumer without a timeout
 
-    async def _block_indefinitely(self, node: str, key: str) -> None:
+    async def _block_indefinitely(self, node: str, key: str) -> Any:
+        """Block on ``key`` and sometimes on a second, empty list. Return the reply, or None."""
         client = self._target.resp(node)
+        keys = [key, next(self._names)] if self._random.random() < 0.4 else [key]
         try:
-            with suppress(Rejected, OutcomeUnknown):
-                await self._call(client, 3600.0, "BRPOP", key, "0")
+            return await self._call(client, 3600.0, "BRPOP", *keys, "0")
+        except (Rejected, OutcomeUnknown):
+            return None
         finally:
             await client.close()
 
-    async def _check_wakeup(
-        self, blocked_consumer: asyncio.Future[None], node: str, key: str, since: float
+    def _queued(self, key: str) -> list[Any]:
+        """Return the records of the clients that the current leader has queued for ``key``.
+
+        Clients cannot observe whether a blocking command has reached the leader. A record is
+        replaced whenever its client is registered again.
+        """
+        nodes = [*self._cluster.nodes.values()]
+        if not nodes:
+            return []
+        group = nodes[0].topology.slots.group_of(key.encode())
+        hosts = [node for node in nodes if group in node.replicas]
+        term = max((node.replicas[group].raft.log.term for node in hosts), default=0)
+        return [
+            queued
+            for node in hosts
+            if node.replicas[group].raft.log.term == term and group in node.waits._queues
+            for queued in node.waits._queues[group]._queued.values()
+            if queued.wait.awaited[0].key == key.encode() and not node.waits._queues[group].outdated
+        ]
+
+    async def _check_fairness(
+        self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float
     ) -> None:
-        await self._execute("RPUSH", key, "wake")
+        """Push an element and try to pop it in the same pipeline. Report a violation if the element
+        bypasses the client that has been blocked longest.
+        """
+        first = min(self._queued(key), key=lambda x: (x.wait.since, x.client), default=None)
+        if first is None:
+            return
+        client = self._target.resp(self._random.choice(self._target.nodes))
+        try:
+            _, popped = await client.send([("RPUSH", key, "fair"), ("LPOP", key)], TIMEOUT_S)
+        finally:
+            await client.close()
+        self._target.log(f"RPUSH and LPOP of {key}: {popped!r}")
+        self._cluster.counts["pushes to a blocked client"] += 1
+        takers = ["a nonblocking pop"] if popped == "fair" else []
+        for node, consumer in blocked.items():
+            # A client whose node has lost the leader makes an attempt regardless of its position.
+            later = node != first.client[0] and self._target.is_healthy(node, since)
+            if later and consumer.done() and consumer.result():
+                takers.append(f"the later client on {node}")
+        if takers and first in self._queued(key):
+            self._scheduler.violation(
+                "blocked client bypassed",
+                f"{takers[0]} received the element of {key}, although a client on"
+                f" {first.client[0]} has been queued since before the push",
+            )
+
+    async def _check_wakeup(
+        self, blocked_consumer: asyncio.Future[Any], node: str, key: str, since: float
+    ) -> None:
+        if blocked_consumer.done():
+            return
+        await self._execute("RPUSH", key, "wake", "wake")
         client = self._target.resp(node)
         try:
             for _ in range(PROBES):

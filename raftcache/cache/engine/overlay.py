@@ -162,6 +162,8 @@ class Overlay(Transaction):
         """The long replies to reads, which the caller must take and encode. The results contain
         placeholders for them. If this is None, all replies are encoded immediately.
         """
+        self.changed: list[bytes] | None = None
+        """If not None, each written key is appended to this list, even if it is rolled back."""
         self.long_replies = None
         self.events = []
         self.cost = 0
@@ -488,6 +490,8 @@ class Overlay(Transaction):
         """Make ``pending``, the result of the change ``new``, the state of ``key``."""
         before, savepoint = self._pending.pop(key, None), self._savepoint
         self._pending[key] = pending
+        if self.changed is not None:
+            self.changed.append(key)
         if savepoint is not None:
             savepoint.undo.setdefault(key, before)
         self._total_cost += pending.cost if before is None else pending.cost - before.cost

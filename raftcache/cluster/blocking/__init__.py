@@ -1,5 +1,5 @@
 """Blocking commands, such as ``BLPOP``.
 
 - ``blocked_clients``: the clients of this node that are blocked until a key has data.
-- ``wait_queues``: the queues from which a group's leader wakes blocked clients in arrival order.
+- ``wait_queues``: the queues from which a group's leader serves blocked clients in arrival order.
 """

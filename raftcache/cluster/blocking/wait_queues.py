@@ -1,24 +1,41 @@
 """Queues of the clients that are blocked on a group's keys, kept by the group's leader in arrival
 order.
 
-When a key receives elements, the leader wakes as many clients from the head of the key's queue as
-those elements can serve. The leader does not pop the elements: a woken client runs an ordinary
-command, and keeps its queue position until it stops blocking. The queues are not replicated. A lost
-or incorrect queue can delay a client, but never loses an element.
+After each command that it evaluates, the leader serves the first clients of the keys that have
+become ready, as Redis does. It evaluates their commands on the same ``Overlay`` (``_Serving``), so
+a push and the resulting pop share a log entry, and no other command sees the element. Keys that
+become ready without an evaluation, such as by a cross-group commit, are served at the start of the
+next one.
+
+The leader cannot execute a pop whose keys span groups, and does not execute one for a node that may
+have failed. It instead *reserves* the elements and wakes the client, which attempts the command
+itself. Commands that could remove the reserved elements wait meanwhile.
+
+The queues are not replicated. The client's node registers its clients with each new leader.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
+from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.commands.blocking import WaitCondition, available, has_wrong_type
-from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup
+from raftcache.cache.engine.fiber import checkpoint
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory
+from raftcache.cache.errors import KeyLockedError
+from raftcache.cache.ops import Atomic, Execute, Idempotent, Result, Status
+from raftcache.cluster.batches import Batch, size_of
+from raftcache.cluster.messages import BatchKind, Wait, WaitUpdate, Wakeup
 from raftcache.cluster.replica.replica import Replica
+from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
+from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
 
@@ -26,7 +43,15 @@ GRACE_S: Final = 0.5
 """Time that a woken client has to finish or to block again.
 
 If the client's node reports neither within this time, the leader removes the client from its
-queues.
+queues, which ends the client's reservation.
+"""
+MAX_SILENCE_S: Final = 0.3
+"""Time without a message from a node after which the leader no longer pops elements for that node's
+clients, because the elements would be lost if the node has failed.
+"""
+MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
+"""Total size of the replies to blocked clients after which an evaluation serves no further client.
+The remaining clients are woken instead.
 """
 MAX_KEYS_PER_TICK: Final = 256
 """Maximum number of keys whose queues are checked for clients to wake per event-loop tick."""
@@ -51,34 +76,67 @@ def memory_of(awaited: Iterable[WaitCondition]) -> int:
     )
 
 
+class _Queued:
+    """A blocked client in the wait queues of a leader."""
+
+    __slots__ = ("bytes", "client", "delegated", "op", "wait", "withdrawn")
+
+    def __init__(self, node: str, wait: Wait) -> None:
+        self.client: Client = node, wait.id
+        self.wait = wait
+        self.op = wait.op
+        """The operation that the leader executes for the client, or None if it only wakes it."""
+        self.delegated = type(wait.op) is Idempotent
+        """Whether the client's node must assume that this leader may execute the client's pop."""
+        self.withdrawn = False
+        """Whether the client has stopped waiting since its operation was evaluated."""
+        self.bytes = memory_of(wait.awaited) + (0 if wait.op is None else size_of(wait.op))
+
+
 class WaitQueues:
     """The queues of the clients that are blocked on a group's keys, kept on the group's leader.
 
     Args:
         send: Called as ``send(node, wakeup)`` to deliver a wakeup.
+        is_alive: Returns whether a node has sent a message within ``MAX_SILENCE_S``.
     """
 
     def __init__(
-        self, runtime: Runtime, replica: Replica, send: Callable[[str, Wakeup], None]
+        self,
+        runtime: Runtime,
+        replica: Replica,
+        send: Callable[[str, Wakeup], None],
+        is_alive: Callable[[str], bool],
     ) -> None:
         self._runtime = runtime
         self._replica = replica
-        self._send = send
-        self._waits: dict[Client, Wait] = {}
+        self._send, self._is_alive = send, is_alive
+        self._queued: dict[Client, _Queued] = {}
         self._queues: dict[bytes, dict[WaitCondition, list[tuple[float, Client]]]] = {}
         """Sorted lists of (wait start time, client), by key and by awaited condition."""
+        self._evaluated: dict[Client, _Queued] = {}
+        """The clients that have left the queues, and whose results await a log entry."""
         self._woken: dict[Client, float] = {}
         """The time at which each woken client was woken, earliest first."""
+        self._ready: dict[bytes, None] = {}
+        """Keys that may have elements for a client. The next evaluation starts with these keys."""
         self._changed: dict[bytes, None] = {}
-        """Keys whose queues may have a client to wake."""
+        """The keys in ``_ready`` that have yet to be checked against the applied state."""
+        self._locked: dict[bytes, None] = {}
+        """The keys in ``_ready`` to check again after the next log entry, which may unlock them."""
+        self._requested = False
+        """Whether this object has requested an evaluation that has not ended yet."""
+        self._outbox: dict[str, Wakeup] = {}
+        """Unsent messages by node. Sending to this node may modify the queues, so it comes last."""
         self.bytes_by_node: Counter[str] = Counter()
         """Memory used for blocked clients, in bytes, by the node that the clients are connected
         to.
         """
         replica.listen(self)
+        replica.evaluator.waiters = self
 
     def __len__(self) -> int:
-        return len(self._waits)
+        return len(self._queued) + len(self._evaluated)
 
     @property
     def outdated(self) -> bool:
@@ -91,43 +149,70 @@ class WaitQueues:
         leader.
         """
         self._replica.unlisten(self)
-        self._changed.clear()
-        for node in dict.fromkeys(node for node, _ in self._waits):
-            self._send(node, Wakeup(self._replica.id, [], rejected=True))
+        self._replica.evaluator.waiters = None
+        for client in [*self._queued, *self._evaluated]:
+            self._message_to(client).rejected = True
+            self._withdraw(client)
+        self._flush()
+
+    def _message_to(self, client: Client) -> Wakeup:
+        """Return the next message to the node of ``client``."""
+        if client[0] not in self._outbox:
+            self._outbox[client[0]] = Wakeup(self._replica.id)
+        return self._outbox[client[0]]
+
+    def _flush(self) -> None:
+        outbox, self._outbox = self._outbox, {}
+        for_each(outbox, lambda node: self._send(node, outbox[node]))
 
     # -- registration
 
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
         """Add and remove the blocked clients that ``node`` reports in ``update``."""
         if update.reset:
-            self.remove_node(node)
+            self._withdraw_node(node)
         for wait_id in update.ended:
-            self._remove((node, wait_id))
-        failed = []
+            self._withdraw((node, wait_id))
         for wait in update.added:
-            self._add((node, wait.id), wait)
+            self._add(queued := _Queued(node, wait))
             if any(has_wrong_type(self._value(each.key), each) for each in wait.awaited):
-                failed.append((node, wait.id))
-        self._wake(failed)  # so that they receive the error
+                self._wake(queued)  # so that it receives the error
+        self._flush()
 
     def remove_node(self, node: str) -> None:
         """Remove all blocked clients of ``node`` from the queues."""
-        for client in [client for client in self._waits if client[0] == node]:
-            self._remove(client)
+        self._withdraw_node(node)
+        self._flush()
 
-    def _add(self, client: Client, wait: Wait) -> None:
+    def _withdraw_node(self, node: str) -> None:
+        for client in [x for x in (*self._queued, *self._evaluated) if x[0] == node]:
+            self._withdraw(client)
+
+    def _withdraw(self, client: Client) -> None:
+        """Remove a client without serving it, unless its operation is already evaluated."""
+        if client in self._evaluated:
+            mark("blocked client withdrawn while its result awaits the log")
+            self._evaluated[client].withdrawn = True
+        if (queued := self._remove(client)) is not None and queued.delegated:
+            self._message_to(client).released.append(client[1])
+
+    def _add(self, queued: _Queued) -> None:
+        client, wait = queued.client, queued.wait
         self._remove(client)
-        self._waits[client] = wait
-        self.bytes_by_node += Counter({client[0]: memory_of(wait.awaited)})
+        self._queued[client] = queued
+        self.bytes_by_node[client[0]] += queued.bytes
         for each in dict.fromkeys(wait.awaited):
             insort(self._queues.setdefault(each.key, {}).setdefault(each, []), (wait.since, client))
         self._mark_changed(each.key for each in wait.awaited)
 
-    def _remove(self, client: Client) -> None:
-        wait = self._waits.pop(client, None)
-        if wait is None:
-            return
-        self.bytes_by_node -= Counter({client[0]: memory_of(wait.awaited)})
+    def _remove(self, client: Client) -> _Queued | None:
+        queued = self._queued.pop(client, None)
+        if queued is None:
+            return None
+        self.bytes_by_node[client[0]] -= queued.bytes
+        self._woken.pop(client, None)
+        wait = queued.wait
+        self._mark_changed(each.key for each in wait.awaited)
         for each in dict.fromkeys(wait.awaited):
             queues = self._queues[each.key]
             del queues[each][bisect_left(queues[each], (wait.since, client))]
@@ -135,8 +220,7 @@ class WaitQueues:
                 del queues[each]
             if not queues:
                 del self._queues[each.key]
-        self._woken.pop(client, None)
-        self._mark_changed(each.key for each in wait.awaited)
+        return queued
 
     def on_timer(self) -> None:
         """Remove clients from the wait queues if they have neither finished nor blocked again
@@ -155,54 +239,233 @@ class WaitQueues:
     # -- key changes
 
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
-        """Schedule a check for clients to wake on the changed ``keys``, or on all keys if
+        """Schedule a check for clients to serve on the changed ``keys``, or on all keys if
         ``cleared``.
         """
         self._mark_changed(self._queues if cleared else keys)
+        if self._locked:
+            self._changed |= self._locked
+            self._locked.clear()
+            self._mark_changed(())
 
     def on_gap(self, replica: Replica) -> None:
         """Schedule a check of all wait queues, because key changes may have been missed."""
         self._mark_changed(self._queues)
 
     def _mark_changed(self, keys: Iterable[bytes]) -> None:
-        """Schedule a check of the wait queues of ``keys``, to wake the blocked clients that can now
+        """Schedule a check of the wait queues of ``keys``, for blocked clients that can now
         proceed.
         """
         for key in keys:
             if key in self._queues:
-                self._changed[key] = None
+                self._changed[key] = self._ready[key] = None
         if self._changed:
-            self._runtime.tick.schedule(DISPATCH, self._serve)
+            self._runtime.tick.schedule(DISPATCH, self._check_changed)
 
-    def _serve(self) -> None:
-        keys = [*islice(self._changed, MAX_KEYS_PER_TICK)]
-        for key in keys:
+    def _check_changed(self) -> None:
+        """Wake the clients for which the applied state has elements, or request an evaluation that
+        serves them.
+        """
+        replica, servable = self._replica, False
+        for key in [*islice(self._changed, MAX_KEYS_PER_TICK)]:
             del self._changed[key]
-            for awaited, queue in self._queues.get(key, {}).items():
-                self._wake(self._clients_to_wake(queue, available(self._value(key), awaited)))
+            first = self._first_clients(key)
+            if not first:
+                self._ready.pop(key, None)
+            for queued in first:
+                if queued.op is None:
+                    self._wake(queued)
+                elif key in replica.machine.participant.locks:
+                    self._locked[key] = None
+                else:
+                    servable = True
         self._mark_changed(())
+        if replica.evaluator.blocked:
+            replica.evaluator.release()
+        if servable and not self._requested:
+            self._requested = True
+            batch = Batch(replica.id, BatchKind.EVALUATE, self._on_request_ended)
+            batch.ops, batch.pipelines = CommandBatch([Atomic(())]), [1]
+            replica.submit(batch)
+        self._flush()
+
+    def _on_request_ended(self, _batch: Batch, outcome: ProposalOutcome, _results: Results) -> None:
+        self._requested = False
+        if outcome is not ProposalOutcome.APPLIED and not self.outdated:
+            # The clients' own attempts wait for the group, or receive its error.
+            for key in self._ready:
+                for queued in self._first_clients(key):
+                    queued.op = None
+        if not self.outdated:
+            self._mark_changed([*self._ready])
 
     def _value(self, key: bytes) -> object:
         entry = self._replica.machine.cache.table.get(key)
         return None if entry is None else entry.value
 
-    def _clients_to_wake(self, queue: list[tuple[float, Client]], elements: int) -> list[Client]:
-        """Return the blocked clients at the head of ``queue``, in order, until their combined
-        demand reaches the number of available ``elements``.
+    def _first_clients(self, key: bytes) -> list[_Queued]:
+        """Return the clients that the applied value of ``key`` can serve."""
+        value, queues = self._value(key), self._queues.get(key, {})
+        return [x for each in queues for x in self._head(each, available(value, each))]
+
+    def _head(self, condition: WaitCondition, elements: int) -> Iterator[_Queued]:
+        """Yield the clients that wait for ``condition``, in order, until their combined demand
+        reaches the number of available ``elements``.
         """
-        first = []
-        for _, client in queue:
+        for _, client in self._queues.get(condition.key, {}).get(condition, ()):
             if elements <= 0:
                 break
-            first.append(client)
-            elements -= self._waits[client].count
-        return first
+            yield (queued := self._queued[client])
+            elements -= queued.wait.count
 
-    def _wake(self, clients: list[Client]) -> None:
-        by_node: dict[str, list[int]] = {}
-        for client in clients:
-            if client not in self._woken:
-                self._woken[client] = self._runtime.now()
-                by_node.setdefault(client[0], []).append(client[1])
-        for node, wait_ids in by_node.items():
-            self._send(node, Wakeup(self._replica.id, wait_ids))
+    def _is_claimed(self, key: bytes, value: object) -> bool:
+        """Return whether blocked clients are due to consume all available elements of ``value``."""
+        for condition in self._queues.get(key, ()):
+            elements = available(value, condition)
+            if 0 < elements <= sum(x.wait.count for x in self._head(condition, elements)):
+                return True
+        return False
+
+    def _wake(self, queued: _Queued) -> None:
+        if queued.client not in self._woken:
+            queued.op, queued.delegated = None, False
+            self._woken[queued.client] = self._runtime.now()
+            self._message_to(queued.client).woken.append(queued.wait.id)
+
+    # -- evaluation (``evaluation.Waiters``)
+
+    def is_reserved(self, key: bytes | str | None) -> bool:
+        """Return whether the applied value of ``key`` is reserved for blocked clients."""
+        return isinstance(key, bytes) and self._is_claimed(key, self._value(key))
+
+    def awaits(self, ops: CommandBatch) -> bool:
+        """Return whether ``ops`` use a key that a client is blocked on, and can be evaluated."""
+        used = False
+        for op in ops:
+            if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):
+                return False
+            used = used or not self._queues.keys().isdisjoint(all_keys(op))
+        return used
+
+    def attach(self, overlay: Overlay) -> _Serving:
+        """Return the object that serves blocked clients during the evaluation on ``overlay``."""
+        return _Serving(self, overlay)
+
+
+class _Serving:
+    """The serving of blocked clients during one evaluation."""
+
+    def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
+        self._queues, self._overlay = queues, overlay
+        self._keys = deque(queues._ready)
+        """Keys that may be ready, in the order in which they changed."""
+        self._changed = overlay.changed = list[bytes]()
+        self._reserved: set[bytes] = set()
+        self._served: list[tuple[_Queued, Result]] = []
+        self._bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._served)
+
+    def admit(self, op: Any) -> None:
+        """Check that ``op`` neither removes nor reads elements that are reserved for woken clients.
+
+        Raises:
+            KeyLockedError: The operation must wait until the reservation ends.
+        """
+        if not self._reserved or type(op) is Idempotent:  # as the attempt of a woken client is
+            return
+        for part in op.ops if type(op) is Atomic else (op,):
+            if type(part) is Execute and needs_memory(part):
+                continue  # a push
+            for key in keys_used(part):
+                if key in self._reserved:
+                    mark("command waits for elements reserved for a blocked client")
+                    raise KeyLockedError(key)
+
+    def serve(self) -> None:
+        """Serve the first clients of the keys that have changed since the last call."""
+        keys, awaited = self._keys, self._queues._queues
+        while True:
+            if self._changed:
+                keys += [key for key in dict.fromkeys(self._changed) if key in awaited]
+                self._changed.clear()
+            if not keys:
+                return
+            key = keys.popleft()
+            self._reserved.discard(key)
+            try:
+                for condition in [*awaited.get(key, ())]:
+                    while self._serve_head(condition):
+                        pass
+                if key in awaited and self._queues._is_claimed(key, self._value(key)):
+                    self._reserved.add(key)
+            except KeyLockedError:
+                pass  # no other command can use the key either
+
+    def _value(self, key: bytes) -> object:
+        entry = self._overlay.live(key)
+        return None if entry is None else entry.value
+
+    def _serve_head(self, condition: WaitCondition) -> bool:
+        """Evaluate the operation of the first client that can be served, if there is one."""
+        queues = self._queues
+        for queued in queues._head(condition, available(self._value(condition.key), condition)):
+            if self._bytes > MAX_SERVED_BYTES or not queues._is_alive(queued.client[0]):
+                queued.op = None
+            if queued.op is not None:
+                break
+        else:
+            return False
+        # The evaluation may be suspended, so the client leaves the queues first.
+        op, client = queued.op, queued.client
+        queues._remove(client)
+        queues._evaluated[client] = queued
+        overlay, result = self._overlay, None
+        deferred, overlay.deferred = overlay.deferred, None
+        try:
+            result = overlay.evaluate(op)
+            if result.status is not Status.OK and not queued.delegated:
+                result = None  # the client's own read has a higher limit on the reply size
+        except KeyLockedError:
+            mark("command of a blocked client needs a locked key")
+        finally:
+            overlay.deferred = deferred
+            if result is None:
+                queued.op = None
+                self._restore(queued)
+        if result is not None:
+            self._served.append((queued, result))
+            self._bytes += len(result.value or b"")
+        checkpoint()
+        return True
+
+    def _restore(self, queued: _Queued) -> None:
+        """Return a client whose operation was not applied to its position in the queues."""
+        queues, client = self._queues, queued.client
+        queues._evaluated.pop(client, None)
+        if not queued.withdrawn:
+            queues._add(queued)
+        elif queued.delegated:
+            queues._message_to(client).released.append(queued.wait.id)
+
+    def end(self, outcome: ProposalOutcome) -> None:
+        """Send the results to the clients' nodes if the evaluation's effects were applied.
+
+        Otherwise, the clients wait again, or their nodes must determine the outcome.
+        """
+        queues, served, self._served = self._queues, self._served, []
+        for queued, result in served:
+            if outcome is ProposalOutcome.APPLIED:
+                mark("blocked client served by the leader")
+                queues._evaluated.pop(queued.client, None)
+                queues._message_to(queued.client).served.append((queued.wait.id, result))
+            elif outcome is ProposalOutcome.UNKNOWN:
+                mark("blocked client served in a log entry with an unknown outcome")
+                queues._evaluated.pop(queued.client, None)
+                queues._message_to(queued.client).in_doubt.append(queued.wait.id)
+            else:
+                if outcome is ProposalOutcome.TOO_LARGE:
+                    queued.op = None
+                self._restore(queued)
+        queues._flush()

@@ -34,7 +34,7 @@ from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import POSTPONED, Atomic, Effects, Prepare, Result, Status
-from raftcache.cluster.batches import ENCODED_TOO_LARGE, Batch
+from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
@@ -87,6 +87,42 @@ class Leader(Protocol):
         self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
     ) -> None:
         """Encode large replies incrementally, and call ``finish`` with one result for each."""
+        ...
+
+
+class Serving(Protocol):
+    """The serving of blocked clients during one evaluation."""
+
+    def __len__(self) -> int:
+        """Return the number of clients served so far."""
+        ...
+
+    def admit(self, op: object) -> None:
+        """Raise ``KeyLockedError`` if ``op`` needs elements that are reserved for a client."""
+        ...
+
+    def serve(self) -> None:
+        """Evaluate the commands of the clients whose keys have become ready."""
+        ...
+
+    def end(self, outcome: ProposalOutcome) -> None:
+        """Handle the outcome of the evaluation's effects."""
+        ...
+
+
+class Waiters(Protocol):
+    """The clients that are blocked on a group's keys (see ``cluster.blocking.wait_queues``)."""
+
+    def attach(self, overlay: Overlay) -> Serving:
+        """Return the object that serves the clients during the evaluation on ``overlay``."""
+        ...
+
+    def is_reserved(self, key: Lockable | None) -> bool:
+        """Return whether the applied value of ``key`` is reserved for blocked clients."""
+        ...
+
+    def awaits(self, ops: CommandBatch) -> bool:
+        """Return whether ``ops`` use a key that a client is blocked on, and can be evaluated."""
         ...
 
 
@@ -145,7 +181,16 @@ class _Pipeline:
 class _Evaluation:
     """The work that goes into one log entry."""
 
-    __slots__ = ("bytes", "effects", "fiber", "operations", "pipelines", "prepared", "started")
+    __slots__ = (
+        "bytes",
+        "effects",
+        "fiber",
+        "operations",
+        "pipelines",
+        "prepared",
+        "serving",
+        "started",
+    )
 
     fiber: Fiber
 
@@ -157,6 +202,12 @@ class _Evaluation:
         """The effects of ``pipelines``; None if there are no operations or an error occurred."""
         self.prepared: dict[Batch, list[Prepare]] = {}
         """Batches of ``Prepare`` operations, each with the operations to log in its place."""
+        self.serving: Serving | None = None
+
+    def end_serving(self, outcome: ProposalOutcome) -> None:
+        """Report the outcome of the effects to the blocked clients that were served, if any."""
+        if self.serving is not None:
+            self.serving.end(outcome)
 
 
 class Evaluator:
@@ -187,6 +238,8 @@ class Evaluator:
         """Number of upcoming evaluations that take a single command, in order to find the one whose
         effects cannot be logged.
         """
+        self.waiters: Waiters | None = None
+        """The clients that are blocked on the group's keys, or None if there are none."""
         self.active = False
         """Whether operations are ready for evaluation, or an evaluation has not been proposed."""
 
@@ -255,6 +308,9 @@ class Evaluator:
         # Operations that arrive from now on must not take effect at the overlay's earlier time.
         queue, self._runnable = self._runnable, deque()
         try:
+            if self.waiters is not None:
+                evaluation.serving = self.waiters.attach(overlay)
+                evaluation.serving.serve()
             while queue and not self._is_full(evaluation, overlay.work):
                 pipeline = queue.popleft()
                 submission = pipeline.submission
@@ -273,7 +329,7 @@ class Evaluator:
         finally:
             unserved = [each for each in queue if each not in evaluation.pipelines]
             self._runnable.extendleft(reversed(unserved))
-        if evaluation.operations:
+        if evaluation.operations or evaluation.serving:
             evaluation.effects = overlay.effects()
 
     def _sleep(self, seconds: float) -> None:
@@ -289,7 +345,7 @@ class Evaluator:
         Returns:
             Whether this evaluation can take further operations of the pipeline.
         """
-        submission, now = pipeline.submission, self._runtime.now
+        submission, serving, now = pipeline.submission, evaluation.serving, self._runtime.now
         assert overlay.deferred is not None
         ops, results, deferred = submission.ops, submission.results, overlay.deferred.deferred
         size = submission.batch.size // len(ops) + 1
@@ -316,6 +372,8 @@ class Evaluator:
                 else:
                     light = None
                 try:
+                    if serving is not None:
+                        serving.admit(op)
                     results[index] = overlay.evaluate(op)
                 except (KeyLockedError, CrossGroupError):
                     raise
@@ -323,6 +381,8 @@ class Evaluator:
                     self._runtime.call_soon(reraise, error)
                     results[index] = _INVALID
                 index += 1
+                if serving is not None and light is None:
+                    serving.serve()
         except KeyLockedError as error:
             pipeline.lock = error.key
             if light is not None:
@@ -406,7 +466,7 @@ class Evaluator:
     def _finish_pipelines(self, evaluation: _Evaluation, now: float) -> list[Batch]:
         pipelines = [*evaluation.pipelines]
         submissions = {each.submission: None for each in pipelines if each.evaluated > each.applied}
-        if not submissions:
+        if not submissions and not (evaluation.serving and evaluation.effects):
             self._accept(pipelines)
         elif any(each.batch.is_abandoned(now) for each in submissions):
             mark("evaluation discarded after a timeout")
@@ -416,10 +476,15 @@ class Evaluator:
         else:
             for submission in submissions:
                 submission.batch.in_flight_write = True
-            ended = partial(self._on_entry_ended, pipelines, evaluation.effects.version)
+            ended: AttemptEnded = partial(
+                self._on_entry_ended, pipelines, evaluation.effects.version
+            )
+            if evaluation.serving:
+                ended = partial(_end_serving, evaluation.serving, ended)
             logged = Batch(self._leader.id, BatchKind.WRITE, ended)
             logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
             return [logged]
+        evaluation.end_serving(_NOT_APPLIED)
         return []
 
     # -- results
@@ -507,7 +572,7 @@ class Evaluator:
         """
         used = [each for each in pipelines if each.evaluated > each.applied]
         ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
-        if len(used) > 1 or any(type(op) not in LIGHT for op in ops[1:]):
+        if len(used) != 1 or any(type(op) not in LIGHT for op in ops[1:]):
             self._isolated = len(ops)
             self._discard(pipelines)
             return
@@ -571,7 +636,7 @@ class Evaluator:
         for pipeline in blocked:
             if pipeline.submission.due:
                 continue
-            if pipeline.lock in locks:
+            if pipeline.lock in locks or (self.waiters and self.waiters.is_reserved(pipeline.lock)):
                 self.blocked.append(pipeline)
             else:
                 pipeline.lock = None
@@ -598,6 +663,7 @@ class Evaluator:
         evaluation, self._evaluation = self._evaluation, None
         if evaluation is not None:
             evaluation.fiber.cancel()
+            evaluation.end_serving(_NOT_APPLIED)
             self._discard([*evaluation.pipelines], outcome)
             for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
 
@@ -619,6 +685,17 @@ class Evaluator:
 def is_evaluated(op: object) -> bool:
     """Return whether ``op`` is the outcome of an evaluation."""
     return type(op.part if type(op) is Prepare else op) is Effects
+
+
+def _end_serving(
+    serving: Serving, ended: AttemptEnded, batch: Batch, outcome: ProposalOutcome, results: Results
+) -> None:
+    """Report the outcome of a log entry to the blocked clients it serves, then to ``ended``."""
+    invalid = outcome is _APPLIED and results[0].status is not Status.OK
+    try:
+        serving.end(_NOT_APPLIED if invalid else outcome)
+    finally:
+        ended(batch, outcome, results)
 
 
 def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:

@@ -287,7 +287,7 @@ class Replica:
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
-        self._evaluator = Evaluator(runtime, self, self._schedule)
+        self.evaluator = Evaluator(runtime, self, self._schedule)
         self._plain_next = False
         """Whether the next log entry is reserved for the write batches that need no evaluation."""
         expected = host.topology.configurations[group]
@@ -316,8 +316,8 @@ class Replica:
             self._notify_listeners(index, cleared=machine.cache.table is not table)
         if self.locks.waiting:
             self._isolated(self.locks.release)
-        if self._evaluator.blocked:
-            self._evaluator.release()
+        if self.evaluator.blocked:
+            self.evaluator.release()
         return results
 
     def listen(self, listener: ChangeListener) -> None:
@@ -368,7 +368,7 @@ class Replica:
 
     def install(self, restored: Machine) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics."""
-        self._isolated(self._evaluator.cancel)
+        self._isolated(self.evaluator.cancel)
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms)
@@ -398,9 +398,14 @@ class Replica:
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is BatchKind.WRITE:
-            self._write(batch)
+            waiters = self.evaluator.waiters
+            if waiters and (batch.ops.heavy or batch.waiting_since) and waiters.awaits(batch.ops):
+                batch.pipelines = [len(batch.ops)]  # a write such as RENAME can make a key ready
+                self.evaluator.submit(batch)
+            else:
+                self._write(batch)
         elif batch.kind is BatchKind.EVALUATE:
-            self._evaluator.submit(batch)
+            self.evaluator.submit(batch)
         elif batch.kind is BatchKind.TRANSFER:
             self._transfer(batch)
         elif batch.kind is BatchKind.RUN:
@@ -428,11 +433,11 @@ class Replica:
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._small or self._large or self._evaluator.active:
+        if self._small or self._large or self.evaluator.active:
             self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
 
     def _propose_waiting(self) -> None:
-        evaluator = self._evaluator
+        evaluator = self.evaluator
         while self._small or self._large or evaluator.active:
             if not self.raft.accepts_proposals:
                 self._reject_waiting(self.raft.rejection_outcome())
@@ -471,7 +476,7 @@ class Replica:
         do not fit get the next one, so neither kind of batch can starve the other. ``_schedule`` is
         called when there is more to do.
         """
-        evaluator = self._evaluator
+        evaluator = self.evaluator
         if not evaluator.started:
             alone = not buggify("evaluation with log entries in flight")
             if not self._may_propose(evaluator.operations, alone):
@@ -745,7 +750,7 @@ class Replica:
     def _reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
         waiting = self._small + self._large
         self._small, self._large = [], []
-        self._isolated(self._evaluator.reject, outcome)
+        self._isolated(self.evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
     # -- reads
@@ -977,7 +982,7 @@ class Replica:
         self._update_epoch()
         self._check_transfers()
         self.locks.expire_waiters()
-        self._isolated(self._evaluator.on_timer)
+        self._isolated(self.evaluator.on_timer)
         if not self.raft.is_leader:
             if self._recency.due:
                 self._send_touches()
@@ -1008,7 +1013,7 @@ class Replica:
             )  # the budget already fits the new voters
         if not self.raft.accepts_proposals:
             return  # a leadership transfer is in progress
-        if self._evaluator.started:
+        if self.evaluator.started:
             return  # any log entry could invalidate the evaluation
         if self._recency.due or buggify("entry without operations"):
             self._propose(())

@@ -23,6 +23,8 @@ The time is also capped at half of ``idempotency_key_ttl``, so that the stored r
 retries.
 """
 RETRY_INTERVAL_S: Final = 0.05
+MAX_RETRY_INTERVAL_S: Final = 0.4
+"""Limit of the delay between retries, which starts at ``RETRY_INTERVAL_S`` and then doubles."""
 MAX_IDLE_SESSIONS: Final = 1024
 
 
@@ -52,6 +54,16 @@ class ExactlyOnce:
         twice.
         """
 
+    def wrap(self, op: Simple | Atomic) -> Idempotent:
+        """Return ``op`` with an idempotency session that no other write is using."""
+        session, seq = self._idle.pop() if self._idle else (self._runtime.random.randbytes(16), 0)
+        return Idempotent(session, seq + 1, op)
+
+    def release(self, op: Idempotent) -> None:
+        """Make the session of ``op`` available for reuse. ``op`` must no longer be in flight."""
+        if len(self._idle) < MAX_IDLE_SESSIONS:
+            self._idle.append((op.session, op.seq))
+
     def write(
         self, op: Simple | Atomic, is_needed: Callable[[], bool], finish: FinishCallback
     ) -> FinishCallback:
@@ -64,15 +76,45 @@ class ExactlyOnce:
         Returns:
             The callback to pass to ``Service.note_disconnect`` if the client disconnects.
         """
-        runtime = self._runtime
-        session, seq = self._idle.pop() if self._idle else (runtime.random.randbytes(16), 0)
-        idempotent_op, deadline = (
-            Idempotent(session, seq + 1, op),
-            runtime.now() + self._retry_timeout_s,
-        )
-        write = _Write(self, idempotent_op, deadline, is_needed, finish)
+        wrapped = self.wrap(op)
+
+        def on_end(results: Sequence[Result]) -> None:
+            if results[0].status is not Status.UNKNOWN:
+                self.release(wrapped)
+            finish(results)
+
+        write = _Write(self, wrapped, is_needed, on_end, maybe_applied=False)
         write.attempt()
         return write.on_result
+
+    def resolve(
+        self, op: Idempotent, key: bytes, is_needed: Callable[[], bool], finish: FinishCallback
+    ) -> None:
+        """Determine whether another node has applied ``op``, and prevent it from doing so later.
+
+        An empty write takes the sequence number of ``op``. That write is rejected if ``op`` has
+        already used the number, and a retry of ``op`` then returns the stored result.
+
+        Args:
+            key: Any key in the group of ``op``.
+            is_needed: Checked before each attempt; returns whether the client still needs the
+                result.
+            finish: Receives the result of ``op``, no result if ``op`` was not applied, or
+                ``UNKNOWN`` if the group remains unavailable.
+        """
+
+        def on_fenced(results: Sequence[Result]) -> None:
+            status = results[0].status
+            if status is Status.SESSION_MISMATCH:
+                mark("result of a blocked command recovered from its session")
+                _Write(self, op, is_needed, finish, maybe_applied=True).attempt()
+            elif status in (Status.OK, Status.PRECONDITION_FAILED):
+                finish(())
+            else:
+                finish((Result(Status.UNKNOWN),))
+
+        fence = Idempotent(op.session, op.seq, Atomic((), watched=((key, 0),)))
+        _Write(self, fence, is_needed, on_fenced, maybe_applied=True).attempt()
 
 
 class _Write:
@@ -80,13 +122,16 @@ class _Write:
         self,
         owner: ExactlyOnce,
         idempotent_op: Idempotent,
-        deadline: float,
         is_needed: Callable[[], bool],
         finish: FinishCallback,
+        *,
+        maybe_applied: bool,
     ) -> None:
-        self._owner, self._op, self._deadline = owner, idempotent_op, deadline
+        self._owner, self._op = owner, idempotent_op
+        self._deadline = owner._runtime.now() + owner._retry_timeout_s
+        self._interval_s = RETRY_INTERVAL_S
         self._is_needed, self._finish = is_needed, finish
-        self._maybe_applied = False
+        self._maybe_applied = maybe_applied
         """Whether an earlier attempt may have been applied."""
 
     def attempt(self) -> None:
@@ -103,8 +148,7 @@ class _Write:
         if status is Status.UNKNOWN or (self._maybe_applied and status in NOT_APPLIED):
             mark("blocking pop retried after unknown outcome")
             self._maybe_applied = True
-            owner._runtime.call_later(RETRY_INTERVAL_S, self.attempt)
+            owner._runtime.call_later(self._interval_s, self.attempt)
+            self._interval_s = min(2 * self._interval_s, MAX_RETRY_INTERVAL_S)
             return
-        if len(owner._idle) < MAX_IDLE_SESSIONS:
-            owner._idle.append((self._op.session, self._op.seq))
         self._finish(results)

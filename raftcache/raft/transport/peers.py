@@ -616,6 +616,19 @@ class Peers:
         recent = link is not None and self.runtime.now() - link.last_received < LIVENESS_WINDOW_S
         return link.incarnation if link is not None and recent else 0
 
+    def silence_s(self, node: str) -> float:
+        """Return the seconds since data from ``node`` last arrived, or infinity if the node is not
+        connected.
+        """
+        link = self._links.get(node)
+        return float("inf") if link is None else self.runtime.now() - link.last_received
+
+    def keep_alive(self, node: str, interval_s: float) -> None:
+        """Send an empty frame to ``node`` if nothing has been sent to it for ``interval_s``."""
+        link = self._links.get(node)
+        if link is not None and self.runtime.now() - link.last_sent >= interval_s:
+            link.write_frame(wire.encode_body([]))
+
     def join_cluster(self, cluster_id: str, member_list: MemberList) -> None:
         """Adopt a cluster ID and membership list learned from the log or a peer.
 

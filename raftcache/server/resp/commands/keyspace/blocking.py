@@ -1,34 +1,39 @@
 """Blocking commands: ``BLPOP`` and similar, and ``XREAD`` and ``XREADGROUP`` with ``BLOCK``.
 
-A client joins the wait queues at the leaders of its keys, which requires no log entry. When the
-client is woken, its node attempts the nonblocking form of the command with exactly-once semantics.
-If another client took the elements first, the woken client keeps its queue position and waits
-again.
+A client joins the wait queues at the leaders of its keys, which requires no log entry. If all its
+keys are in one group, that group's leader executes the command when an element arrives, and sends
+the result. Otherwise, the leader reserves the element and wakes the client, whose node attempts the
+nonblocking form of the command. If the attempt finds nothing, the client keeps its queue position
+and waits again. Pops have exactly-once semantics in both cases.
 
-Elements are removed only by such an attempt, and no attempt starts for a disconnected client. An
-attempt that is in progress when the timeout expires runs to completion.
+A timeout, ``CLIENT UNBLOCK`` or the loss of a permission takes effect once no pop can be in
+progress. If a pop has already removed an element, the client receives that element instead.
 
-See ``cluster.blocking.blocked_clients`` for the wait queues, ``cross_group`` for the attempts, and
+See ``cluster.blocking`` for the wait queues, ``cross_group`` for the attempts, and
 ``cluster.routing.exactly_once`` for the exactly-once writes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Generator, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
 from raftcache.cache.commands.blocking import WaitCondition, timeout_ms
 from raftcache.cache.commands.lists import List, is_left, parse_mpop
+from raftcache.cache.commands.plans import render_call
 from raftcache.cache.commands.sorted_sets.members import SortedSetPopArgs
 from raftcache.cache.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.commands.streams.ids import pack_id, parse_id
 from raftcache.cache.commands.streams.reading import MAX_DELIVERED, parse_read
 from raftcache.cache.commands.streams.stream import Stream
-from raftcache.cache.ops import Atomic, Result, Simple, Status
+from raftcache.cache.ops import Atomic, Idempotent, Query, Result, Simple, Status
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.blocking.blocked_clients import Waiter
 from raftcache.cluster.blocking.wait_queues import memory_of
 from raftcache.server.resp import permissions
 from raftcache.server.resp.commands.keyspace.cross_group import (
@@ -37,7 +42,7 @@ from raftcache.server.resp.commands.keyspace.cross_group import (
     SubSteps,
 )
 from raftcache.server.resp.plans import DeferredPlan, Plan, Steps
-from raftcache.server.resp.replies import NULL_ARRAY, UNAVAILABLE, RedisError, error
+from raftcache.server.resp.replies import NULL_ARRAY, UNAVAILABLE, RedisError, error, join_chunks
 from raftcache.server.resp.session import Session
 
 MAX_BLOCKING_KEYS: Final = 1024
@@ -129,6 +134,7 @@ class BlockedCommand:
         self._expires_at = float("inf")
         self._resume: FinishCallback | None = None
         """Callback that resumes the blocked command, or None while the command is not waiting."""
+        self._waiter: Waiter | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._unblocked: bytes | None = None
         """The reply requested by ``CLIENT UNBLOCK``, if any."""
@@ -148,12 +154,12 @@ class BlockedCommand:
         instead.
         """
         self._unblocked = _UNBLOCKED if with_error else NULL_ARRAY[self._session.resp3]
-        self._wake()
+        self._interrupt()
 
     def users_changed(self) -> None:
         """Unblock the client if it is no longer allowed to run its command."""
         if self._denial_reply() is not None:
-            self._wake()
+            self._interrupt()
 
     def _denial_reply(self) -> bytes | None:
         session, name = self._session, self._spec.name.upper().encode()
@@ -168,7 +174,7 @@ class BlockedCommand:
         """Wake the command because the client has disconnected or the connection is closing."""
         if self._pop is not None and not self.has_client():
             self._backend.service.note_disconnect(self._pop)
-        self._wake()
+        self._interrupt()
 
     def has_client(self) -> bool:
         """Return whether the client can still receive a reply."""
@@ -189,22 +195,78 @@ class BlockedCommand:
             reply = yield from self._read_first()
             if reply not in NULL_REPLIES:
                 return reply
-        waits = backend.service.waits
         awaited = self._awaited()
-        self._session.charge(BLOCKED_BYTES + memory_of(awaited))
-        wait_id = waits.begin(awaited, self._condition.takes, since, self._wake)
+        self._session.charge(BLOCKED_BYTES + memory_of(awaited) + sum(map(len, self._arguments)))
         self._session.blocked = self
+        try:
+            while (outcome := (yield from self._wait(awaited, since))) is None:
+                pass
+            return outcome
+        finally:
+            self._session.blocked = None
+
+    def _wait(
+        self, awaited: Sequence[WaitCondition], since: float
+    ) -> Generator[DeferredPlan | None, Sequence[Result], bytes | None]:
+        """Join the wait queues, and stay in them until the command ends.
+
+        Returns:
+            The reply, or None if the client must join the queues again, because the idempotency
+            session of its pop has been used without yielding an element.
+        """
+        service, ops = self._backend.service, self._leader_ops()
+        pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
+        waits = service.waits
+        self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
         try:
             while True:
                 yield from self._sleep()
-                if backend.tick.exhausted:
+                if self._backend.tick.exhausted:
                     yield None
+                if waiter.result is not None or waiter.in_doubt:
+                    break
                 if (outcome := (yield from self._on_wakeup())) is not None:
                     return outcome
-                waits.resume(wait_id)
+                if waiter.result is not None:
+                    break
+                waits.resume(waiter)
         finally:
-            self._session.blocked = None
-            waits.end(wait_id)
+            self._waiter = None
+            waits.end(waiter)
+            if pop is not None and waiter.delegate is None and not waiter.in_doubt:
+                service.exactly_once.release(pop)
+        results: Sequence[Result] = () if waiter.result is None else (waiter.result,)
+        if pop is None:
+            self._backend.context.access.check_lease()
+            if (denial := self._denial_reply()) is not None:
+                return denial  # nothing was consumed, so the entries can be withheld
+        elif waiter.in_doubt:
+            resolve = partial(service.exactly_once.resolve, pop, awaited[0].key, self.has_client)
+            results = yield DeferredPlan(lambda _, finish: resolve(finish))
+        reply = join_chunks(render_call(results)) if results else None
+        return None if reply in NULL_REPLIES else reply
+
+    def _leader_ops(self) -> Mapping[int, Idempotent | Query]:
+        """Return the operations that leaders may execute for the client, by group.
+
+        A pop on keys in several groups has none, because each leader could remove an element.
+        """
+        attempt, service = self._attempt(), self._backend.service
+        groups = service.topology.slots.groups_of(attempt.keys)
+        if self._spec.writes:
+            if len(set(groups)) > 1:
+                return {}
+            return {groups[0]: service.exactly_once.wrap(attempt.make_op(*self._arguments))}
+        read = parse_read(self._spec.name, self._arguments)
+        streams: dict[int, list[tuple[bytes, bytes]]] = {}
+        for group, name, after in zip(groups, read.keys, read.ids, strict=True):
+            streams.setdefault(group, []).append((name, after))
+        head = self._arguments[: -2 * len(groups)]
+        ops = {
+            group: attempt.make_op(*head, *chain(*zip(*pairs, strict=True)))
+            for group, pairs in streams.items()
+        }
+        return {group: op for group, op in ops.items() if isinstance(op, Query)}
 
     def _on_wakeup(self) -> SubSteps[bytes | None]:
         """Retry the blocked command after it has been woken.
@@ -288,8 +350,9 @@ class BlockedCommand:
 
     def _suspend(self, _deadline: float, resume: FinishCallback) -> None:
         self._resume = resume
-        if self._closing or self._unblocked is not None or self._denial_reply() is not None:
-            self._wake()
+        woken = self._waiter is not None and self._waiter.paused
+        if woken or self._closing or self._unblocked or self._denial_reply() is not None:
+            self._interrupt()
         elif self._condition.timeout_ms:
             self._on_timer()
 
@@ -300,7 +363,12 @@ class BlockedCommand:
             remaining_s = min(max(remaining_s, 0.001), MAX_TIMER_S)
             self._timer = self._backend.call_later(remaining_s, self._on_timer)
         else:
-            self._wake()
+            self._interrupt()
+
+    def _interrupt(self) -> None:
+        """Wake the command once its pop can no longer be executed by a leader."""
+        if self._waiter is not None:
+            self._backend.service.waits.interrupt(self._waiter)
 
     def _wake(self) -> None:
         resume, self._resume = self._resume, None

@@ -73,13 +73,14 @@ class CommandAttempt:
         """
         if self._backend.in_one_group(self.keys):
             return join_chunks(
-                render_call((yield from self._execute(self._make_op(*self._arguments))))
+                render_call((yield from self._execute(self.make_op(*self._arguments))))
             )
         return (yield from _CROSS_GROUP_METHODS[self._spec.cross_group](self))
 
     # -- operations
 
-    def _make_op(self, *arguments: bytes, name: str = "") -> Simple:
+    def make_op(self, *arguments: bytes, name: str = "") -> Simple:
+        """Return the operation for the command ``name``, by default the attempted command."""
         spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
@@ -159,7 +160,7 @@ class CommandAttempt:
             index = next((i for i, x in enumerate(found) if x.status is not Status.NOT_FOUND), None)
             if index is None:
                 return NULL_ARRAY[self._session.resp3]
-            pop = self._make_op(*head, self._names[index], *tail)
+            pop = self.make_op(*head, self._names[index], *tail)
             replies = yield from self._run_transaction(pop, missing=self.keys[:index])
             if replies is not None and replies[0] not in NULL_REPLIES:
                 return replies[0]
@@ -173,7 +174,7 @@ class CommandAttempt:
         """
         source, destination, *rest = self._arguments
         from_left, to_left = map(is_left, rest[:2]) if len(rest) >= 2 else (False, True)
-        peek = self._make_op(source, b"0" if from_left else b"-1", name="lindex")
+        peek = self.make_op(source, b"0" if from_left else b"-1", name="lindex")
         assert isinstance(peek, Query)
         locks = self._backend.shared(_MoveLocks)
         yield DeferredPlan(lambda _, finish: locks.acquire(peek.key, finish))
@@ -185,11 +186,11 @@ class CommandAttempt:
                 element = _first_string(end)
                 if (
                     yield from self._run_transaction(
-                        self._make_op(
+                        self.make_op(
                             source, b"LEFT" if from_left else b"RIGHT", element, name="expect"
                         ),
-                        self._make_op(source, name="lpop" if from_left else "rpop"),
-                        self._make_op(destination, element, name="lpush" if to_left else "rpush"),
+                        self.make_op(source, name="lpop" if from_left else "rpop"),
+                        self.make_op(destination, element, name="lpush" if to_left else "rpush"),
                     )
                 ):
                     return bulk(element)
@@ -209,9 +210,9 @@ class CommandAttempt:
         ):
             raise RedisError(WRONG_TYPE)
         moved = yield from self._run_transaction(
-            self._make_op(source, b"MEMBER", member, name="expect"),
-            self._make_op(source, member, name="srem"),
-            self._make_op(destination, member, name="sadd"),
+            self.make_op(source, b"MEMBER", member, name="expect"),
+            self.make_op(source, member, name="srem"),
+            self.make_op(destination, member, name="sadd"),
         )
         return ONE if moved else ZERO
 
@@ -221,7 +222,7 @@ class CommandAttempt:
         """
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
-        ops = [self._make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
+        ops = [self.make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
         replies: list[bytes] = []
         if queries := [op for op in ops if isinstance(op, Query)]:
             replies = [join_chunks(render_call((x,))) for x in (yield from self.read(queries))]
@@ -235,7 +236,7 @@ class CommandAttempt:
 
     def last_ids(self, names: Sequence[bytes]) -> SubSteps[list[bytes]]:
         """Return the ID of the last entry of each stream, or ``0-0`` if it has no entries."""
-        ops = [self._make_op(name, b"+", b"-", b"COUNT", b"1", name="xrevrange") for name in names]
+        ops = [self.make_op(name, b"+", b"-", b"COUNT", b"1", name="xrevrange") for name in names]
         results = yield from self.read([op for op in ops if isinstance(op, Query)])
         return [_first_string(join_chunks(render_call((each,)))) or b"0-0" for each in results]
 

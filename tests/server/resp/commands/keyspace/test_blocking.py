@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from raftcache.cluster.blocking.wait_queues import GRACE_S
+from raftcache.cluster.blocking.wait_queues import GRACE_S, MAX_SILENCE_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.replies import array, bulk, integer
@@ -147,14 +147,99 @@ def test_blocked_clients_stay_fifo_across_leader_changes(cluster: BlockingCluste
         assert client.replies(1) == [resp_array(cluster.a, "x")]
 
 
-def test_one_element_wakes_one_client(shared: BlockingCluster) -> None:
+def test_push_and_blocked_pop_share_one_log_entry(shared: BlockingCluster) -> None:
     clients = [shared.blocked_client(f"BLPOP {shared.a} 0", node) for node in ("n1", "n2", "n3")]
     for client in clients:
         before = shared.log_entries()
         shared.call(f"RPUSH {shared.a} x")
         assert client.replies(1) == [resp_array(shared.a, "x")]
         shared.stage.wait(0.1)
-        assert shared.log_entries() == before + 2
+        assert shared.log_entries() == before + 1
+
+
+@pytest.mark.parametrize("node", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("keys", ["{a}", "{a2} {a}", "{b} {a}"])
+def test_blocked_client_precedes_pipelined_pop(
+    shared: BlockingCluster, node: str, keys: str
+) -> None:
+    a, names = shared.a, keys.format(a=shared.a, a2=shared.a2, b=shared.b)
+    client = shared.blocked_client(f"BLPOP {names} 0", node)
+    replies = shared.admin.pipeline(("RPUSH", a, "x"), ("LLEN", a), ("LPOP", a))
+    assert replies == [integer(1), integer(0), b"$-1\r\n"]
+    assert client.replies(1) == [resp_array(a, "x")]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["RPUSH {a2} x", "RENAME {a2} {a}"],
+        ["RPUSH {a2} x", "COPY {a2} {a}"],
+        ["RPUSH {a2} x", "SORT {a2} ALPHA STORE {a}"],
+        ["RPUSH {a2} x", "LMOVE {a2} {a} LEFT LEFT"],
+        ["RPUSH {b} x", "LMOVE {b} {a} LEFT LEFT"],
+        ["RPUSH {b} x", "RENAME {b} {a}"],
+        ["MULTI", "RPUSH {a} y", "LPOP {a}", "RPUSH {a} x", "EXEC"],
+        ["MULTI", "RPUSH {a} x", "SET {b} v", "EXEC"],
+        ["EVAL return(redis.call('RPUSH',KEYS[1],'x')) 1 {a}"],
+    ],
+    ids=lambda commands: commands[-1].split()[0],
+)
+@pytest.mark.parametrize("removal", ["LPOP", "DEL"])
+def test_blocked_client_is_served_however_its_key_becomes_ready(
+    shared: BlockingCluster, commands: list[str], removal: str
+) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} 0", "n2")
+    for command in commands[:-1]:
+        shared.call(command.format(a=shared.a, a2=shared.a2, b=shared.b))
+    last = commands[-1].format(a=shared.a, a2=shared.a2, b=shared.b)
+    assert shared.admin.pipeline(tuple(last.split()), (removal, shared.a))[1] in (
+        b"$-1\r\n",
+        integer(0),
+    )
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
+def test_blocked_moves_form_a_chain_in_one_log_entry(shared: BlockingCluster) -> None:
+    popper = shared.blocked_client(f"BLPOP {shared.a2} 0", "n1")
+    mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", "n2")
+    before = shared.log_entries()
+    shared.call(f"RPUSH {shared.a} x")
+    assert (mover.replies(1), popper.replies(1)) == ([bulk(b"x")], [resp_array(shared.a2, "x")])
+    shared.stage.wait(0.1)
+    assert shared.log_entries() == before + 1
+
+
+@pytest.mark.parametrize("other", ["a2", "b"])
+def test_blocking_xread_receives_entry_that_is_deleted_next(
+    shared: BlockingCluster, other: str
+) -> None:
+    client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {getattr(shared, other)} {shared.a} $ $")
+    shared.admin.pipeline(("XADD", shared.a, "1-1", "f", "v"), ("XDEL", shared.a, "1-1"))
+    assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+
+
+def test_client_blocked_in_two_groups_receives_one_element(shared: BlockingCluster) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} {shared.b} 0")
+    shared.admin.pipeline(("RPUSH", shared.a, "x"), ("RPUSH", shared.b, "x"))
+    client.replies(1)
+    shared.stage.wait(0.1)
+    assert shared.call(f"EXISTS {shared.a} {shared.b}") == integer(1)
+
+
+@pytest.mark.parametrize("pushed", [False, True])
+def test_blocking_timeout_during_partition_loses_no_element(
+    cluster: BlockingCluster, pushed: bool
+) -> None:
+    cluster.stage.lead(0, "n1")
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0.2", "n2")
+    cluster.stage.isolate("n2")
+    if pushed:
+        cluster.call(f"RPUSH {cluster.a} x")
+    cluster.stage.wait(5.0)
+    assert client.unread == b""
+    cluster.stage.cluster.network.heal()
+    cluster.stage.until(lambda: bool(client.unread), 10.0)
+    assert client.replies(1) == [resp_array(cluster.a, "x") if pushed else NIL]
 
 
 def test_disconnected_client_pops_nothing(shared: BlockingCluster) -> None:
@@ -188,6 +273,7 @@ def test_unresponsive_node_does_not_stall_wait_queue(cluster: BlockingCluster) -
     cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
     second = cluster.blocked_client(f"BLPOP {cluster.a} 0")
     cluster.stage.isolate("n2")
+    cluster.stage.wait(MAX_SILENCE_S)
     cluster.call(f"RPUSH {cluster.a} x")
     cluster.stage.until(lambda: bool(second.unread), 3 * GRACE_S)
 
@@ -224,11 +310,15 @@ def test_blocking_command_survives_replica_move() -> None:
     assert [client.replies(1) for client in clients] == [[resp_array(key, "x")]] * 4
 
 
-def test_partitioned_node_unblocks_clients_with_error(cluster: BlockingCluster) -> None:
-    client = cluster.blocked_client(f"BLPOP {cluster.a} 0")
+def test_partitioned_node_unblocks_clients_with_error() -> None:
+    cluster = BlockingCluster(idempotency_key_ttl=6.0)
+    cluster.stage.lead(0, "n1")
+    popper = cluster.blocked_client(f"BLPOP {cluster.a} 0")
+    reader = cluster.blocked_client(f"XREAD BLOCK 0 STREAMS {cluster.a2} $")
     cluster.stage.isolate("n3")
-    cluster.stage.until(lambda: bool(client.unread), 20.0)
-    assert client.unread.startswith(b"-CLUSTERDOWN")
+    cluster.stage.until(lambda: bool(popper.unread and reader.unread), 20.0)
+    assert popper.unread.startswith(b"-UNCERTAIN")
+    assert reader.unread.startswith(b"-CLUSTERDOWN")
 
 
 def test_blocking_xreadgroup_delivers_once_and_reports_deletion(shared: BlockingCluster) -> None:
