@@ -17,6 +17,12 @@ _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNT
 
 /* -- from input to batches */
 
+/* Return whether the lowercase ``name`` is that of a command on a list, a sorted set or a stream. */
+static int is_queue_command(const char *name)
+{
+    return name[0] == 'l' || name[0] == 'r' || name[0] == 'z' || name[0] == 'x';
+}
+
 /* Parse the complete commands at the start of ``data``. Returns ``FALLBACK`` if Python must handle the data,
  * ``DEFERRED`` if input remains after the last parsed command, and otherwise ``PARSED``. */
 static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pipeline)
@@ -29,6 +35,8 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     uint32_t commands = 0, operations = 0, same_group = 0;
     /* Whether Python planned a command, or a command has several operations. The sequencer could separate those. */
     int unsequenceable = 0;
+    /* A group serves blocked clients only between the commands that it evaluates itself, not within an epoch. */
+    int has_queue_command = 0, has_single_group = 0;
     while (input.pos < input.end) {
         int outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
             : client->protocol == MEMCACHED    ? parse_memcached(fastpath, &input, pipeline)
@@ -57,6 +65,10 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
         if (outcome == PARSED && pipeline->operation_count > operations) {
             const Operation *first = &pipeline->operations[operations];
             unsequenceable |= pipeline->plans != NULL || pipeline->operation_count - operations > 1u + first->parts;
+            for (const Operation *op = first; first->evaluated && op <= first + first->parts; op++)
+                has_queue_command |= op->evaluated && op->name != NULL && is_queue_command(op->name);
+            has_single_group |= !first->cross_group;
+            unsequenceable |= has_queue_command && has_single_group;
             if (unsequenceable && (pipeline->sequenced || first->cross_group))
                 outcome = DEFERRED;
             else

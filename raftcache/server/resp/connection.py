@@ -22,7 +22,7 @@ import structlog
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.participant import all_keys
-from raftcache.cache.engine.registry import spec_of
+from raftcache.cache.engine.registry import needs_evaluation, spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
@@ -525,8 +525,9 @@ class Connection(ClientConnection):
         count = edits = 0
         groups: set[int] = set()
         """The groups of ``ops``, once the batch has a command that confines it to one group."""
-        sequenced = False  # whether the batch has a cross-group write
+        evaluates = False  # whether such a write has a command on a collection
         read_only = session.read_only
+        sequenced = False  # whether the batch has a cross-group write
         self.has_sent_request = self.has_sent_request or not self.reserved
         tick = self._tick
         pause = backend.pause
@@ -558,7 +559,12 @@ class Connection(ClientConnection):
                     command, plan = plan_of(session, args)
             if isinstance(plan, SequencedPlan) and (sequenced or not (ops or messages)):
                 plan, sequenced = plan.plan, True
-            elif sequenced and isinstance(plan, OpsPlan) and not self._joins_epoch(plan):
+                evaluates = evaluates or any(map(needs_evaluation, plan.ops))
+            elif (
+                sequenced
+                and isinstance(plan, OpsPlan)
+                and (evaluates or not self._joins_epoch(plan))
+            ):
                 self._first_plan = command, plan
                 break
             elif isinstance(plan, OpsPlan) and not sequenced and (groups or plan.confined):
@@ -615,9 +621,13 @@ class Connection(ClientConnection):
             self._finish(())
 
     def _joins_epoch(self, plan: OpsPlan) -> bool:
-        """Return whether a command can go to the sequencer with the preceding cross-group write."""
-        slots = self._backend.topology.slots
-        return len(plan.ops) == 1 and Member(plan.ops[0], slots).parts is not None
+        """Return whether a command can go to the sequencer with the preceding cross-group write.
+
+        A command on a collection cannot, because blocked clients are not served within an epoch.
+        """
+        if len(plan.ops) != 1 or needs_evaluation(plan.ops[0]):
+            return False
+        return Member(plan.ops[0], self._backend.topology.slots).parts is not None
 
     def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
         """Retry ``commands`` when the ``CLIENT PAUSE`` ends or their deadline passes."""

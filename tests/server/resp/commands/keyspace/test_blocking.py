@@ -199,6 +199,15 @@ def test_blocked_client_is_served_however_its_key_becomes_ready(
     assert client.replies(1) == [resp_array(shared.a, "x")]
 
 
+def test_blocked_client_precedes_pop_in_pipeline_with_cross_group_write(
+    shared: BlockingCluster,
+) -> None:
+    a, client = shared.a, shared.blocked_client(f"BLPOP {shared.a} 0")
+    mset = "MSET", shared.a2, "v", shared.b, "v"
+    assert shared.admin.pipeline(mset, ("RPUSH", a, "x"), ("LPOP", a), mset)[2] == b"$-1\r\n"
+    assert client.replies(1) == [resp_array(a, "x")]
+
+
 def test_blocked_moves_form_a_chain_in_one_log_entry(shared: BlockingCluster) -> None:
     popper = shared.blocked_client(f"BLPOP {shared.a2} 0", "n1")
     mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", "n2")
