@@ -10,7 +10,9 @@ any other collection. This exposes both aliasing bugs in copies and bugs in the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from copy import copy
+from functools import cache
 from typing import Any, NamedTuple
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
@@ -56,6 +58,9 @@ def declaration_of(op: Call) -> CommandSpec | None:
         return None
     multi_key = spec.kind is Keys
     kind = Query if "write" not in spec.flags else ExecuteMany if multi_key else Execute
+    if spec.reads_other_keys is not None:
+        with suppress(RedisError):  # the call then fails with this error
+            kind = ExecuteMany if spec.reads_other_keys(op.args) else kind
     count = len(op.args) + (1 if multi_key else 2)
     arity_matches = count == spec.arity or 0 > spec.arity >= -count
     return spec if arity_matches and type(op) is kind else None
@@ -89,9 +94,13 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
         spec.find_keys(op.args)
     parsed = () if spec.parse is None else (spec.parse(args),)
     if spec.kind is Keys:
-        names = keys_of_call(op)
-        values = ((key, value_of(key)) for key in names.values())
-        keys = Keys({key: Entry(deep_copy(x), 0) for key, x in values if x is not None}.get, names)
+
+        @cache
+        def live(key: bytes) -> Entry | None:
+            value = value_of(key)
+            return None if value is None else Entry(deep_copy(value), 0)
+
+        keys = Keys(live, keys_of_call(op))
         return CallResult(spec.handler(keys, args, *parsed), [*keys.changes()], keys.expiries)
     if old is not None and type(old) is not spec.kind:
         raise RedisError(WRONG_TYPE)

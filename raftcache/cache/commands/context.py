@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, TypeVar
 
+from raftcache.cache.databases import PREFIXES, database_of
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.types.collection import Collection, Value
@@ -137,6 +138,18 @@ class Keys:
         if name in self._new:
             return self._new[name][0]
         entry = self._live(self._stored[name])
+        return None if entry is None else entry.value
+
+    def lookup(self, name: bytes) -> Value | None:
+        """Return the value of any key in the command's database, or None if the key is missing.
+
+        The command must declare ``reads_other_keys``. The value must not be modified.
+        """
+        if name in self._stored:
+            return self.get(name)
+        database = database_of(next(iter(self._stored.values())))
+        key = PREFIXES[database] + name
+        entry = self._live(key) if database_of(key) == database else None
         return None if entry is None else entry.value
 
     def string(self, name: bytes, message: str = WRONG_TYPE) -> bytes:

@@ -1,9 +1,7 @@
 """The ``SORT`` command for lists, sets and sorted sets.
 
 Patterns (``BY weight_*``, ``GET user:*->name``) refer to undeclared keys that can be in any group.
-A ``SORT`` with patterns therefore cannot run in the state machine of one group. Instead, the RESP
-server calls ``SortOptions.apply`` with a function that reads those keys
-(see ``server.resp.commands.keyspace.sort``).
+A ``SORT`` with patterns therefore runs on an ``Overlay``, like a script, even if it only reads.
 """
 
 from __future__ import annotations
@@ -17,6 +15,7 @@ from typing import Final
 from raftcache.cache.commands import Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.context import require_type
+from raftcache.cache.commands.hashes import Hash
 from raftcache.cache.commands.lists import List
 from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
@@ -176,8 +175,18 @@ def _keys(may_store: bool, argv: Sequence[bytes]) -> list[bytes]:
     return [argv[0]] if destination is None else [argv[0], destination]
 
 
-def _no_lookup(key: bytes, name: bytes) -> bytes | None:
-    raise RedisError("ERR SORT with BY or GET patterns requires a Redis client connection")
+def _has_patterns(may_store: bool, argv: Sequence[bytes]) -> bool:
+    return SortOptions.parse(argv[1:], may_store).has_patterns
+
+
+def _lookup(keys: Keys, now_ms: int, name: bytes, hash_field: bytes) -> bytes | None:
+    value = keys.lookup(name)
+    if hash_field:
+        return value.value(hash_field, now_ms) if type(value) is Hash else None
+    if type(value) is not bytes:
+        return None
+    charge(0, len(value))
+    return value
 
 
 @command(
@@ -186,6 +195,7 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
     "write denyoom movablekeys",
     Keys,
     find_keys=partial(_keys, True),
+    reads_other_keys=partial(_has_patterns, True),
     keys_at=(1, 1, 1),
     options="BY LIMIT GET ASC DESC ALPHA STORE",
     key_flags="RO access, OW update",
@@ -198,6 +208,7 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
     "readonly movablekeys",
     Keys,
     find_keys=partial(_keys, False),
+    reads_other_keys=partial(_has_patterns, False),
     keys_at=(1, 1, 1),
     options="BY LIMIT GET ASC DESC ALPHA",
     acl="-keyspace +set +sortedset +list +dangerous",
@@ -205,7 +216,7 @@ def _no_lookup(key: bytes, name: bytes) -> bytes | None:
 )
 def sort(keys: Keys, args: Args) -> Reply:
     options = SortOptions.parse(args[1:], may_store=args.name == "sort")
-    items = options.apply(keys.get(args[0]), args, _no_lookup)
+    items = options.apply(keys.get(args[0]), args, partial(_lookup, keys, args.now_ms))
     if options.destination is None:
         return items
     keys.store(options.destination, as_list(items))

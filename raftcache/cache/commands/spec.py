@@ -168,6 +168,12 @@ class CommandSpec:
     """
     find_keys: FindKeys | None = None
     """Function that extracts the keys if ``kind`` is ``Keys``. By default, it uses ``keys_at``."""
+    reads_other_keys: Callable[[Sequence[bytes]], bool] | None = None
+    """Function that returns whether the arguments after the name make the command read keys that
+    they do not list (see ``Keys.lookup``). It may raise ``RedisError``.
+
+    Such a call requires permission to read all keys, and is evaluated like a write.
+    """
     parse: Callable[[Args], Any] | None = None
     """Function that validates the arguments before the key's type is checked. Its return value is
     passed to the handler as the third parameter.
@@ -394,7 +400,9 @@ class CommandSpec:
         if self.kind is bytes and not self.writes:
             return self._plan_string_read(caller, args)
         if self.kind is not None:
-            return OpsPlan((self.operation(caller, args),), render_call)
+            op = self.operation(caller, args)
+            confined = self.reads_other_keys is not None and self.reads_other_keys(op.args)
+            return OpsPlan((op,), render_call, confined=confined)
         first, last, step = self.keys_at
         if first:
             end = len(args) if last < 0 else min(last + 1, len(args))
@@ -418,6 +426,16 @@ class CommandSpec:
             check_value(caller, max(arguments, key=len))
         seed = caller.random_int() if self.random else 0
         return operation_for(self, arguments, caller.database, caller.resp3, seed)
+
+    def operation_type(self, argv: Sequence[bytes]) -> type[Execute | ExecuteMany | Query]:
+        """Return the type of the operation for a call with ``argv`` after the command name.
+
+        Raises:
+            RedisError: The arguments are invalid.
+        """
+        if self.writes:
+            return Execute if self.find_keys is None else ExecuteMany
+        return ExecuteMany if self.reads_other_keys and self.reads_other_keys(argv) else Query
 
     def _plan_string_read(self, caller: Caller, args: list[bytes]) -> OpsPlan:
         """Plan a ``Get`` whose value is passed to the handler on the client's node.
@@ -471,9 +489,8 @@ def operation_for(
         RedisError: The keys cannot be determined from the arguments.
         LookupError: The call has no keys.
     """
-    resp2 = not resp3
     if spec.find_keys is None:
-        key, args = PREFIXES[database] + argv[0], tuple(argv[1:])
-        return (Execute if spec.writes else Query)(spec.name, key, args, resp2, seed)
-    key = PREFIXES[database] + spec.find_keys(argv)[0]
-    return (ExecuteMany if spec.writes else Query)(spec.name, key, tuple(argv), resp2, seed)
+        name, args = argv[0], tuple(argv[1:])
+    else:
+        name, args = spec.find_keys(argv)[0], tuple(argv)
+    return spec.operation_type(argv)(spec.name, PREFIXES[database] + name, args, not resp3, seed)

@@ -155,10 +155,9 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
     Raises:
         LookupError: ``op`` does not match any declared command.
     """
-    declaration, kind = COMMANDS_BY_NAME[op.name], type(op)
+    declaration = COMMANDS_BY_NAME[op.name]
     multi_key = declaration.find_keys is not None
-    expected_type = (ExecuteMany if multi_key else Execute) if declaration.writes else Query
-    if declaration.kind is None or kind is not expected_type:
+    if declaration.kind is None or type(op) is not declaration.operation_type(op.args):
         raise LookupError(op.name)
     if not declaration.accepts(len(op.args) + 2 - multi_key):
         raise LookupError(op.name)

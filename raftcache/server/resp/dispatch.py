@@ -30,7 +30,7 @@ from raftcache.server.resp.commands.admin import (
     unsupported,
 )
 from raftcache.server.resp.commands.admin import command as introspection
-from raftcache.server.resp.commands.keyspace import keys, scan, sort
+from raftcache.server.resp.commands.keyspace import keys, scan
 from raftcache.server.resp.commands.keyspace.blocking import plan_standalone
 from raftcache.server.resp.commands.transactions import (
     across_groups,
@@ -53,7 +53,6 @@ from raftcache.server.resp.scripting import functions, scripts
 from raftcache.server.resp.session import Session
 
 COMMAND_MODULES: Final = (
-    sort,
     keys,
     memory,
     scan,

@@ -91,8 +91,8 @@ def required_permissions(
             all_keys, databases = WRITE, ALL_DATABASES
         case "psubscribe":
             patterns = args[1:]
-        case "sort" | "sort_ro" if keys:
-            all_keys = READ if SortOptions.parse(args[2:], name == "sort").has_patterns else None
+    if keys and command.reads_other_keys is not None and command.reads_other_keys(args[1:]):
+        all_keys = READ
     argument = b"" if command.subcommands or len(args) < 2 else args[1]
     return RequiredPermissions(name, key_modes, databases, channels, patterns, all_keys, argument)
 

@@ -2,7 +2,6 @@
 
 - ``keys``: ``DEL``, ``DBSIZE``, ``FLUSHDB`` and ``OBJECT``.
 - ``scan``: ``SCAN``, ``KEYS`` and other keyspace-wide commands.
-- ``sort``: ``SORT`` with patterns.
 - ``blocking``: ``BLPOP`` and the other blocking commands.
 - ``cross_group``: pops and moves whose keys are in several groups.
 """
