@@ -88,7 +88,7 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     """
     spec, old = COMMANDS_BY_NAME[op.name], value_of(op.key)
     args = Args(op.args)
-    args.name, args.key, args.found = spec.name, name_of(op.key), old is not None
+    args.name, args.stored_key, args.found = spec.name, op.key, old is not None
     args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, op.at_ms or unix_ms
     if spec.find_keys is not None:
         spec.find_keys(op.args)

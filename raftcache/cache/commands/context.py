@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, TypeVar
 
-from raftcache.cache.databases import PREFIXES, database_of
+from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.types.collection import Collection, Value
@@ -57,8 +57,8 @@ class Args(list[bytes]):
 
     name = ""
     """The command name."""
-    key = b""
-    """The first key, without its database prefix."""
+    stored_key = b""
+    """The first key, with its database prefix."""
     resp3 = True
     found = False
     """Whether the command's first key exists in the cache."""
@@ -70,6 +70,11 @@ class Args(list[bytes]):
     events: tuple[tuple[str, bytes | None], ...] = ()
     """The keyspace notifications that ``notify`` has recorded."""
     _random: SplitMix64 | None = None
+
+    @property
+    def key(self) -> bytes:
+        """The first key, without its database prefix."""
+        return name_of(self.stored_key)
 
     @property
     def random(self) -> SplitMix64:

@@ -30,6 +30,9 @@ ends a chunk.
 Long replies are encoded in chunks so that the work can be spread over several event-loop
 iterations. A chunk takes about 0.3 ms to encode.
 """
+_OK: Final = Status.OK  # enum member lookup is about 10 times slower
+_UNMETERED: Final = Meter()
+"""A meter without limits, whose totals are never read."""
 
 
 class Array(NamedTuple):
@@ -253,18 +256,19 @@ class LongReplies:
         """Return a result that holds the encoded reply, or a placeholder if the reply is long and
         will be encoded later.
         """
-        text = _encode_scalar(reply, resp3)
+        text = None if type(reply) in _LAZY else _encode_scalar(reply, resp3)
         if text is not None:
             charge(0, len(text))
-            return Result(Status.OK, version, text)
+            return Result(_OK, version, text)
         rest = encode_chunks(reply, resp3)
         if self.elements < 8 * CHUNK_ELEMENTS:
             # This work does not count toward the command's limit, because ``elements`` differs
             # between replicas.
-            first, second = Meter().run(lambda: (next(rest), next(rest, None)))
-            self.elements += 1 + len(first) // 16 + len(second or b"") // 16
+            first, second = _UNMETERED.run(next, rest), _UNMETERED.run(next, rest, None)
+            self.elements += 1 + len(first) // 16
             if second is None:
-                return Result(Status.OK, version, first)
+                return Result(_OK, version, first)
+            self.elements += len(second) // 16
             rest = chain((first, second), rest)
         return self.defer(rest, version)
 

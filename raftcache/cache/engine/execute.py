@@ -27,7 +27,7 @@ from raftcache.cache.commands.replies import (
     encode_chunks,
     encode_reply,
 )
-from raftcache.cache.databases import PREFIXES, database_of, name_of
+from raftcache.cache.databases import PREFIXES, database_of
 from raftcache.cache.engine.apply import (
     Effect,
     Evaluated,
@@ -155,15 +155,14 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
     Raises:
         LookupError: ``op`` does not match any declared command.
     """
-    declaration = COMMANDS_BY_NAME[op.name]
-    multi_key = declaration.find_keys is not None
-    if declaration.kind is None or type(op) is not declaration.operation_type(op.args):
+    declaration, argv = COMMANDS_BY_NAME[op.name], op.args
+    if declaration.kind is None or type(op) is not declaration.operation_type(argv):
         raise LookupError(op.name)
-    if not declaration.accepts(len(op.args) + 2 - multi_key):
+    if not declaration.accepts(len(argv) + (2 if declaration.find_keys is None else 1)):
         raise LookupError(op.name)
-    args = Args(op.args)
-    args.name, args.resp3, args.found, args.seed = declaration.name, not op.resp2, found, op.seed
-    args.key, args.now_ms = name_of(op.key), op.at_ms or unix_ms
+    args = Args(argv)
+    args.name, args.resp3, args.found = op.name, not op.resp2, found
+    args.stored_key, args.seed, args.now_ms = op.key, op.seed, op.at_ms or unix_ms
     return declaration, args
 
 
@@ -177,13 +176,15 @@ def _call(declaration: CommandSpec, args: Args, value: Any) -> tuple[Any, Any]:
         The handler's result and its ``value`` argument. A write to an existing collection operates
         on a copy, so the second item is then that copy, with the handler's changes.
     """
-    charge(len(args) // _ARGUMENTS_PER_STEP, 0)
+    if len(args) >= _ARGUMENTS_PER_STEP:
+        charge(len(args) // _ARGUMENTS_PER_STEP, 0)
     parsed = () if declaration.parse is None else (declaration.parse(args),)
     if declaration.kind is bytes:
         if value is not None and type(value) is not bytes:
             raise RedisError(WRONG_TYPE)
     elif declaration.kind is not Keys and declaration.kind is not None:
-        value = require_type(value, declaration.kind)
+        if type(value) is not declaration.kind:
+            value = require_type(value, declaration.kind)
         if args.found and declaration.writes:
             value = value.copy()
     return declaration.handler(value, args, *parsed), value

@@ -11,6 +11,8 @@ def parse_integer(value: bytes) -> int | None:
     Returns:
         The integer, or ``None`` if ``value`` is malformed or out of range.
     """
+    if len(value) < 19 and value.isdigit():  # the common case, which cannot overflow
+        return int(value) if value[0] != 48 or len(value) == 1 else None
     if len(value) > 20:  # int() raises an error for thousands of digits
         return None
     digits = value[1:] if value[:1] == b"-" else value

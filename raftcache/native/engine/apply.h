@@ -275,7 +275,8 @@ static int begin_call(Call *call, const CommandBatch *batch, const Record *recor
         call->parts[i] = &empty;
     return kind->type != NULL
         && (entry == NULL
-            || (entry->is_collection && bind_parts(call, kind, object_of(entry)) && is_supported_value(call, type)));
+            || (entry->is_collection && bind_parts(call, kind, object_of(entry)) && is_supported_value(call, type)))
+        && (CALLS[record->call].is_short == NULL || CALLS[record->call].is_short(call));
 }
 
 /* Free the buffers of a collection command. If ``ok`` is true and ``results`` is not NULL, first

@@ -27,6 +27,11 @@
 /* Maximum number of B+ trees that make up one collection. */
 #define MAX_SLOTS 8
 
+/* Maximum number of elements and of bytes that C returns from a range of a collection. Python encodes longer replies,
+ * in several event-loop iterations if necessary. */
+#define MAX_RANGE_ELEMENTS 128
+#define MAX_RANGE_BYTES 16384
+
 /* Values of ``Collection.number``. */
 enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
 
@@ -70,11 +75,13 @@ static Span prefixed_key(Call *call, const void *head, size_t length, Span membe
         : (Span){NULL, 0};
 }
 
+#define HASH_BYTES 4
+
 /* Return the tree key of a member: 4 bytes of the member's hash followed by the member. See
  * ``prefixed_key`` for the key's lifetime. */
 static Span hashed_key(Call *call, Span member)
 {
-    char hash[4];
+    char hash[HASH_BYTES];
     write_big_endian(hash, murmur_hash(member.data, member.length) >> 32, sizeof hash);
     return prefixed_key(call, hash, sizeof hash, member);
 }
@@ -120,9 +127,20 @@ static int remove_key(Call *call, Tree *part, Span key)
     return splice_part(call, part, rank, rank + 1, NULL) ? 1 : FAILED;
 }
 
+/* Append an integer, or the header of an aggregate, whose RESP type is ``marker``. */
+static int reply_header(Call *call, const char *marker, size_t number)
+{
+    return put_text(&call->reply, marker) && put_decimal(&call->reply, number) && put_text(&call->reply, "\r\n");
+}
+
 static int reply_count(Call *call, size_t count)
 {
-    return put_text(&call->reply, ":") && put_decimal(&call->reply, count) && put_text(&call->reply, "\r\n");
+    return reply_header(call, ":", count);
+}
+
+static inline Span without_prefix(Span span, size_t length)
+{
+    return span.length < length ? NO_BYTES : (Span){span.data + length, span.length - length};
 }
 
 /* Reply with a bulk string, or with null if ``data`` is NULL. */
@@ -219,13 +237,44 @@ static int call_hdel(Call *call)
     return reply_sum(call, 1, remove_member);
 }
 
-static int call_hget(Call *call)
+/* Set ``value`` to the value of a hash field or set member. Its ``data`` is NULL if the member is absent. */
+static int find_member(Call *call, Span member, Span *value)
 {
     size_t rank;
     if (call->parts[LARGE_PART]->count == 0)
-        return reply_bulk(call, search_small(call, call->args[0], &rank));
-    Span key = hashed_key(call, call->args[0]);
-    return key.data != NULL && reply_bulk(call, search_tree(call->parts[LARGE_PART], key, &rank));
+        return *value = search_small(call, member, &rank), 1;
+    Span key = hashed_key(call, member);
+    return key.data != NULL && (*value = search_tree(call->parts[LARGE_PART], key, &rank), 1);
+}
+
+static int call_hget(Call *call)
+{
+    Span value;
+    return find_member(call, call->args[0], &value) && reply_bulk(call, value);
+}
+
+static int call_hexists(Call *call)
+{
+    Span value;
+    return find_member(call, call->args[0], &value) && reply_count(call, value.data != NULL);
+}
+
+static int is_short_hash(const Call *call)
+{
+    const Tree *small = call->parts[SMALL_PART], *large = call->parts[LARGE_PART];
+    return small->count + large->count <= MAX_RANGE_ELEMENTS && small->bytes + large->bytes <= MAX_RANGE_BYTES;
+}
+
+static int call_hgetall(Call *call)
+{
+    int is_large = call->parts[LARGE_PART]->count > 0;
+    const Tree *fields = call->parts[is_large ? LARGE_PART : SMALL_PART];
+    int ok = call->resp2 ? reply_header(call, "*", 2 * fields->count) : reply_header(call, "%", fields->count);
+    for (size_t rank = 0; ok && rank < fields->count; rank++) {
+        Element field = element_at(fields, rank);
+        ok = reply_bulk(call, without_prefix(field.key, is_large ? HASH_BYTES : 0)) && reply_bulk(call, field.value);
+    }
+    return ok;
 }
 
 #define SIGN_BIT ((uint64_t)1 << 63)
@@ -287,7 +336,63 @@ static int call_srem(Call *call)
     return reply_sum(call, 1, remove_from_set);
 }
 
+static int call_sismember(Call *call)
+{
+    const Tree *numbers = call->parts[NUMBERS_PART];
+    uint8_t key[8];
+    size_t rank;
+    if (numbers->count == 0)
+        return call_hexists(call);
+    return reply_count(call,
+                       number_key(call->args[0], key) && search_tree(numbers, (Span){key, 8}, &rank).data != NULL);
+}
+
 /* -- lists */
+
+/* Reply with the number of elements of a list or sorted set. */
+static int call_length(Call *call)
+{
+    return reply_count(call, call->parts[0]->count);
+}
+
+/* Convert the arguments ``start stop`` of ``LRANGE`` or ``ZRANGE`` to a half-open range of ranks. Returns false if they
+ * are not integers. */
+static int parse_ranks(const Call *call, size_t *start, size_t *stop)
+{
+    int64_t first, last, count = (int64_t)call->parts[0]->count;
+    if (!parse_int64(call->args[0], &first) || !parse_int64(call->args[1], &last))
+        return 0;
+    first = first < -count ? 0 : first < 0 ? first + count : first;
+    last = last >= count ? count - 1 : last < 0 ? last + count : last;
+    *start = first > last ? 0 : (size_t)first, *stop = first > last ? 0 : (size_t)last + 1;
+    return 1;
+}
+
+static int is_short_range(const Call *call)
+{
+    size_t start, stop, bytes = 0;
+    if (!parse_ranks(call, &start, &stop) || stop - start > MAX_RANGE_ELEMENTS)
+        return 0;
+    for (size_t rank = start; call->parts[0]->bytes > MAX_RANGE_BYTES && rank < stop; rank++)
+        bytes += element_at(call->parts[0], rank).key.length;
+    return bytes <= MAX_RANGE_BYTES;
+}
+
+/* Reply with a range of a list or sorted set that satisfies ``is_short_range``. The first ``skip`` bytes of each tree
+ * key are not part of the element. */
+static int reply_range(Call *call, size_t skip)
+{
+    size_t start, stop;
+    int ok = parse_ranks(call, &start, &stop) && reply_header(call, "*", stop - start);
+    for (; ok && start < stop; start++)
+        ok = reply_bulk(call, without_prefix(element_at(call->parts[0], start).key, skip));
+    return ok;
+}
+
+static int call_lrange(Call *call)
+{
+    return reply_range(call, 0);
+}
 
 static int push_args(Call *call, int left)
 {
@@ -407,6 +512,11 @@ static int call_zrem(Call *call)
     return reply_sum(call, 1, remove_scored);
 }
 
+static int call_zrange(Call *call)
+{
+    return reply_range(call, SCORE_BYTES);
+}
+
 /* -- streams (``Stream``) */
 
 enum { HEADER_PART, ENTRIES_PART };
@@ -497,6 +607,11 @@ static int has_one_arg(const Call *call)
     return call->count == 1;
 }
 
+static int has_two_args(const Call *call)
+{
+    return call->count == 2;
+}
+
 static int has_args(const Call *call)
 {
     return call->count > 0;
@@ -542,22 +657,31 @@ typedef struct {
     /* Returns whether the arguments have a natively supported form. */
     int (*is_supported)(const Call *);
     int (*execute)(Call *);
+    /* Returns whether the reply is short enough for C. NULL if that does not depend on the collection. */
+    int (*is_short)(const Call *);
 } CallSpec;
 
 static const CallSpec CALLS[] = {
     // clang-format off
-    {"hset", HASH_TYPE, ADDS, has_pairs, call_hset},
-    {"hdel", HASH_TYPE, REMOVES, has_args, call_hdel},
-    {"hget", HASH_TYPE, READS, has_one_arg, call_hget},
-    {"sadd", SET_TYPE, ADDS, has_args, call_sadd},
-    {"srem", SET_TYPE, REMOVES, has_args, call_srem},
-    {"lpush", LIST_TYPE, ADDS, has_args, call_lpush},
-    {"rpush", LIST_TYPE, ADDS, has_args, call_rpush},
-    {"lpop", LIST_TYPE, REMOVES, has_no_args, call_lpop},
-    {"rpop", LIST_TYPE, REMOVES, has_no_args, call_rpop},
-    {"zadd", ZSET_TYPE, ADDS, has_scored_members, call_zadd},
-    {"zrem", ZSET_TYPE, REMOVES, has_args, call_zrem},
-    {"xadd", STREAM_TYPE, ADDS, has_stream_entry, call_xadd},
+    {"hset", HASH_TYPE, ADDS, has_pairs, call_hset, NULL},
+    {"hdel", HASH_TYPE, REMOVES, has_args, call_hdel, NULL},
+    {"hget", HASH_TYPE, READS, has_one_arg, call_hget, NULL},
+    {"hexists", HASH_TYPE, READS, has_one_arg, call_hexists, NULL},
+    {"hgetall", HASH_TYPE, READS, has_no_args, call_hgetall, is_short_hash},
+    {"sismember", SET_TYPE, READS, has_one_arg, call_sismember, NULL},
+    {"llen", LIST_TYPE, READS, has_no_args, call_length, NULL},
+    {"lrange", LIST_TYPE, READS, has_two_args, call_lrange, is_short_range},
+    {"zcard", ZSET_TYPE, READS, has_no_args, call_length, NULL},
+    {"zrange", ZSET_TYPE, READS, has_two_args, call_zrange, is_short_range},
+    {"sadd", SET_TYPE, ADDS, has_args, call_sadd, NULL},
+    {"srem", SET_TYPE, REMOVES, has_args, call_srem, NULL},
+    {"lpush", LIST_TYPE, ADDS, has_args, call_lpush, NULL},
+    {"rpush", LIST_TYPE, ADDS, has_args, call_rpush, NULL},
+    {"lpop", LIST_TYPE, REMOVES, has_no_args, call_lpop, NULL},
+    {"rpop", LIST_TYPE, REMOVES, has_no_args, call_rpop, NULL},
+    {"zadd", ZSET_TYPE, ADDS, has_scored_members, call_zadd, NULL},
+    {"zrem", ZSET_TYPE, REMOVES, has_args, call_zrem, NULL},
+    {"xadd", STREAM_TYPE, ADDS, has_stream_entry, call_xadd, NULL},
     // clang-format on
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)

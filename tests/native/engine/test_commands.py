@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -28,20 +28,28 @@ EPOCH_MS = 1_800_000_000_000
 NATIVE_COMMANDS = {
     "hset": "f v",
     "hget": "f",
+    "hexists": "f",
+    "hgetall": "",
     "hdel": "f",
     "lpush": "a b",
     "rpush": "a",
+    "llen": "",
+    "lrange": "0 -1",
     "lpop": "",
     "rpop": "",
     "sadd": "a",
+    "sismember": "a",
     "srem": "a",
     "zadd": "-1.5 a",
+    "zcard": "",
+    "zrange": "0 9",
     "zrem": "a",
     "xadd": "MAXLEN ~ 1000 * f v",
 }
 """Commands implemented in C, each with arguments in a supported form."""
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
 IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (EPOCH_MS + 9_000, 2**64 - 3)]
+RANKS = b"0 0 1 5 127 128 300 -1 -1 -2 -130 01 x -9223372036854775808 9223372036854775807".split()
 TRIMS = [b""] * 6 + [b"MAXLEN 3", b"maxlen ~ 2", b"MAXLEN ~ 0", b"MAXLEN = 90", b"MAXLEN -1"]
 
 
@@ -82,7 +90,11 @@ class OperationGenerator:
             return [x for _ in range(count) for x in (random.choice(scores), self.member())]
         if name == "xadd":
             return [*random.choice(TRIMS).split(), random.choice(IDS), b"f", self.member()]
-        count = {"hset": 2 * count, "hget": 1, "lpop": 0, "rpop": 0}.get(name, count)
+        if name.endswith("range"):
+            return random.choices(RANKS, k=2)
+        if not COMMANDS_BY_NAME[name].writes or name.endswith("pop"):
+            count = len(NATIVE_COMMANDS[name].split())
+        count *= 2 if name == "hset" else 1
         return [self.member() for _ in range(count + (random.random() < 0.03))]
 
     def key(self, family: str) -> bytes:
@@ -101,16 +113,22 @@ class OperationGenerator:
         return call(name, key, *self.args_for(name), resp3=random.random() < 0.5)
 
 
+def resolved(machine: Machine, results: Iterable[Result]) -> list[Result]:
+    """Return ``results`` with their long replies filled in."""
+    replies = [Result(Status.OK, value=b"".join(each)) for each in machine.long_replies.take()]
+    return [resolve_placeholders(result, replies) for result in results]
+
+
 def apply(machine: Machine, now_ms: int, *ops: Op, is_leader: bool = True) -> list[Result]:
     batches = [CommandBatch(ops)]
     entry = encode_entry(now_ms, (), batches, EPOCH_MS)
     results = machine.apply_payload(entry, batches if is_leader else None)
-    return [*results[0]] if is_leader else []
+    return resolved(machine, results[0]) if is_leader else []
 
 
 def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bool]:
     results, expired = machine.query(decode_commands(CommandBatch(ops).encode()), now_ms)
-    return [resolve_placeholders(result, ()) for result in results], expired
+    return resolved(machine, results), expired
 
 
 def meter_readings(machine: Machine) -> tuple[int, int, int]:
