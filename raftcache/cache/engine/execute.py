@@ -118,6 +118,17 @@ def _keys(op: Call) -> Sequence[bytes]:
         return (op.key,)
 
 
+def reads_other_keys(op: Call) -> bool:
+    """Return whether the command may read keys that ``keys_used`` does not list."""
+    declaration = COMMANDS_BY_NAME.get(op.name)
+    if declaration is None or declaration.reads_other_keys is None:
+        return False
+    try:
+        return declaration.reads_other_keys(op.args)
+    except (RedisError, *HANDLER_BUGS):
+        return False
+
+
 def _needs_memory(op: Call) -> bool:
     declaration = COMMANDS_BY_NAME.get(op.name)
     return declaration is not None and "denyoom" in declaration.flags

@@ -20,6 +20,7 @@ import structlog
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.engine.execute import reads_other_keys
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import all_keys
@@ -75,13 +76,15 @@ _log: Any = structlog.get_logger("raftcache.cluster")
 def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     """Return whether the groups cannot each execute their share of ``op``.
 
-    This is the case if ``op`` has a script, or a command whose own keys span groups.
+    This is the case if ``op`` has a script, or a command whose own keys span groups or are found
+    at run time.
     """
     op = op.op if type(op) is Idempotent else op
     # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
     independent = type(op) is Atomic and op.independent
     return any(
         type(each) is Eval
+        or (isinstance(each, Call) and reads_other_keys(each))
         or (
             (
                 isinstance(each, Move | Call)
