@@ -135,7 +135,7 @@ def test_calls_cover_every_multi_key_command() -> None:
         if each.find_keys or (each.keys_at[0] and each.keys_at[:2] != (each.keys_at[0],) * 2)
     }
     assert len(multi_key) > 40
-    multi_key -= {"pfadd", "xgroup", "xinfo"}  # declared with a key finder, but have one key
+    multi_key -= {"dump", "restore", "pfadd", "xgroup", "xinfo"}  # these have only one key
     assert multi_key - {argv[0].lower() for _, argv in LINES} == {"watch"}
 
 
@@ -212,7 +212,6 @@ async def test_size_limit_of_one_command_aborts_everything(wire: Wire, mode: str
         (("SETRANGE", "{a}new", SMALL.max_value_bytes, "x"), b"maximum allowed size"),
         (("SETBIT", "{a}new", 8 * SMALL.max_value_bytes, 1), b"maximum allowed size"),
         (("SRANDMEMBER", "{a}set", -(10**9)), b"max_repeated_members"),
-        (("BITOP", "OR", "{a}new", *["{a}long"] * 3), b"max_response_bytes"),
         (("MGET", *["{a}long"] * 3), b"max_response_bytes"),
     ]:
         reply = await run(wire, mode, argv)

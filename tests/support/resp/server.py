@@ -68,6 +68,7 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
     peer, resp = free_ports(2)
     member = Member(id="n1", peer=f"127.0.0.1:{peer}", http="127.0.0.1:1", resp=f"127.0.0.1:{resp}")
     overrides = {"groups": GROUPS, "fixed_membership": True} | overrides
+    overrides.setdefault("max_value_bytes", SMALL.max_value_bytes)
     settings = Settings(node="n1", members=(member,), memory=True, **overrides)
     runtime = AsyncioRuntime()
     node = Node(settings, runtime)
