@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, Literal, NamedTuple
 
 from pydantic import BaseModel
 from pydantic_settings import SettingsConfigDict
@@ -217,17 +217,19 @@ class Limits(BaseModel):
     )
     max_script_steps: Integer = setting(
         "Limits",
-        "Maximum number of Lua instructions per script execution. 10 million instructions take"
-        " about 50 ms.",
-        default=10_000_000,
+        "Maximum number of Lua instructions per script execution. A command that the script calls"
+        " counts as 100, and library functions count in proportion to their work. 200 million"
+        " instructions take about 1 s.",
+        default=200_000_000,
         ge=1,
-        le=10**9,
+        le=10**12,
     )
     max_script_memory: Size = setting(
         "Limits",
         "Maximum memory that one Lua script execution may allocate.",
-        default=64 * 1024**2,
+        default=256 * 1024**2,
         ge=1,
+        le=2**30,
     )
     max_script_keys: Integer = setting(
         "Limits",
@@ -240,10 +242,17 @@ class Limits(BaseModel):
     )
     max_script_time: Duration = setting(
         "Limits",
-        "Maximum duration of one Lua script execution. Other scripts on the node are blocked"
-        " while it runs.",
-        default=1.0,
+        "Maximum CPU time of one Lua script execution, excluding the commands that it calls. Writes"
+        " to the script's group wait while it runs.",
+        default=10.0,
         gt=0,
+    )
+    script_isolation: Literal["auto", "process"] = setting(
+        "Limits",
+        "Where Lua scripts run. With auto, scripts of users with full permissions run in the node's"
+        " process, as in Redis, and all others run in sandboxed worker processes. With process, all"
+        " scripts run in workers, which is slower but contains vulnerabilities in Lua.",
+        default="auto",
     )
     max_backups: Integer = setting(
         "Limits",

@@ -413,3 +413,32 @@ class BlockWriter:
     def fileno(self) -> int: ...
     def write(self, file: int, block: bytes, offset: int, /) -> None: ...
     def take(self) -> int: ...
+
+class LuaWatchdog:
+    """Limits the memory of a Lua state, and the time between calls of its hook.
+
+    The constructor defines the Lua functions ``dispatch_by_count`` and ``attach_watchdog``. The
+    main thread must call the latter once, after ``debug.sethook``.
+
+    Args:
+        library: Path of the loaded shared library that contains Lua 5.1.
+        thread: Address of any coroutine of the state.
+        timed: Whether to read the clock. If not, only instructions are counted.
+
+    Raises:
+        OSError: The library does not export the Lua API.
+    """
+
+    armed: bool
+    """Whether the limits are enforced and the hook is called."""
+
+    def __new__(cls, library: str, thread: int, timed: bool, /) -> LuaWatchdog: ...
+    def arm(self, max_bytes: int, /) -> None:
+        """Reset ``steps`` and ``exceeded``, and let the heap grow by at most ``max_bytes``."""
+
+    @property
+    def used(self) -> int: ...
+    @property
+    def steps(self) -> int: ...
+    @property
+    def exceeded(self) -> bool: ...

@@ -8,6 +8,7 @@
 #include "keyspace/glob.h"
 #include "types/bitops.h"
 #include "types/replies.h"
+#include "lua_watchdog.h"
 #include "wal_writer.h"
 
 /* Checksum of the C sources at build time, defined by ``setup.py``. ``raftcache.native``
@@ -267,6 +268,7 @@ PyMODINIT_FUNC PyInit__core(void)
         {"BlockWriter", &BlockWriterType},
         {"Elements", &ElementsType},
         {"Meter", &MeterType},
+        {"LuaWatchdog", &LuaWatchdogType},
         {"ReplyEncoder", &ReplyEncoderType},
     };
     PyObject *module = PyModule_Create(&definition), *redis = PyList_New(0), *memcached = PyList_New(0);

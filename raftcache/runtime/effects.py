@@ -73,6 +73,13 @@ class Runtime(Protocol):
         """
         ...
 
+    @property
+    def cpu_clock(self) -> Callable[[], float] | None:
+        """The function that returns the CPU time of the event loop's thread in seconds, or None in
+        the simulator, where computation takes no time.
+        """
+        ...
+
     def now(self) -> float: ...
 
     def wall(self) -> float: ...
@@ -105,10 +112,10 @@ class Runtime(Protocol):
         """Create a worker that runs a Python file in a separate process.
 
         Args:
-            program: Path of a file that defines a class ``Interpreter``. An instance is called with
+            program: Path of a file that defines a class ``Program``. An instance is called with
                 each request and a function for querying the node.
-            arguments: The arguments for ``Interpreter``.
-            max_s: Time limit for one request, in seconds.
+            arguments: The arguments for ``Program``.
+            max_s: Time for which to wait for each message from the worker, in seconds.
             max_bytes: Size limit for one message.
         """
         ...
@@ -175,6 +182,7 @@ class AsyncioRuntime:
         self.future = self._loop.create_future
         self.now = time.monotonic
         self.wall = time.time
+        self.cpu_clock = time.thread_time
         self.tick = Tick(self.now, self.call_soon, self.future)
 
     @property

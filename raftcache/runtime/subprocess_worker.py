@@ -1,9 +1,9 @@
 """A worker that runs untrusted work in a child process.
 
 The child communicates over a socket on descriptor 0. Each message has a 4-byte length prefix. The
-node sends a request. The child may send queries (``?``) and finishes with a result (``!``, or ``.``
-if it also exits). If the child exits without a result, or is killed after a timeout, the next
-request starts a new process.
+node sends a request. The child may send queries (``?``), to each of which the node replies, and
+finishes with a result (``!``, or ``.`` if it also exits). If the child exits without a result, or
+is killed, the next request starts a new process.
 """
 
 from __future__ import annotations
@@ -16,9 +16,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import structlog
 
@@ -38,29 +37,36 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 _log = structlog.get_logger("raftcache.worker")
 
-QueryHandler = Callable[[bytes], bytes]
-"""A function that replies to queries, which the child process sends while it runs a request.
-
-The function must not raise.
-"""
-
 
 class WorkerError(Exception):
     """The child process failed to produce a result."""
 
 
-class Worker(Protocol):
-    """A runner that executes one request at a time in a separate program."""
+class WorkerCpuError(WorkerError):
+    """The child process was killed by the CPU timer that it had set (``SIGPROF``)."""
 
-    def run(self, request: bytes, on_query: QueryHandler) -> asyncio.Future[bytes]:
-        """Submit a request. The future resolves to the result, or fails with ``WorkerError``."""
+
+MessageHandler = Callable[[bytes | WorkerError], object]
+"""A function that receives the queries of one request, and then its result or failure.
+
+Each message includes its first byte, which identifies the kind.
+"""
+
+
+class Worker(Protocol):
+    """A separate program that executes one request at a time."""
+
+    def start(self, request: bytes, on_message: MessageHandler) -> None:
+        """Send a request. The previous one must have ended or been canceled."""
         ...
 
+    def reply(self, message: bytes) -> None:
+        """Reply to the latest query. Do nothing if the request has failed in the meantime."""
+        ...
 
-class _Job(NamedTuple):
-    request: bytes
-    on_query: QueryHandler
-    result: asyncio.Future[bytes]
+    def cancel(self) -> None:
+        """Stop the current request, if there is one. Its handler is not called again."""
+        ...
 
 
 class ProcessWorker:
@@ -69,7 +75,7 @@ class ProcessWorker:
     Args:
         program: Path of the Python file to run.
         arguments: Its command-line arguments.
-        max_s: Time limit for one request, in seconds.
+        max_s: Time for which to wait for each message from the child, in seconds.
         max_bytes: Size limit for one message.
     """
 
@@ -79,48 +85,62 @@ class ProcessWorker:
         self._loop = asyncio.get_running_loop()
         self._command = (sys.executable, "-I", program, *arguments)
         self._max_s, self._max_bytes = max_s, max_bytes
-        self._waiting: deque[_Job] = deque()
+        self._request: bytes | None = None
+        """The current request, until the child is ready for it."""
+        self._on_message: MessageHandler | None = None
+        """The handler of the current request, or None if there is no request."""
         self._reset()
 
     def _reset(self) -> None:
         """Reset all state that describes the child process, as if none had been started."""
         self.process: subprocess.Popen[bytes] | None = None
-        self._running: _Job | None = None
         self._started = self._ready = False
         """Whether the child has reported its startup, and whether it is waiting for a request."""
         self._received, self._unsent = bytearray(), memoryview(b"")
         self._failure = ""
         """The reason why the child was killed."""
+        self._deadline: float | None = None
+        """Monotonic time by which the child must send a message, or None if none is expected."""
+        self._timer: asyncio.TimerHandle | None = None
 
-    def run(self, request: bytes, on_query: QueryHandler) -> asyncio.Future[bytes]:
-        result: asyncio.Future[bytes] = self._loop.create_future()
-        self._waiting.append(_Job(request, on_query, result))
-        self._dispatch_next()
-        return result
+    def start(self, request: bytes, on_message: MessageHandler) -> None:
+        assert self._on_message is None
+        self._request, self._on_message = request, on_message
+        self._dispatch()
+
+    def reply(self, message: bytes) -> None:
+        if self._on_message is not None:
+            self._send(message)
+
+    def cancel(self) -> None:
+        if self._on_message is not None and self._request is None:
+            self._kill("the request was canceled")
+        self._request = self._on_message = None
 
     def close(self) -> None:
-        """Kill the child process and fail all pending requests."""
+        """Kill the child process and fail the current request."""
         if self.process is not None:
             self._kill("the node is shutting down")
             self._started = False
             self._on_exit()
 
-    def _dispatch_next(self) -> None:
-        """Send the next pending request if the child is ready, starting the child if necessary."""
-        if not self._waiting:
+    def _dispatch(self) -> None:
+        """Send the pending request if the child is ready, starting the child if necessary."""
+        if self._request is None:
             return
         if self.process is None:
             try:
                 self._start()
             except OSError as error:
-                failed, self._waiting = self._waiting, deque()
-                for run in failed:
-                    _settle(run, WorkerError(f"cannot start the worker process: {error}"))
+                self._finish(WorkerError(f"cannot start the worker process: {error}"))
         elif self._ready:
-            self._ready = False
-            self._running = self._waiting.popleft()
-            self._kill_after(self._max_s, "the script ran")
-            self._send(self._running.request)
+            request, self._request, self._ready = self._request, None, False
+            self._send(request)
+
+    def _finish(self, outcome: bytes | WorkerError) -> None:
+        on_message, self._on_message, self._request = self._on_message, None, None
+        if on_message is not None:
+            on_message(outcome)
 
     def _start(self) -> None:
         self._socket, other = socket.socketpair()
@@ -145,20 +165,34 @@ class ProcessWorker:
         self._loop.add_reader(self._socket, self._read)
         self._poll = select.poll()
         self._poll.register(self._socket, select.POLLIN)
-        self._kill_after(START_TIMEOUT_S, "the worker process was starting")
+        self._expect_message(START_TIMEOUT_S)
 
-    def _kill_after(self, timeout_s: float, activity: str) -> None:
-        reason = f"{activity} for more than {timeout_s * 1000:.0f} ms"
-        self._timer = self._loop.call_later(timeout_s, self._kill, reason)
+    def _expect_message(self, timeout_s: float) -> None:
+        """Kill the child unless it sends a message within ``timeout_s`` seconds."""
+        self._deadline = time.monotonic() + timeout_s
+        if self._timer is None:  # one timer serves many messages
+            self._timer = self._loop.call_later(min(timeout_s, 1.0), self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        self._timer = None
+        if self._deadline is None:
+            return
+        remaining_s = self._deadline - time.monotonic()
+        if remaining_s > 0:
+            self._expect_message(remaining_s)
+        else:
+            timeout_s = self._max_s if self._started else START_TIMEOUT_S
+            self._kill(f"the worker process did not respond within {timeout_s:g} s")
 
     def _kill(self, reason: str) -> None:
         """Kill the child process. ``_read`` detects the exit."""
         assert self.process is not None
-        self._failure = reason
+        self._failure, self._ready, self._deadline = reason, False, None
         self.process.kill()
 
     def _send(self, message: bytes) -> None:
         """Send a message. The child must have replied to the previous one."""
+        self._expect_message(self._max_s)
         self._unsent = memoryview(len(message).to_bytes(4, "little") + message)
         self._write()
         if self._unsent:
@@ -182,7 +216,7 @@ class ProcessWorker:
         """
         deadline = time.monotonic() + MAX_BLOCKING_S
         self._read_some()
-        while self._running is not None and not self._unsent and time.monotonic() < deadline:
+        while self._deadline is not None and not self._unsent and time.monotonic() < deadline:
             if not self._poll.poll(POLL_TIMEOUT_MS):
                 break
             self._read_some()
@@ -198,30 +232,35 @@ class ProcessWorker:
         size = int.from_bytes(self._received[:4], "little")
         if not data:
             self._on_exit()
+        elif self._failure:
+            self._received.clear()
         elif size > self._max_bytes:
             self._kill(f"the worker sent an oversized message ({size} bytes)")
         elif len(self._received) >= 4 + size > 4:
-            message = bytes(self._received[5:])  # only one message is in flight
-            kind, self._received = bytes(self._received[4:5]), bytearray()
-            self._handle_message(kind, message)
+            message = bytes(memoryview(self._received)[4:])  # only one message is in flight
+            self._received = bytearray()
+            self._handle_message(message)
 
-    def _handle_message(self, kind: bytes, message: bytes) -> None:
-        running = self._running
-        if kind == b"?" and running is not None:
-            self._send(running.on_query(message))
-            return
-        self._timer.cancel()
-        self._running, self._started, self._ready = None, True, kind == b"!"
-        if running is not None:
-            _settle(running, message)
-        elif message:
-            _log.warning(message.decode(errors="replace"))
-        self._dispatch_next()
+    def _handle_message(self, message: bytes) -> None:
+        expected, self._deadline = self._deadline is not None, None
+        if not expected:
+            self._kill("the worker sent an unexpected message")
+        elif not self._started:
+            self._started = self._ready = True
+            if message[1:]:
+                _log.warning(message[1:].decode(errors="replace"))
+            self._dispatch()
+        elif message.startswith(b"?") and self._on_message is not None:
+            self._on_message(message)
+        else:
+            self._ready = message.startswith(b"!")
+            self._finish(message)
 
     def _on_exit(self) -> None:
-        """Clean up after the child has exited, and fail the affected requests."""
+        """Clean up after the child has exited, and fail the request that it was running."""
         assert self.process is not None and self.process.stderr is not None
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
         self._socket.close()
@@ -231,21 +270,10 @@ class ProcessWorker:
         reason = (
             self._failure or ": ".join(["the worker process exited", *last_line]) + f" ({code})"
         )
-        # If the child failed to start, it would fail for the queued requests too.
-        failed = [self._running] if self._running is not None else []
-        if not self._started:
-            failed += self._waiting
-            self._waiting.clear()
+        # A request that has not been sent goes to the next child, unless this one failed to start.
+        failed = self._request is None or not self._started
         self._reset()
-        for run in failed:
-            _settle(run, WorkerError(reason))
-        self._dispatch_next()
-
-
-def _settle(run: _Job, outcome: bytes | WorkerError) -> None:
-    if run.result.done():  # the caller canceled
-        return
-    if isinstance(outcome, WorkerError):
-        run.result.set_exception(outcome)
-    else:
-        run.result.set_result(outcome)
+        if failed:
+            self._finish((WorkerCpuError if code == -signal.SIGPROF else WorkerError)(reason))
+        else:
+            self._dispatch()

@@ -38,8 +38,9 @@ def environments(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, str]]:
 async def test_script_process_inherits_only_the_library_path(
     environments: list[dict[str, str]],
 ) -> None:
-    with pytest.raises(WorkerError):
-        await ProcessWorker("lua.py", (), 1.0, 1024).run(b"", lambda query: b"")
+    outcomes: list[object] = []
+    ProcessWorker("lua.py", (), 1.0, 1024).start(b"", outcomes.append)
+    assert isinstance(outcomes[0], WorkerError)
     assert environments == [{"LD_LIBRARY_PATH": "/opt/lib"}]
 
 

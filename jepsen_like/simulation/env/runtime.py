@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.util
 import random
-import runpy
 import traceback
 import weakref
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
+
+from greenlet import getcurrent, greenlet
 
 from jepsen_like.simulation.env.disk import SimDisk, SimSystemCalls
 from jepsen_like.simulation.env.network import Network, SimListener
 from jepsen_like.simulation.env.process import Process
-from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.env.scheduler import Handle, Scheduler
 from jepsen_like.simulation.env.tls import SimTls
 from raftcache.runtime.disk import DataFile, Disk
 from raftcache.runtime.mutual_tls import Credentials, Tls
+from raftcache.runtime.subprocess_worker import MessageHandler
 from raftcache.runtime.threads import attempt, resolve
 from raftcache.runtime.tick import Tick
 
@@ -32,50 +36,67 @@ def _close(coroutine: Coroutine[Any, Any, None]) -> None:
 
 
 @cache
-def _program(path: str, *arguments: str) -> Callable[[bytes, Callable[[bytes], bytes]], bytes]:
-    """Load the program of a worker subprocess, such as the Lua interpreter.
-
-    The program keeps no state between requests, so all nodes share one instance.
-    """
-    program: Callable[[bytes, Callable[[bytes], bytes]], bytes] = runpy.run_path(path)[
-        "Interpreter"
-    ](*arguments)
-    return program
+def _program_class(path: str) -> Any:
+    """Load the program of a worker subprocess, such as the Lua interpreter."""
+    spec = importlib.util.spec_from_file_location("worker", path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module.Program
 
 
-def _run_detached(
-    program: Callable[[bytes, Callable[[bytes], bytes]], bytes],
-    request: bytes,
-    callbacks: list[Callable[[bytes], bytes]],
-) -> Iterator[bytes]:
-    """Run the program of a worker subprocess without leaving it a reference to the calling node.
-
-    The program is shared by all nodes and retains its last arguments and traceback, which would
-    keep the node from being garbage collected. Running the program in a generator breaks that
-    reference chain, because a finished generator's frame does not link to its callers.
-    """
-    try:
-        yield program(request, lambda call: callbacks[0](call))
-    finally:
-        callbacks.clear()
+_idle_programs: defaultdict[tuple[str, ...], list[Any]] = defaultdict(list)
+"""Programs that are not running a request, by command line. They keep no state between requests, so
+all nodes share them.
+"""
 
 
 class SimWorker:
-    """A ``raftcache.runtime.subprocess_worker.Worker`` that runs synchronously and in-process."""
+    """A ``raftcache.runtime.subprocess_worker.Worker`` that runs its program in a greenlet.
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        program: Callable[[bytes, Callable[[bytes], bytes]], bytes],
-    ) -> None:
-        self._loop = loop
-        self._program = program
+    Each message from the program arrives in a later event-loop iteration.
+    """
 
-    def run(self, request: bytes, on_query: Callable[[bytes], bytes]) -> asyncio.Future[bytes]:
-        result = self._loop.create_future()
-        (reply,) = _run_detached(self._program, request, [on_query])
-        result.set_result(reply)
-        return result
+    def __init__(self, process: Process, command: tuple[str, ...]) -> None:
+        self._process, self._command = process, command
+        self._running: greenlet | None = None
+        self._on_message: MessageHandler | None = None
+        self._delivery: Handle | None = None
+        process.closers.append(lambda power: self.cancel())
+
+    def start(self, request: bytes, on_message: MessageHandler) -> None:
+        self._on_message, self._running = on_message, greenlet(partial(_serve, self._command))
+        self.reply(request)
+
+    def reply(self, message: bytes) -> None:
+        if self._running is not None:
+            self._running.parent = getcurrent()
+            self._delivery = self._process.call_soon(self._deliver, self._running.switch(message))
+
+    def _deliver(self, message: bytes) -> None:
+        on_message = self._on_message
+        assert on_message is not None
+        if not self._running:  # the greenlet has returned the result
+            self._running = self._on_message = self._delivery = None
+        on_message(message)
+
+    def cancel(self) -> None:
+        running, self._running, self._on_message = self._running, None, None
+        if self._delivery is not None:
+            self._delivery.cancel()
+        if running:
+            running.parent = getcurrent()
+            running.throw()
+
+
+def _serve(command: tuple[str, ...], request: bytes) -> bytes:
+    """Run one request in the current greenlet, and pass each query to the parent greenlet."""
+    idle = _idle_programs[command]
+    program = idle.pop() if idle else _program_class(command[0])(command[1:])
+    result: bytes = program(request, lambda query: getcurrent().parent.switch(query))
+    if result.startswith(b"!"):
+        idle.append(program)
+    return result
 
 
 class SimRuntime:
@@ -106,6 +127,7 @@ class SimRuntime:
         self.future = self.process.loop.create_future
         self.now = self.process.clock.now
         self.wall = self.process.clock.wall
+        self.cpu_clock = None
         self.tick = Tick(self.now, self.call_soon, self.future)
 
     @property
@@ -177,7 +199,7 @@ class SimRuntime:
     def worker(
         self, program: str, arguments: Sequence[str], max_s: float, max_bytes: int
     ) -> SimWorker:
-        return SimWorker(self.process.loop, _program(program, *arguments))
+        return SimWorker(self.process, (program, *arguments))
 
     def tls(self, credentials: Credentials, cluster: str, node: str) -> Tls:
         return SimTls(credentials, cluster, node, self._random, self.wall)

@@ -50,6 +50,7 @@ from raftcache.runtime import counters
 from raftcache.server.http import origins
 from raftcache.server.memcached import connection as memcached
 from raftcache.server.resp.commands.admin import config, slowlog
+from raftcache.server.resp.scripting import lua, runner
 from raftcache.storage import segments
 
 SAMPLE_DELAYS_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
@@ -219,6 +220,14 @@ ALLOWED: Final[dict[str, Bound]] = {
     # Lazily created components of the Redis front end.
     "Backend._shared": lambda *_: 12,  # one per class that is passed to ``Backend.shared``
     "Backend.on_disconnect|JobScheduler.rounds|ClientMemory.sources": lambda *_: 10,
+    "LuaRunner._idle": lambda _, lua_runner: lua_runner._interpreters,
+    "LuaRunner._isolated": lambda *_: runner.MAX_ISOLATED_SCRIPTS,
+    "_WorkerPool._idle": lambda _, pool: pool._count,
+    "Interpreter._compiled": lambda *_: lua.COMPILED_CACHE_BYTES,
+    "Interpreter._json": lambda *_: 1,
+    # Fixed when an interpreter or the pool of workers is created.
+    "Interpreter._sandbox|Json._settings|_WorkerPool._create[]": _unbounded,
+    "ScriptLimits.memory_bytes|LuaWatchdog.used": _unbounded,
     "LayoutCache._replies": lambda *_: 6,  # three commands in two RESP versions
     # Effects of operator commands: CONFIG SET, CLIENT PAUSE and a delayed ``flush_all``.
     "Backend.settings": lambda *_: len(config.NO_EFFECT_SETTINGS),

@@ -8,21 +8,21 @@ from __future__ import annotations
 
 import msgspec
 
-from raftcache.server.resp.scripting.lua import Interpreter
+from raftcache.server.resp.scripting.lua import Program
 
 _SCRIPT = b"""
 local known, value = pcall(cjson.decode, ARGV[1])
 if not known then return redis.error_reply(ARGV[1]) end
 return {value, cjson.encode(value), redis.call('GET', ARGV[1]), tostring(value)}
 """
-_program = Interpreter("20000", "64000000", "7.2.4")
+_program = Program(("2000000", "64000000", "1", "7.2.4"))
 
 
 def _run(source: bytes, keys: list[bytes] | None, arguments: list[bytes]) -> bytes:
-    request = msgspec.msgpack.encode((source, b"sha", keys, arguments, True, 1, {}))
-    return _program(request, lambda call: b"$1\r\n1\r\n")
+    request = msgspec.msgpack.encode((source, b"sha", False, keys, arguments, True, 1))
+    return _program(request, lambda query: b"$1\r\n1\r\n")
 
 
 def run(data: bytes) -> None:
-    assert _run(data, None, []).endswith(b"\r\n")
+    assert _run(data, None, []).startswith((b"!R$3", b"!CERR"))
     assert _run(_SCRIPT, [b"k"], [data]).endswith(b"\r\n")

@@ -53,6 +53,7 @@ SMALL = Limits(
     max_response_bytes=250_000,
     max_script_keys=5000,
     max_script_memory=12_000_000,
+    max_script_steps=3_000_000,
     max_script_time=10.0,  # allow for a busy machine
 )
 

@@ -1,13 +1,16 @@
-"""The Lua 5.1 worker: a sandboxed process that runs one script at a time.
-
-Lua has had vulnerabilities that let a script execute native code (CVE-2025-49844, among others). A
-node therefore runs this file as a separate process and communicates with it over a single socket
-(see ``runtime.subprocess_worker``). Before the first script arrives, a seccomp filter blocks access
-to everything else.
+"""The Lua 5.1 interpreter for scripts, and the main program of the worker process.
 
 Scripts see the Redis Lua API, with the same names and errors
-(https://redis.io/docs/latest/develop/interact/programmability/lua-api/), except for ``coroutine``
-and ``os``. No state carries over from one script to the next.
+(https://redis.io/docs/latest/develop/interact/programmability/lua-api/). No state carries over from
+one script to the next.
+
+An ``Interpreter`` runs in one of two places (see ``runner``):
+
+- In the node's process, a watchdog (``native/lua_watchdog.h``) and ``guards.lua`` keep each
+  uninterruptible step short. A script that needs more raises ``IsolationRequiredError``.
+- A worker process runs this file, and communicates with its node over a single socket (see
+  ``runtime.subprocess_worker``). Before the first script arrives, a seccomp filter blocks access to
+  everything else. This contains vulnerabilities in Lua, such as CVE-2025-49844.
 """
 
 # To minimize the attack surface, the worker imports no raftcache module except ``lua_libraries``.
@@ -18,77 +21,131 @@ import contextlib
 import ctypes
 import hashlib
 import importlib.util
+import io
 import math
 import os
 import platform
 import re
 import resource
+import signal
 import struct
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Generator, Sequence
 from decimal import Decimal
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import msgspec
 from lupa import lua51
 
-if TYPE_CHECKING:
+if TYPE_CHECKING or __package__:
     from raftcache.server.resp.scripting import lua_libraries as libraries
 else:
     _spec = importlib.util.spec_from_file_location("", Path(__file__).with_name("lua_libraries.py"))
     libraries = importlib.util.module_from_spec(_spec)
     _spec.loader.exec_module(libraries)
 
-_SANDBOX: Final = Path(__file__).with_name("sandbox.lua")
-"""Lua source of the script environment."""
+_SANDBOX: Final = Path(__file__).with_name("sandbox.lua").read_bytes()
+_GUARDS: Final = Path(__file__).with_name("guards.lua").read_bytes()
+
 COMPILED_CACHE_BYTES: Final = 1024 * 1024
 """Maximum total source size of the cached compiled scripts."""
+CALL_STEPS: Final = 100
+"""Number of steps that one ``redis.call`` counts toward ``max_script_steps``."""
+IN_PROCESS_MEMORY_BYTES: Final = 32 * 1024 * 1024
+"""Memory above which a script moves to a worker process. This bounds the pauses of Lua's garbage
+collector.
+"""
+_IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
+_IN_PROCESS_ELEMENTS: Final = 2**18
+_IN_PROCESS_FIELDS: Final = 4096
+"""The watchdog's limits on strings and tables, which it cannot enforce while Python builds one."""
+_IN_PROCESS_SOURCE_BYTES: Final = 128 * 1024
+_IN_PROCESS_JUMPS: Final = 2000
+"""Limits on a source that is compiled in the node's process. The compiler cannot be interrupted,
+and takes quadratic time for a chain of conditions.
+"""
+_JUMPS: Final = re.compile(rb"(?:and|or|elseif|break)\b")
+_CHUNK_VALUES: Final = 32
+"""Number of values that are passed to Lua at once in the node's process. Lua hashes only a sample
+of a long string, so each value may be compared with many others.
+"""
+_POLL_STEPS: Final = 10_000
+_POLL_INTERVAL_S: Final = 0.002
 _PYTHON_BYTES: Final = 512 * 1024 * 1024
 """Address space allowed for the Python interpreter itself."""
-_VALUE_BYTES: Final = 64
-"""Memory overhead of a small value in Python."""
 _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
 """Lua memory usage above which a garbage collection runs as soon as a script has finished."""
+_KILL_DELAY_S: Final = 0.25
+"""CPU time by which a worker may exceed ``max_script_time`` in a library function before the kernel
+kills the worker.
+"""
 
-CallNode = Callable[[bytes], bytes]
-"""A function that sends a request to the node and returns its reply.
+LOG, ACL_CHECK = 0, 1
+"""The values of ``version`` for which a ``CallNode`` does not run a command."""
 
-The request is a MessagePack list in one of these forms:
+CallNode = Callable[[int, list[bytes]], bytes]
+"""A function that takes a ``version`` and arguments, and returns a RESP reply.
 
-- ``[2 or 3, *args]``: run a command with that RESP version.
-- ``[1, *args]``: check whether the user may run a command.
-- ``[0, level, text]``: write to the node's log.
+It runs a command with RESP version 2 or 3. With ``ACL_CHECK``, it checks whether the user may run
+the command. An exception aborts the script, unless ``Environment.error_reply`` converts it.
+"""
 
-An empty reply aborts the script, either because it will be retried or because it has failed.
+QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
+"""The first byte of a message from a worker. The worker exits after ``LAST_RESULT``."""
+REPLY, COMPILE_ERROR, LIMIT_ERROR, ABORTED = b"R", b"C", b"L", b"A"
+"""The second byte of a result. A RESP reply or an error text follows it."""
+
+
+class ScriptCompileError(Exception):
+    """A script has a syntax error, or a library failed to load. The argument is the error text."""
+
+
+class ScriptLimitError(Exception):
+    """A script exceeded a limit. The argument names the limit and its value."""
+
+
+class IsolationRequiredError(Exception):
+    """A script cannot continue in the node's process, and must be run again in a worker."""
+
+
+class _CallbackError(Exception):
+    """The type of ``_FAILURE``."""
+
+
+_FAILURE: Final = _CallbackError()
+"""The placeholder exception that all Python callbacks raise into Lua when they fail.
+
+``sandbox.lua`` replaces it with the real error before a script can see it.
 """
 
 
-class ScriptRequest(NamedTuple):
-    """A request to run a script, sent as a MessagePack list."""
+class ScriptLimits(NamedTuple):
+    """The values of ``max_script_steps``, ``max_script_memory`` and ``max_script_time``."""
 
-    source: bytes
-    name: bytes
-    """The script's SHA-1, or the name of a function."""
-    keys: list[bytes] | None
-    """The script's ``KEYS``, or None to compile the script without running it.
+    steps: int
+    memory_bytes: int
+    cpu_s: float
 
-    If None, the reply for an ``EVAL`` script is its SHA-1 (the ``name`` field). The reply for a
-    function library is a MessagePack list with the name, description and flags of each function.
-    """
-    arguments: list[bytes]
-    resp3: bool
-    seed: int
-    """Seed for ``math.random``."""
-    values: dict[bytes, bytes | None]
-    """Values of some of the script's keys, sent in advance so that ``GET`` needs no round trip to
-    the node.
-    """
-    library: bool = False
-    """Whether ``source`` is a Redis Function library rather than an ``EVAL`` script.
 
-    A library is evaluated again before every call of one of its functions.
+class Environment(NamedTuple):
+    """The services that an interpreter needs from the process in which it runs."""
+
+    clock: Callable[[], float] | None
+    """The monotonic clock, or None in the simulator, where only steps are counted."""
+    cpu_clock: Callable[[], float] | None
+    checkpoint: Callable[[float], object]
+    """Called every few milliseconds with the script's remaining CPU time in seconds. It may suspend
+    the script, or raise an exception to abort it.
     """
+    seed: Callable[[], int]
+    """Returns the seed for a script that calls ``math.random``."""
+    log: Callable[[int, bytes], object]
+    error_reply: Callable[[BaseException], bytes | None]
+    """Returns the RESP error for an exception of a ``CallNode`` that scripts may catch."""
 
 
 class RegisteredFunction(NamedTuple):
@@ -97,245 +154,450 @@ class RegisteredFunction(NamedTuple):
     name: bytes
     description: bytes | None
     flags: list[bytes]
-    callback: Any
 
 
 class Interpreter:
-    """The sandboxed Lua interpreter.
-
-    The arguments are strings, because they come from the command line.
+    """A sandboxed Lua state, which runs one script at a time.
 
     Args:
-        max_steps: Maximum number of Lua instructions per script.
-        max_memory: Maximum memory for a script's values, in bytes.
         version: The Redis version to report.
+        watchdog: The class ``LuaWatchdog`` in the node's process, and None in a worker.
+
+    Raises:
+        OSError: The watchdog does not support this build of Lua.
     """
 
-    def __init__(self, max_steps: str, max_memory: str, version: str) -> None:
-        self._max_steps, self.max_memory = int(max_steps), int(max_memory)
-        self._lua = lua51.LuaRuntime(
+    def __init__(
+        self, limits: ScriptLimits, version: str, environment: Environment, watchdog: Any = None
+    ) -> None:
+        self._limits, self._environment = limits, environment
+        self._clock: Callable[[], float] = environment.clock or float
+        self._lua = lua = lua51.LuaRuntime(
             encoding=None,
-            attribute_filter=self._deny_attribute,
+            attribute_filter=_deny_attribute,
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
-            max_memory=0,
+            max_memory=None if watchdog else 0,
         )
-        self._table = self._lua.table_from
-        self._call_node: CallNode = lambda arguments: b""
-        self._remaining_bytes = 0
-        """Remaining size allowance, in bytes, for the next message from the script to the node.
+        self._table = lua.table_from
+        self._watchdog: Any = None
+        self._max_memory = limits.memory_bytes
+        if watchdog:
+            self._max_memory = min(limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
+            text = lua.execute("thread = coroutine.create(function() end) return tostring(thread)")
+            address = int(text.removeprefix(b"thread: "), 16)
+            self._watchdog = watchdog(lua51.__file__, address, environment.clock is not None)
+        self.retired = False
+        """Whether this interpreter must not run another script. Set only in a worker."""
+        self._compiled: dict[tuple[bytes, bool], Any] = {}
+        self._cached_bytes = 0
 
-        That message is either a command or the script's result. The allowance is reset to
-        ``max_memory`` after each command.
-        """
-        self._resp_version = 2
-        self._values: dict[bytes, bytes | None] = {}
-        """Prefetched key values, which the node sent to this worker process along with the script.
-
-        They let ``GET`` return without a round trip to the node. They are discarded when the script
-        sends any command to the node, because that command may change them.
-        """
-        self._random = Drand48()
+        self._call_node: CallNode | None = None
+        """The executor of the running script's commands, or None if no script is running."""
+        self._abort: BaseException | None = None
+        """The reason why the running script must stop."""
+        self._pending_error: bytes | dict[bytes, bytes] | None = None
+        """The error for which a callback has most recently raised ``_FAILURE``."""
+        self._needs_reset = False
+        """Whether the script has used any of the state that ``_reset`` restores."""
+        self._resp_version, self._resp3 = 2, False
+        """The RESP version of the script's commands, and whether the client uses RESP3."""
+        self._steps, self._poll_at_steps, self._poll_at = 0, _POLL_STEPS, 0.0
+        self._cpu_s = self._node_s = 0.0
+        """The script's own CPU time, and the time spent in commands since ``_sample``."""
+        self._sample: tuple[float, float] | None = None
+        """The monotonic time and the CPU time at the end of the script's latest poll."""
+        self._reserved = self._retained = 0
+        """Bytes that Python holds for the current callback, and for the rest of the script."""
+        self._reply: list[bytes] = []
+        self._pushed: list[Any] = []
+        self._random: Drand48 | None = None
         self._registered: dict[bytes, RegisteredFunction] = {}
-        """The functions of the running library, by lowercase name."""
-        null = self._lua.eval("newproxy()")  # a Python object would expose its metatable
+        """The functions of the library that is being validated, by lowercase name."""
+
+        self.null = lua.eval("newproxy()")  # a Python object would expose its metatable
+        self._json = [libraries.Json(self)]
+        """The state of ``cjson``, followed by the results of ``cjson.new``."""
+        constants = {
+            b"redis": self._table(_CONSTANTS | _version_constants(version)),
+            b"cjson": self._table(libraries.JSON_CONSTANTS),
+            b"cmsgpack": self._table(libraries.MSGPACK_CONSTANTS),
+            b"max_depth": libraries.MAX_DEPTH,
+        }
+        sandbox = lua.execute(
+            _SANDBOX,
+            self._table({name.encode(): each for name, each in self._callbacks().items()}),
+            self._table(constants),
+            self.null,
+            lua.execute(_GUARDS) if watchdog else None,
+        )
+        self._sandbox: dict[str, Any] = {name.decode(): each for name, each in sandbox.items()}
+        self._run_inline = self._sandbox["run_inline"]
+        if watchdog:
+            lua.execute("attach_watchdog()")
+        lua.execute("debug = nil")  # otherwise lupa builds a traceback for each error
+
+    def _callbacks(self) -> dict[str, Callable[..., Any]]:
+        """Return the Python functions that Lua calls, by their Lua names."""
         functions: dict[str, Callable[..., Any]] = {
-            "redis.call": self._call,
-            "redis.pcall": self._pcall,
             "redis.setresp": self._set_resp,
-            "redis.sha1hex": _sha1hex,
+            "redis.sha1hex": self._sha1hex,
             "redis.log": self._log,
             "redis.error_reply": lambda *args: self._status(b"err", args),
             "redis.status_reply": lambda *args: self._status(b"ok", args),
             "redis.replicate_commands": lambda *args: True,
             "redis.set_repl": lambda *args: None,
-            "redis.acl_check_cmd": self._acl_check_cmd,
             "redis.breakpoint": lambda *args: False,
             "redis.debug": lambda *args: None,
-            "redis.register_function": self._register,
-            "math.random": self._random.random,
-            "math.randomseed": self._random.seed,
-            **libraries.functions(self._table, null),
+            "math.random": lambda *args: self._generator().random(args),
+            "math.randomseed": lambda *args: self._generator().reseed(args),
+            "node.register_function": self._register,
+            "node.caught": self._caught,
+            "node.push": self._push,
+            "node.emit": self._emit,
+            "node.isolate": self._isolate,
+            "node.out_of_memory": self._out_of_memory,
+            "node.retire": partial(setattr, self, "retired", True),
+            "node.new_json": self._new_json,
+            "node.call_json": lambda index, name, *args: self._call_json(
+                index, name.decode(), *args
+            ),
+            **{f"cjson.{name}": partial(self._call_json, 0, name) for name in libraries.JSON_NAMES},
+            **libraries.functions(self),
         }
-        callbacks = {name.encode(): self._wrap_callback(each) for name, each in functions.items()}
-        constants = self._table(_CONSTANTS | _version_constants(version))
-        sandbox = self._lua.execute(_SANDBOX.read_bytes(), self._table(callbacks), constants, null)
-        self._compile, self._run = sandbox[b"compile"], sandbox[b"run"]
-        self._release = sandbox[b"release"]
-        self._set_error, self._abort = sandbox[b"set_error"], sandbox[b"abort"]
-        self._compiled: dict[tuple[bytes, bytes], Any] = {}
-        self._cached_bytes = 0
-        self.broken = False
-        """Whether a script ran out of memory, in which case the process must exit."""
+        callbacks: dict[str, Callable[..., Any]]
+        callbacks = {name: self._wrap_callback(each) for name, each in functions.items()} | {
+            "redis.call": self._command_callback(raises=True),
+            "redis.pcall": self._command_callback(raises=False),
+            "redis.acl_check_cmd": self._command_callback(raises=True, acl_check=True),
+            "node.poll": self._on_hook,
+            "node.fail": partial(_finished_generator().throw, _FAILURE),
+            "node.call_pushed": lambda name: callbacks[name.decode()](*self._pushed),
+        }
+        return callbacks
 
-    def __call__(self, request: bytes, call_node: CallNode) -> bytes:
-        """Run an encoded ``ScriptRequest``.
+    # -- running
 
-        Returns:
-            The script's RESP reply. It is prefixed with ``!`` if the script failed to compile or
-            exceeded a limit, in which case all its effects must be discarded. It is empty if
-            ``call_node`` aborted the script.
-        """
-        script = ScriptRequest(*msgspec.msgpack.decode(request))
-        self._call_node, self._remaining_bytes, self._resp_version = call_node, self.max_memory, 2
-        self._values = script.values
-        self._random.seed(script.seed)
-        lua = self._lua
-        lua.set_max_memory(lua.get_memory_used() + self.max_memory)
-        try:
-            return self._execute(script)
-        except (MemoryError, lua51.LuaMemoryError):
-            self.broken = True
-            return _limit_error(f"the script exceeded max_script_memory ({self.max_memory} bytes)")
-        except (lua51.LuaError, RecursionError) as error:  # from a metamethod of the result
-            return _line(b"-", f"ERR {error}".encode())
-        finally:
-            lua.set_max_memory(0)
-            # lupa frees a Lua value through the coroutine that passed it to Python, so the
-            # coroutine must outlive the callbacks (https://github.com/scoder/lupa/issues/84).
-            self._registered = {}
-            self._release()
-            if lua.get_memory_used() > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
-                lua.gccollect()
-
-    def _execute(self, script: ScriptRequest) -> bytes:
-        chunk_name = b"@user_function" if script.library else b"@user_script"
-        chunk = self._get_chunk(script.source, chunk_name)
-        if isinstance(chunk, bytes):
-            kind = b"function" if script.library else b"script (new function)"
-            return b"!" + _line(b"-", b"ERR Error compiling %b: %b" % (kind, chunk))
-        if script.keys is None and not script.library:
-            return _bulk(script.name)
-        lists = self._table(script.keys or ()), self._table(script.arguments)
-
-        def function() -> Any:
-            if script.keys is None:  # loading a library calls none of its functions
-                return None
-            registered = self._registered.get(script.name.lower())
-            return registered and registered.callback
-
-        status, value, line = self._run(
-            chunk, chunk_name, *lists, self._max_steps, function if script.library else None
-        )
-        if status == b"abandoned":
-            return b""
-        if status == b"steps":
-            limit = f"max_script_steps ({self._max_steps})"
-            return _limit_error(f"the script exceeded {limit}")
-        if status == b"memory":
-            raise MemoryError
-        if script.keys is None:
-            if status == b"failed":
-                return b"!" + _line(b"-", b"ERR Error registering functions: " + _error_text(value))
-            return msgspec.msgpack.encode([each[:-1] for each in self._registered.values()])
-        if status == b"failed":
-            location = b" script: %b, on %b:%d." % (script.name, chunk_name, line)
-            return _line(b"-", _error_text(value) + location)
-        return self._to_resp(value, script.resp3, 0)
-
-    def _get_chunk(self, source: bytes, chunk_name: bytes) -> Any:
-        """Return the compiled script, or the compiler's error message as bytes.
+    def run(
+        self,
+        source: bytes,
+        name: bytes,
+        library: bool,
+        keys: list[bytes] | None,
+        args: list[bytes],
+        resp3: bool,
+        call_node: CallNode,
+    ) -> bytes:
+        """Run a script, or a function of a library, and return its RESP reply.
 
         Args:
-            chunk_name: Name of the script in error messages.
+            name: The script's SHA-1, or the name of the function. A library is evaluated again
+                before every call.
+            keys: The script's ``KEYS``, or None to compile the source without calling it. The reply
+                is then ``name`` for a script, and a MessagePack list of ``RegisteredFunction`` for
+                a library.
+
+        Raises:
+            ScriptCompileError, ScriptLimitError, IsolationRequiredError: See these classes.
+            BaseException: Whatever ``call_node`` or ``Environment.checkpoint`` has raised.
         """
-        chunk = self._compiled.get((source, chunk_name))
+        watchdog = self._watchdog
+        if watchdog is None:
+            self._lua.set_max_memory(self._lua.get_memory_used() + self._max_memory)
+        else:
+            if watchdog.used > _GC_THRESHOLD_BYTES:
+                self.collect_garbage()
+            watchdog.arm(self._max_memory)
+        self._call_node, self._resp3 = call_node, resp3
+        self._steps, self._poll_at_steps = 0, _POLL_STEPS
+        try:
+            try:
+                chunk = self._compiled.get((source, library)) or self._compile(source, library)
+                if keys is None:
+                    return self._validate(chunk) if library else _bulk(name)
+                function = name.lower() if library else None
+                if len(keys) + len(args) <= _CHUNK_VALUES:
+                    result = self._run_inline(chunk, function, len(keys), *keys, *args)
+                else:
+                    run = self._sandbox["run"]
+                    result = run(chunk, function, self.array(keys), self.array(args))
+                if watchdog is not None and watchdog.exceeded:
+                    raise MemoryError
+                if self._abort is None:
+                    return self._to_resp(result, name, library)
+            except (MemoryError, lua51.LuaError, _CallbackError):
+                # The sandbox catches the script's errors, so Lua has run out of memory or stack.
+                self._abort = self._abort or self._memory_error()
+            self._needs_reset = True
+            raise self._abort
+        finally:
+            self._call_node = None
+            if watchdog is None:
+                self._lua.set_max_memory(0)
+            else:
+                watchdog.armed = False
+            if self._needs_reset:
+                self._reset()
+
+    def _reset(self) -> None:
+        """Restore the state that most scripts do not change."""
+        self._needs_reset = False
+        self._abort = self._pending_error = self._random = self._sample = None
+        self._resp_version, self._retained, self._cpu_s = 2, 0, 0.0
+        self._reply, self._pushed, self._registered = [], [], {}
+        self._json = [libraries.Json(self)]
+        # The latest traceback refers to the caller's frames. lupa also keeps it, until the
+        # sandbox's ``reset`` raises ``_FAILURE`` without any frames.
+        _FAILURE.__traceback__ = _FAILURE.__context__ = None
+        if not self.retired:
+            self._sandbox["reset"]()
+
+    def collect_garbage(self) -> None:
+        """Free the memory of finished scripts, if they have left much, with checkpoints."""
+        watchdog, cycles = self._watchdog, 0
+        threshold = _GC_THRESHOLD_BYTES + 8 * self._cached_bytes
+        if watchdog is None:
+            if self._lua.get_memory_used() > threshold:
+                self._lua.gccollect()
+            return
+        while watchdog.used > threshold and cycles < 2:
+            cycles += self._sandbox["collect_step"]()
+            self._environment.checkpoint(self._limits.cpu_s)
+
+    def _compile(self, source: bytes, library: bool) -> Any:
+        """Compile a script or library, and add the result to the cache."""
+        guarded = self._watchdog is not None
+        if guarded and (
+            len(source) > _IN_PROCESS_SOURCE_BYTES
+            or len(_JUMPS.findall(source)) > _IN_PROCESS_JUMPS
+        ):
+            raise IsolationRequiredError
+        name = b"@user_function" if library else b"@user_script"
+        chunk, message = self._sandbox["compile"](source, name)
         if chunk is None:
-            chunk, message = self._compile(source, chunk_name)
-            if chunk is None:
-                return message
-            if self._cached_bytes + len(source) > COMPILED_CACHE_BYTES:
-                self._compiled.clear()
-                self._cached_bytes = 0
-            self._compiled[source, chunk_name] = chunk
-            self._cached_bytes += len(source)
+            kind = b"function" if library else b"script (new function)"
+            raise ScriptCompileError(b"ERR Error compiling %b: %b" % (kind, message))
+        if guarded and b"..." in source:
+            bytecode = self._sandbox["dump"](chunk)[12:]  # without the header
+            if _overflows_stack(io.BytesIO(bytecode)):
+                raise IsolationRequiredError
+        if self._cached_bytes + len(source) > COMPILED_CACHE_BYTES:
+            self._compiled.clear()
+            self._cached_bytes = 0
+        self._compiled[source, library] = chunk
+        self._cached_bytes += len(source) + 256
         return chunk
+
+    def _validate(self, chunk: Any) -> bytes:
+        """Evaluate a library, and return the encoded list of the functions that it registers."""
+        self._needs_reset = True
+        result = self._sandbox["validate"](chunk)
+        if result is not None:
+            raise ScriptCompileError(b"ERR Error registering functions: " + result[2])
+        return msgspec.msgpack.encode([*self._registered.values()])
+
+    # -- limits
+
+    def spend(self, steps: int) -> None:
+        """Count work toward ``max_script_steps``, and reach a checkpoint if one is due."""
+        self._steps += steps
+        if self._steps > self._poll_at_steps or self._clock() > self._poll_at:
+            self._poll()
+
+    def reserve(self, size: int) -> None:
+        """Count ``size`` bytes that Python holds until the current callback returns."""
+        self._reserved += size
+        if self._reserved > self._max_memory:
+            raise MemoryError
+
+    def _retain(self, size: int) -> None:
+        """Count ``size`` bytes that Python holds until the script ends."""
+        self._needs_reset = True
+        self._retained += size
+        if self._retained > self._max_memory:
+            raise MemoryError
+
+    def check_size(self, size: int, limit: int) -> None:
+        """Move the script to a worker if it runs in the node and ``size`` exceeds ``limit``."""
+        if size > limit and self._watchdog is not None:
+            raise IsolationRequiredError
+
+    def _poll(self) -> None:
+        """Check the limits, and let the process do other work."""
+        limits, watchdog, environment = self._limits, self._watchdog, self._environment
+        if watchdog is not None and watchdog.exceeded:
+            raise MemoryError
+        if self._steps + (watchdog.steps if watchdog else 0) > limits.steps:
+            raise ScriptLimitError(f"max_script_steps ({limits.steps})")
+        self._poll_at_steps = self._steps + _POLL_STEPS
+        cpu_clock = environment.cpu_clock
+        if cpu_clock is None:
+            environment.checkpoint(limits.cpu_s)
+            return
+        if self._sample is not None:
+            # The CPU time includes the node's commands, and the elapsed time includes scheduling
+            # delay. Each is an upper bound on the script's own CPU time.
+            elapsed = self._clock() - self._sample[0] - self._node_s
+            self._cpu_s += min(elapsed, cpu_clock() - self._sample[1])
+            if self._cpu_s > limits.cpu_s:
+                raise ScriptLimitError(f"max_script_time ({limits.cpu_s:g} s)")
+        environment.checkpoint(limits.cpu_s - self._cpu_s)
+        now = self._clock()
+        self._sample, self._node_s, self._needs_reset = (now, cpu_clock()), 0.0, True
+        self._poll_at = now + _POLL_INTERVAL_S
+
+    def _memory_error(self) -> Exception:
+        """Return the exception that ends a script which has run out of memory."""
+        if self._watchdog is not None:
+            return IsolationRequiredError()
+        self.retired = True  # Lua's longjmp may have crossed Python's frames
+        return ScriptLimitError(f"max_script_memory ({self._max_memory} bytes)")
+
+    def _isolate(self) -> NoReturn:
+        raise IsolationRequiredError
+
+    def _out_of_memory(self) -> NoReturn:
+        raise MemoryError
+
+    # -- callbacks
 
     def _wrap_callback(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap ``function`` for use from Lua, converting its exceptions to Lua errors."""
 
-        def call(*arguments: Any) -> Any:
+        def call(*args: Any) -> Any:
             try:
-                return function(*arguments)
-            except libraries.LuaLibraryError as exc:
-                value, with_location = exc.value, exc.with_location
-            except (TypeError, ValueError, OverflowError):
-                value, with_location = b"bad argument", True
-            except MemoryError:
-                self._abort(b"memory")
-                value, with_location = b"", False
-            self._set_error(self._table(value) if isinstance(value, dict) else value, with_location)
-            # Lua's garbage collector frees the exception together with this frame, and lupa crashes
-            # if that in turn frees a Lua value.
-            del arguments, value
+                if self._abort is None:
+                    self._reserved = 0
+                    self.spend(20)
+                    return function(*args)
+            except (TypeError, ValueError, OverflowError, RecursionError):
+                self._record(libraries.located_error("bad argument"))
+            except BaseException as error:
+                self._record(error)
+            del args  # the traceback outlives the coroutine to which these values belong
             raise _FAILURE.with_traceback(None)
 
         return call
 
-    def _deny_attribute(self, *names: object) -> None:
-        """Deny attribute access. Lua may call Python functions, but must not inspect them."""
-        del names
-        self._set_error(b"attempt to index a userdata value", True)
+    def _push(self, position: int, *args: Any) -> None:
+        """Collect a chunk of a long argument list, which starts at the 1-based ``position``."""
+        self._pushed[position - 1 :], self._needs_reset = args, True
+        self.spend(10 * len(args))
+
+    def _on_hook(self, steps: int) -> None:
+        """Handle Lua's hook, after ``steps`` instructions that the watchdog has not counted."""
+        if self._call_node is None:
+            return
+        try:
+            if self._abort is None:
+                self._steps += steps
+                self._poll()
+                return
+        except BaseException as error:
+            self._record(error)
         raise _FAILURE.with_traceback(None)
 
-    def _reserve(self, size: int) -> None:
-        """Count ``size`` bytes toward the size limit of the next message from this Lua worker
-        process to the node.
+    def _record(self, error: BaseException) -> None:
+        """Store a callback's exception, as a Lua error or as the reason to abort the script."""
+        self._needs_reset = True
+        if isinstance(error, libraries.LuaLibraryError):
+            self._pending_error = error.value
+            if error.with_location:
+                with contextlib.suppress(lua51.LuaError, _CallbackError):
+                    self._pending_error = self._sandbox["where"]() + error.value
+        elif self._abort is None:
+            in_lua = isinstance(error, MemoryError | lua51.LuaError | _CallbackError)
+            self._abort = self._memory_error() if in_lua else error
 
-        Raises:
-            MemoryError: The message would be larger than ``max_memory``.
-        """
-        self._remaining_bytes -= size
-        if self._remaining_bytes < 0:
+    def _caught(self, from_python: bool) -> Any:
+        """Return the error that ``_FAILURE`` stands for, if Lua has caught that exception."""
+        self._needs_reset = True
+        if not from_python:
+            return None
+        error, self._pending_error = self._pending_error, None
+        if error is None:  # lupa ran out of memory while converting the arguments
             raise MemoryError
+        return self._table(error) if isinstance(error, dict) else error
+
+    def array(self, values: Sequence[Any]) -> Any:
+        """Convert a list to a Lua table."""
+        if len(values) <= _CHUNK_VALUES or self._watchdog is None:
+            self.spend(10 + 10 * len(values))
+            return self._table(values)
+        self.check_size(len(values), _IN_PROCESS_ELEMENTS)
+        table, append = self._table(()), self._sandbox["append"]
+        for start in range(0, len(values), _CHUNK_VALUES):
+            append(table, start, *values[start : start + _CHUNK_VALUES])
+        return table
+
+    def mapping(self, fields: dict[Any, Any]) -> Any:
+        """Convert a dictionary to a Lua table."""
+        if len(fields) <= _CHUNK_VALUES or self._watchdog is None:
+            self.spend(10 + 20 * len(fields))
+            return self._table(fields)
+        self.check_size(len(fields), _IN_PROCESS_FIELDS)
+        table, assign = self._table(()), self._sandbox["assign"]
+        parts = chain.from_iterable(fields.items())
+        while chunk := tuple(islice(parts, _CHUNK_VALUES)):
+            assign(table, *chunk)
+        return table
 
     # -- the ``redis`` table
 
-    def _send_command(self, arguments: Sequence[Any], acl_check: bool = False) -> bytes:
-        """Send a command to the node and return its reply.
+    def _command_callback(self, *, raises: bool, acl_check: bool = False) -> Callable[..., Any]:
+        """Return ``redis.call``, ``redis.pcall`` or ``redis.acl_check_cmd``.
 
-        Args:
-            acl_check: Only check whether the user may run the command.
+        These functions dominate the cost of most scripts, so their common paths call no helpers.
         """
-        if not arguments:
-            return b"-ERR Please specify at least one argument for this redis lib call\r\n"
-        request: list[Any] = [1 if acl_check else self._resp_version]
-        for arg in arguments:
-            if isinstance(arg, int | float) and not isinstance(arg, bool):
-                arg = _format_number(arg)
-            elif not isinstance(arg, bytes):
-                return b"-ERR Lua redis lib command arguments must be strings or integers\r\n"
-            self._reserve(len(arg))
-            request.append(arg)
-        is_get = len(request) == 3 and request[1].upper() == b"GET" and not acl_check
-        if is_get and request[2] in self._values:
-            value, self._remaining_bytes = self._values[request[2]], self.max_memory
-            return b"_\r\n" if value is None and self._resp_version == 3 else _bulk_or_null(value)
-        self._values = {}  # the command may invalidate the prefetched values
-        reply = self._call_node(msgspec.msgpack.encode(request))
-        self._remaining_bytes = self.max_memory
-        if not reply:
-            self._abort(b"abandoned")
-        return reply or b"_\r\n"
+        clock, table = self._clock, self._table
+        ok = {b"ok": b"OK"}
 
-    def _call(self, *arguments: Any) -> Any:
-        reply = self._send_command(arguments)
-        if reply[:1] == b"-":
-            raise libraries.LuaLibraryError({b"err": reply[1:-2]})
-        return self._to_lua(reply, 0)[0]
+        def call(*args: Any) -> Any:
+            try:
+                if self._abort is None:
+                    command, reply = [*args], b""
+                    for arg in args:
+                        if type(arg) is not bytes:
+                            reply = _format_arguments(command)
+                            break
+                    started = clock()
+                    try:
+                        if not args:
+                            reply = _NO_ARGUMENTS
+                        elif not reply:
+                            version = ACL_CHECK if acl_check else self._resp_version
+                            reply = self._call_node(version, command)  # type: ignore[misc]
+                    except Exception as error:
+                        reply = self._environment.error_reply(error) or b""
+                        if not reply:
+                            self._abort = error
+                            raise
+                    ended = clock()
+                    self._node_s += ended - started
+                    self._steps = steps = self._steps + CALL_STEPS
+                    if ended > self._poll_at or steps > self._poll_at_steps:
+                        self._poll()
+                    kind = reply[0]
+                    if kind == 58:  # ":"
+                        return reply == b":1\r\n" if acl_check else float(reply[1:])
+                    if reply == b"+OK\r\n":
+                        return table(ok)
+                    if kind == 45 and raises:  # "-"
+                        raise libraries.LuaLibraryError({b"err": reply[1:-2]})
+                    if len(reply) > 1024:
+                        self.spend(len(reply) // 64)
+                        self.check_size(len(reply), 2 * _IN_PROCESS_STRING_BYTES)
+                    return self._to_lua(reply, 0)[0]
+            except BaseException as error:
+                self._record(error)
+            args = command = arg = None  # type: ignore[assignment]
+            raise _FAILURE.with_traceback(None)
 
-    def _acl_check_cmd(self, *arguments: Any) -> bool:
-        reply = self._send_command(arguments, acl_check=True)
-        if reply[:1] == b"-":
-            raise libraries.LuaLibraryError({b"err": reply[1:-2]})
-        return reply == b":1\r\n"
-
-    def _pcall(self, *arguments: Any) -> Any:
-        return self._to_lua(self._send_command(arguments), 0)[0]
+        return call
 
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
-        """Convert the RESP value at ``offset`` to Lua, and return it with its end offset."""
+        """Convert the RESP value at ``offset`` to a Lua value, and return it with its end."""
         end = reply.index(b"\r\n", offset)
         kind, head, offset = reply[offset : offset + 1], reply[offset + 1 : end], end + 2
         if head == b"-1" and kind in b"$*":
@@ -350,16 +612,25 @@ class Interpreter:
         if kind == b":":
             return float(head), offset
         if kind in b"*~%":
-            values = []
-            for _ in range(int(head) * (1 + (kind == b"%"))):
-                value, offset = self._to_lua(reply, offset)
+            values: list[Any] = []
+            find, count = reply.index, int(head) * (1 + (kind == b"%"))
+            self.check_size(count, _IN_PROCESS_ELEMENTS)
+            for index in range(count):
+                if index & 255 == 255:
+                    self.spend(256)
+                if reply[offset] == 36 and reply[offset + 1] != 45:  # "$", and not "$-1"
+                    start = find(b"\n", offset) + 1
+                    end = start + int(reply[offset + 1 : start])
+                    value, offset = reply[start:end], end + 2
+                else:
+                    value, offset = self._to_lua(reply, offset)
                 values.append(value)
             if kind == b"*":
-                return self._table(values), offset
+                return self.array(values), offset
             if kind == b"~":
-                return self._table({b"set": self._table(dict.fromkeys(values, True))}), offset
+                return self._table({b"set": self.mapping(dict.fromkeys(values, True))}), offset
             pairs = dict(zip(values[::2], values[1::2], strict=True))
-            return self._table({b"map": self._table(pairs)}), offset
+            return self._table({b"map": self.mapping(pairs)}), offset
         if kind in _FIELDS:
             return self._table({_FIELDS[kind]: float(head) if kind == b"," else head}), offset
         return head == b"t" if kind == b"#" else None, offset
@@ -369,7 +640,7 @@ class Interpreter:
             raise libraries.LuaLibraryError(b"redis.setresp() requires one argument.")
         if args[0] not in (2, 3):
             raise libraries.LuaLibraryError(b"RESP version must be 2 or 3.")
-        self._resp_version = int(args[0])
+        self._resp_version, self._needs_reset = int(args[0]), True
 
     def _status(self, name: bytes, args: Sequence[Any]) -> Any:
         """Implement ``redis.status_reply`` and ``redis.error_reply``."""
@@ -391,7 +662,15 @@ class Interpreter:
         arguments = [
             libraries.string_argument("log", args, position) for position in range(2, len(args) + 1)
         ]
-        self._call_node(msgspec.msgpack.encode([0, b"%d" % args[0], b" ".join(arguments)[:1024]]))
+        self.spend(CALL_STEPS + len(args))
+        self._environment.log(int(args[0]), b" ".join(arguments)[:1024])
+
+    def _sha1hex(self, *args: Any) -> bytes:
+        if len(args) != 1:
+            raise libraries.LuaLibraryError(b"wrong number of arguments")
+        data = libraries.string_argument("sha1hex", args, 1)
+        self.spend(len(data) // 4)
+        return hashlib.sha1(data).hexdigest().encode()
 
     def _register(self, *args: Any) -> None:
         """Implement ``redis.register_function``, which takes a name and a callback, or a table."""
@@ -403,83 +682,155 @@ class Interpreter:
             )
         if new.name.lower() in self._registered:
             raise _registration_error("Function already exists in the library")
+        self._retain(1024 + 2 * len(new.name) + len(new.description or b""))
         self._registered[new.name.lower()] = new
+
+    # -- other libraries
+
+    def _generator(self) -> Drand48:
+        """Return the script's random number generator, which is seeded on first use."""
+        if self._random is None:
+            self._random, self._needs_reset = Drand48(self._environment.seed()), True
+        return self._random
+
+    def _new_json(self) -> int:
+        """Create the state for a result of ``cjson.new``, and return its index."""
+        self._retain(1024)
+        self._json.append(libraries.Json(self))
+        return len(self._json) - 1
+
+    def _call_json(self, index: int, name: str, *args: Any) -> Any:
+        json = self._json[index]
+        if name == "encode":
+            return json.encode(args)
+        if name == "decode":
+            return json.decode(args)
+        self._needs_reset = True
+        return json.configure(name, args)
 
     # -- replies
 
-    def _to_resp(self, value: Any, resp3: bool, depth: int) -> bytes:
-        """Convert a script's return value to a RESP reply."""
-        reply = self._table_to_resp(value, resp3, depth) if libraries.is_table(value) else b""
-        if isinstance(value, bytes):
-            reply = _bulk(value)
-        elif isinstance(value, bool) and resp3 and self._resp_version == 3:
-            reply = b"#t\r\n" if value else b"#f\r\n"
-        elif value is True:
-            reply = b":1\r\n"
-        elif isinstance(value, int | float) and value is not False:
-            reply = b":%d\r\n" % _to_int64(value)
-        reply = reply or (b"_\r\n" if resp3 else b"$-1\r\n")
-        self._reserve(len(reply) + _VALUE_BYTES)
-        return reply
+    def _to_resp(self, result: Any, name: bytes, library: bool) -> bytes:
+        """Convert the result of ``execute`` in ``sandbox.lua`` to a RESP reply."""
+        if type(result) is int and -(2**63) <= result < 2**63:
+            return b":%d\r\n" % result
+        if result is None:
+            return b"_\r\n" if self._resp3 else b"$-1\r\n"
+        if type(result) is not tuple:
+            return self._encode_tokens((result,))
+        if result[1] == b"!":
+            chunk_name = b"@user_function" if library else b"@user_script"
+            return _line(
+                b"-", b"%b script: %b, on %b:%d." % (result[2], name, chunk_name, result[3])
+            )
+        last = self._encode_tokens(result[2:])
+        return b"".join([*self._reply, last]) if self._reply else last
 
-    def _table_to_resp(self, table: Any, resp3: bool, depth: int) -> bytes:
-        """Convert a Lua table to a RESP reply.
+    def _emit(self, *tokens: Any) -> None:
+        """Add the next tokens to a long reply."""
+        data = self._encode_tokens(tokens)
+        self._retain(len(data))
+        self._reply.append(data)
 
-        The table becomes an array unless it has a field that selects another reply type, such as
-        ``err``, ``double`` or ``map``.
-        """
-        if depth == libraries.MAX_DEPTH:
-            return b"-ERR reached lua stack limit\r\n"
-        for name, marker in ((b"err", b"-"), (b"ok", b"+")):
-            if isinstance(text := table[name], bytes):
-                return _line(marker, text)
-        if isinstance(number := table[b"double"], int | float):
-            digits = _format_number(number)
-            return b",%b\r\n" % digits if resp3 else _bulk(digits)
-        if isinstance(big := table[b"big_number"], bytes):
-            return _line(b"(", big) if resp3 else _bulk(big)
-        if libraries.is_table(verbatim := table[b"verbatim_string"]):
-            kind, text = verbatim[b"format"], verbatim[b"string"]
-            if isinstance(kind, bytes) and isinstance(text, bytes):
-                typed = b"%b:%b" % (kind[:3].ljust(3), text)
-                return b"=%d\r\n%b\r\n" % (len(typed), typed) if resp3 else _bulk(text)
-        marker, items = b"*", _sequence(table)
-        if libraries.is_table(pairs := table[b"map"]):
-            marker, items = b"%", (part for pair in pairs.items() for part in pair)
-        elif libraries.is_table(members := table[b"set"]):
-            marker, items = b"~", iter(members.keys())
-        parts = [self._to_resp(value, resp3, depth + 1) for value in items]
-        count = len(parts) // 2 if marker == b"%" and resp3 else len(parts)
-        return b"%b%d\r\n%b" % (marker if resp3 else b"*", count, b"".join(parts))
+    def _encode_tokens(self, tokens: Sequence[Any]) -> bytes:
+        """Encode a part of a reply. ``sandbox.lua`` describes the tokens."""
+        parts, resp3, remaining = [], self._resp3, iter(tokens)
+        for token in remaining:
+            kind = type(token)
+            if kind is bytes:
+                parts.append(b"$%d\r\n%b\r\n" % (len(token), token))
+            elif token is None:
+                parts.append(_encode_typed(next(remaining), next(remaining), resp3))
+            elif kind is not bool:
+                # Out of range, a C cast gives the lowest integer on most processors.
+                parts.append(b":%d\r\n" % (token if -(2**63) <= token < 2**63 else -(2**63)))
+            elif resp3 and self._resp_version == 3:
+                parts.append(b"#t\r\n" if token else b"#f\r\n")
+            else:
+                parts.append(b":1\r\n" if token else _encode_typed(b"_", 0, resp3))
+        return b"".join(parts)
 
 
-_FAILURE: Final = Exception()
-"""The placeholder exception that all Python callbacks raise into Lua when they fail.
+def _encode_typed(marker: bytes, value: Any, resp3: bool) -> bytes:
+    """Encode a value, or the header of an aggregate, of the RESP3 type ``marker``."""
+    if marker in b"*~%":
+        if resp3:
+            return b"%b%d\r\n" % (marker, value)
+        return b"*%d\r\n" % (2 * value if marker == b"%" else value)
+    if marker == b"_":
+        return b"_\r\n" if resp3 else b"$-1\r\n"
+    if marker == b"=":
+        return b"=%d\r\n%b\r\n" % (len(value), value) if resp3 else _bulk(value[4:])
+    if marker == b",":
+        value = _format_number(value)
+    return _line(marker, value) if resp3 or marker in b"+-" else _bulk(value)
 
-``sandbox.lua`` replaces it with the real error, which the callback has stored in ``pending_error``.
-"""
+
+def _deny_attribute(*names: object) -> NoReturn:
+    """Deny attribute access. Lua may call Python functions, but must not inspect them."""
+    del names
+    raise _FAILURE.with_traceback(None)
+
+
+def _finished_generator() -> Generator[None, None, None]:
+    """Return a generator whose ``throw`` raises an exception without adding a frame to it."""
+    generator = (None for _ in range(0))
+    generator.close()
+    return generator
+
+
+def _overflows_stack(bytecode: io.BytesIO) -> bool:
+    """Return whether a dumped function is or contains a variadic one with over 3 named parameters.
+
+    Lua 5.1 can write past its stack when such a function gets too few arguments (CVE-2014-5461).
+    """
+
+    def take(size: int) -> int:
+        return int.from_bytes(bytecode.read(size), sys.byteorder)
+
+    skip = bytecode.read
+    skip(take(8) + 9)  # source, first and last line, number of upvalues
+    parameters, variadic, _ = skip(3)
+    if variadic and parameters > 3:
+        return True
+    skip(4 * take(4))  # instructions
+    for _ in range(take(4)):  # constants: nil, boolean, number or string
+        kind = take(1)
+        skip(take(8) if kind == 4 else {0: 0, 1: 1, 3: 8}[kind])
+    if any(_overflows_stack(bytecode) for _ in range(take(4))):
+        return True
+    skip(4 * take(4))  # line numbers
+    for _ in range(take(4)):  # local variables
+        skip(take(8) + 8)
+    for _ in range(take(4)):  # upvalues
+        skip(take(8))
+    return False
 
 
 class Drand48:
     """The ``lrand48`` generator, which gives the same sequence as Redis for the same seed."""
 
-    def __init__(self) -> None:
-        self.seed(0)
+    def __init__(self, seed: int) -> None:
+        self.reseed((seed,))
 
-    def seed(self, number: float) -> None:
+    def reseed(self, args: Sequence[Any]) -> None:
         """Implement ``math.randomseed``."""
-        self._state = ((int(number) & 0xFFFFFFFF) << 16) + 0x330E
+        seed = int(libraries.number_argument("randomseed", args, 1))
+        self._state = ((seed & 0xFFFFFFFF) << 16) + 0x330E
 
-    def random(self, *limits: float) -> float:
+    def random(self, args: Sequence[Any]) -> float:
         """Implement ``math.random``: a float in [0, 1), or an integer in [1, m] or [m, n]."""
         self._state = (self._state * 0x5DEECE66D + 0xB) & (2**48 - 1)
         drawn = (self._state >> 17) % (2**31 - 1) / (2**31 - 1)
-        if not limits:
+        if not args:
             return drawn
-        low, high = (int(each) for each in (1, *limits)[-2:])
+        if len(args) > 2:
+            raise libraries.located_error("wrong number of arguments")
+        low = int(libraries.number_argument("random", args, 1)) if len(args) == 2 else 1
+        high = int(libraries.number_argument("random", args, len(args)))
         if low > high:
             raise libraries.located_error(
-                f"bad argument #{len(limits)} to 'random' (interval is empty)"
+                f"bad argument #{len(args)} to 'random' (interval is empty)"
             )
         return float(math.floor(drawn * (high - low + 1)) + low)
 
@@ -500,9 +851,9 @@ def _parse_positional(args: Sequence[Any]) -> RegisteredFunction:
         raise _registration_error("wrong number of arguments to redis.register_function")
     if not isinstance(args[0], bytes):
         raise _registration_error("first argument to redis.register_function must be a string")
-    if lua51.lua_type(args[1]) != "function":
+    if libraries.type_of(args[1]) != "function":
         raise _registration_error("second argument to redis.register_function must be a function")
-    return RegisteredFunction(args[0], None, [], args[1])
+    return RegisteredFunction(args[0], None, [])
 
 
 def _parse_named(table: Any) -> RegisteredFunction:
@@ -524,18 +875,31 @@ def _parse_named(table: Any) -> RegisteredFunction:
                 )
             raise _registration_error(f"{name} argument given to {expected}")
         fields[name] = value
-    flags = [*_sequence(fields["flags"])] if "flags" in fields else []
-    if not all(isinstance(flag, bytes) and flag.lower() in FLAGS for flag in flags):
-        raise _registration_error("unknown flag given")
+    flags: list[bytes] = []
+    for _, flag in fields["flags"].items() if "flags" in fields else ():
+        if not isinstance(flag, bytes) or flag.lower() not in FLAGS or len(flags) == 100:
+            raise _registration_error("unknown flag given")
+        flags.append(flag)
     for name in ("function_name", "callback"):
         if name not in fields:
             raise _registration_error(
                 f"redis.register_function must get a {name.replace('_', ' ')} argument"
             )
     flags = [flag for flag in FLAGS if flag in map(bytes.lower, flags)]
-    return RegisteredFunction(
-        fields["function_name"], fields.get("description"), flags, fields["callback"]
-    )
+    return RegisteredFunction(fields["function_name"], fields.get("description"), flags)
+
+
+def _format_arguments(command: list[Any]) -> bytes:
+    """Replace the numbers in ``command`` with strings. Return a RESP error for other values."""
+    for index, arg in enumerate(command):
+        kind = type(arg)
+        if kind is int and abs(arg) <= 2**62:
+            command[index] = b"%d" % arg
+        elif kind is float or kind is int:
+            command[index] = _format_number(arg)
+        elif kind is not bytes:
+            return b"-ERR Lua redis lib command arguments must be strings or integers\r\n"
+    return b""
 
 
 def _format_number(number: float) -> bytes:
@@ -544,55 +908,23 @@ def _format_number(number: float) -> bytes:
         return b"%g" % number
     if abs(number) <= 2**62 and number == int(number):
         return b"%d" % number
-    exact = Decimal(repr(float(number))).normalize()
+    text = repr(float(number))
+    if "e" not in text and "." in text[-7:]:
+        return text.encode()
+    exact = Decimal(text).normalize()
     _, digits, power = exact.as_tuple()
     assert isinstance(power, int)
     plain = power < 8 if power >= 0 else power > -7 or abs(power + len(digits) - 1) < 4
     return format(exact, "f" if plain else "e").encode()
 
 
-def _sha1hex(*args: Any) -> bytes:
-    if len(args) != 1:
-        raise libraries.LuaLibraryError(b"wrong number of arguments")
-    return hashlib.sha1(libraries.string_argument("sha1hex", args, 1)).hexdigest().encode()
-
-
-def _sequence(table: Any) -> Iterator[Any]:
-    """Yield the array part of a table, from index 1 up to the first nil."""
-    index = 1
-    while (value := table[index]) is not None:
-        yield value
-        index += 1
-
-
-def _to_int64(number: float) -> int:
-    """Convert a number to a 64-bit integer, as a C cast does on most processors."""
-    return int(number) if -(2.0**63) <= number < 2.0**63 else -(2**63)
-
-
 def _bulk(value: bytes) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(value), value)
-
-
-def _bulk_or_null(value: bytes | None) -> bytes:
-    return b"$-1\r\n" if value is None else _bulk(value)
 
 
 def _line(marker: bytes, text: bytes) -> bytes:
     """Encode a one-line reply of type ``marker``, replacing line breaks with spaces."""
     return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
-
-
-def _limit_error(reason: str) -> bytes:
-    return f"!-ERR {reason}; it was not applied\r\n".encode()
-
-
-def _error_text(value: Any) -> bytes:
-    """Return the error text for the value that a script has raised."""
-    text = value[b"err"] if libraries.is_table(value) else value
-    if not isinstance(text, bytes):
-        text = b"the script raised an error that is not a string"
-    return text if libraries.is_table(value) else b"ERR " + text
 
 
 FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
@@ -605,6 +937,7 @@ _NAMED_ARGUMENTS: Final = {
 """The named arguments of ``redis.register_function``, and their Lua types."""
 _FIELDS: Final = {b"+": b"ok", b"-": b"err", b",": b"double", b"(": b"big_number"}
 """RESP types that scripts see as a single-field table, and the name of that field."""
+_NO_ARGUMENTS: Final = b"-ERR Please specify at least one argument for this redis lib call\r\n"
 _CONSTANTS: Final = {
     b"LOG_DEBUG": 0,
     b"LOG_VERBOSE": 1,
@@ -621,6 +954,77 @@ _CONSTANTS: Final = {
 # -- worker process
 
 
+class _AbortedError(Exception):
+    """The node has ended the script."""
+
+
+class Program:
+    """The protocol of a worker, in which the node and the worker send messages in turn.
+
+    A request is a MessagePack list of the arguments of ``Interpreter.run``, with a random seed in
+    place of ``call_node``. A query is a MessagePack list of the arguments of a ``CallNode``. The
+    node sends the RESP reply to a query, or an empty message to abort the script.
+
+    Args:
+        arguments: The three ``ScriptLimits`` and the Redis version, from the command line.
+        timed: Whether to read clocks and use timers, which the simulator must not.
+    """
+
+    def __init__(self, arguments: Sequence[str], *, timed: bool = False) -> None:
+        steps, memory, cpu_s, version = arguments
+        self.limits = ScriptLimits(int(steps), int(memory), float(cpu_s))
+        self._seed = 0
+        self._exchange: Callable[[bytes], bytes] = bytes
+        self._environment = Environment(
+            time.monotonic if timed else None,
+            time.process_time if timed else None,
+            _kill_after if timed else float,
+            lambda: self._seed,
+            lambda level, text: self._call_node(LOG, [b"%d" % level, text]),
+            lambda error: None,
+        )
+        self.interpreter = Interpreter(self.limits, version, self._environment)
+
+    def __call__(self, request: bytes, exchange: Callable[[bytes], bytes]) -> bytes:
+        """Run a request, and return the message with its result.
+
+        Args:
+            exchange: Sends a message to the node, and returns the node's next message.
+        """
+        *arguments, self._seed = msgspec.msgpack.decode(request)
+        self._exchange, interpreter = exchange, self.interpreter
+        self._environment.checkpoint(self.limits.cpu_s)
+        try:
+            result = REPLY + interpreter.run(*arguments, self._call_node)  # type: ignore[call-arg]
+        except ScriptCompileError as error:
+            result = COMPILE_ERROR + error.args[0]
+        except ScriptLimitError as error:
+            result = LIMIT_ERROR + str(error).encode()
+        except _AbortedError:
+            result = ABORTED
+        finally:
+            self._exchange = bytes
+        if interpreter.retired:
+            return LAST_RESULT + result
+        self._environment.checkpoint(self.limits.cpu_s)
+        interpreter.collect_garbage()
+        return RESULT + result
+
+    def _call_node(self, version: int, args: list[bytes]) -> bytes:
+        query = msgspec.msgpack.encode((version, args))
+        if len(query) > self.limits.memory_bytes:
+            raise ScriptLimitError(f"max_script_memory ({self.limits.memory_bytes} bytes)")
+        reply = self._exchange(QUERY + query)
+        if not reply:
+            raise _AbortedError
+        return reply
+
+
+def _kill_after(cpu_s: float) -> None:
+    """Make the kernel kill this process once it has used somewhat more than ``cpu_s`` seconds."""
+    signal.setitimer(signal.ITIMER_PROF, cpu_s + _KILL_DELAY_S)
+
+
 def _system_calls() -> tuple[int, dict[str, int]] | None:
     """Return the seccomp architecture ID and the numbers of the system calls that the worker needs.
 
@@ -629,9 +1033,10 @@ def _system_calls() -> tuple[int, dict[str, int]] | None:
     if sys.platform != "linux":
         return None
     names = "read write mmap mprotect munmap brk rt_sigreturn mremap madvise futex exit exit_group"
+    names += " setitimer clock_gettime"
     numbers = {
-        "x86_64": (0xC000003E, (0, 1, 9, 10, 11, 12, 15, 25, 28, 202, 60, 231)),
-        "aarch64": (0xC00000B7, (63, 64, 222, 226, 215, 214, 139, 216, 233, 98, 93, 94)),
+        "x86_64": (0xC000003E, (0, 1, 9, 10, 11, 12, 15, 25, 28, 202, 60, 231, 38, 228)),
+        "aarch64": (0xC00000B7, (63, 64, 222, 226, 215, 214, 139, 216, 233, 98, 93, 94, 103, 113)),
     }.get(platform.machine())
     return numbers and (numbers[0], dict(zip(names.split(), numbers[1], strict=True)))
 
@@ -639,8 +1044,8 @@ def _system_calls() -> tuple[int, dict[str, int]] | None:
 def install_sandbox() -> None:
     """Install a seccomp filter, and arrange for this process to be killed when the node exits.
 
-    Only memory management, futexes, exit and I/O on open descriptors remain allowed. Any other
-    system call kills the process. This does nothing on an unsupported platform.
+    Only memory management, futexes, clocks, exit and I/O on open descriptors remain allowed. Any
+    other system call kills the process. This does nothing on an unsupported platform.
 
     Raises:
         OSError: The kernel rejected the request.
@@ -668,27 +1073,20 @@ def install_sandbox() -> None:
             raise OSError(ctypes.get_errno(), "cannot install the seccomp filter")
 
 
-def _receive() -> bytes:
-    """Return the next message from the node, which sends one at a time. Exit at end of input."""
-    data = os.read(0, 65536)
-    size = int.from_bytes(data[:4], "little") + 4
-    while data and len(data) < size:
-        more = os.read(0, max(65536, size - len(data)))
-        data = data + more if more else b""
-    if not data:
+def _exchange(message: bytes) -> bytes:
+    """Send a message to the node, and return its next message. Exit at the end of the input."""
+    unsent = memoryview(len(message).to_bytes(4, "little") + message)
+    while unsent:
+        unsent = unsent[os.write(0, unsent) :]
+    if message.startswith(LAST_RESULT):
         os._exit(0)
-    return data[4:]
-
-
-def _send(kind: bytes, message: bytes) -> None:
-    data = memoryview((len(message) + 1).to_bytes(4, "little") + kind + message)
-    while data:
-        data = data[os.write(0, data) :]
-
-
-def _request_from_node(arguments: bytes) -> bytes:
-    _send(b"?", arguments)
-    return _receive()
+    data = bytearray()
+    while len(data) < 4 or len(data) < 4 + int.from_bytes(data[:4], "little"):
+        more = os.read(0, 65536)
+        if not more:
+            os._exit(0)
+        data += more
+    return bytes(memoryview(data)[4:])
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -696,20 +1094,20 @@ def main(arguments: Sequence[str]) -> None:
     0.
 
     Args:
-        arguments: Command-line arguments, which are passed to ``Interpreter``.
+        arguments: Command-line arguments, which are passed to ``Program``.
     """
-    program, warning = Interpreter(*arguments), ""
-    address_space = _PYTHON_BYTES + 6 * program.max_memory
+    program, warning = Program(arguments, timed=True), ""
+    address_space = _PYTHON_BYTES + 4 * program.limits.memory_bytes
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
     try:
         install_sandbox()
     except OSError as error:
         warning = f"scripts are running without the seccomp sandbox: {error}"
-    _send(b"!", warning.encode())
-    while not program.broken:
-        reply = program(_receive(), _request_from_node)
-        _send(b"." if program.broken else b"!", reply)
+    message = RESULT + warning.encode()
+    while True:
+        message = program(_exchange(message), _exchange)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """The ``cjson``, ``cmsgpack``, ``struct`` and ``bit`` libraries that Lua scripts can use.
 
 Redis implements them in C, and each has had a vulnerability (CVE-2018-11218, CVE-2020-14147,
-CVE-2022-24834, CVE-2024-31449). These Python implementations are memory-safe. They run in the Lua
-worker (see the ``lua`` module).
+CVE-2022-24834, CVE-2024-31449). These Python implementations are memory-safe. They count their work
+toward the script's limits, and reach a checkpoint every few milliseconds (see ``Context``).
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import re
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial, reduce
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
+import msgspec
 from lupa import lua51
 
 MAX_DEPTH: Final = 60
@@ -23,35 +24,77 @@ MAX_DEPTH: Final = 60
 MAX_RESULTS: Final = 7900
 """Maximum number of return values per function. The Lua stack holds 8,000."""
 
-MakeTable = Callable[[Any], Any]
-"""A function that converts a list or dictionary to a Lua table."""
+_VALUE_STEPS: Final = 50
+"""Steps that one encoded or decoded value counts toward ``max_script_steps``."""
+_VALUE_BYTES: Final = 64
+"""Memory overhead of a small value in Python."""
 
 
-def functions(table: MakeTable, null: object) -> dict[str, Callable[..., Any]]:
-    """Return all library functions, by their Lua names. ``null`` is the value of ``cjson.null``."""
+class Context(Protocol):
+    """The interpreter's services for library functions. See ``lua.Interpreter``."""
+
+    null: Any
+    """The value of ``cjson.null``."""
+
+    def spend(self, steps: int) -> None: ...
+
+    def reserve(self, size: int) -> None: ...
+
+    def check_size(self, size: int, limit: int) -> None: ...
+
+    def array(self, values: Sequence[Any]) -> Any: ...
+
+    def mapping(self, fields: dict[Any, Any]) -> Any: ...
+
+
+def functions(context: Context) -> dict[str, Callable[..., Any]]:
+    """Return the functions of all libraries except ``cjson``, by their Lua names."""
     return {
-        "cjson.encode": lambda *args: b"".join(_encode_json(_single_argument("encode", args), 0)),
-        "cjson.decode": partial(_decode, table, null),
-        "cmsgpack.pack": _pack_all,
-        "cmsgpack.unpack": lambda *args: _unpack(table, string_argument("unpack", args, 1), 0, 0),
+        "cmsgpack.pack": partial(_pack_all, context),
+        "cmsgpack.unpack": partial(_unpack_all, context),
         "cmsgpack.unpack_one": lambda *args: _unpack(
-            table,
+            context,
             string_argument("unpack_one", args, 1),
             1,
             _optional_integer("unpack_one", args, 2, 0),
         ),
         "cmsgpack.unpack_limit": lambda *args: _unpack(
-            table,
+            context,
             string_argument("unpack_limit", args, 1),
-            int(_number_argument("unpack_limit", args, 2)),
+            int(number_argument("unpack_limit", args, 2)),
             _optional_integer("unpack_limit", args, 3, 0),
         ),
-        "struct.pack": _struct_pack,
-        "struct.unpack": _struct_unpack,
-        "struct.size": _struct_size,
+        "struct.pack": partial(_struct_pack, context),
+        "struct.unpack": partial(_struct_unpack, context),
+        "struct.size": partial(_struct_size, context),
         "bit.tohex": _to_hex,
-        **{f"bit.{name}": partial(_bit, name) for name in _BIT},
+        **{f"bit.{name}": partial(_bit, name, *each) for name, each in _BIT.items()},
     }
+
+
+def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int]:
+    """Read a Lua table without calling its metamethods.
+
+    Returns:
+        Its keys, its values, and its highest key if all keys are positive integers, or else -1.
+    """
+    keys, values, highest, size = [], [], 0, 0
+    for key, value in table.items():
+        keys.append(key)
+        values.append(value)
+        if type(key) is not int or key <= 0:
+            highest = -1
+            size += len(key) if type(key) is bytes else 0
+        elif key > highest >= 0:
+            highest = key
+        size += len(value) + _VALUE_BYTES if type(value) is bytes else _VALUE_BYTES
+        if size > 16384:
+            context.reserve(size)
+            context.spend(size // 4)
+            size = 0
+    context.reserve(size + _VALUE_BYTES)
+    context.spend(size // 4 + _VALUE_STEPS)
+    return keys, values, highest
 
 
 # -- arguments and errors
@@ -100,7 +143,7 @@ def string_argument(name: str, args: Sequence[Any], position: int) -> bytes:
     raise _type_error(name, args, position, "string")
 
 
-def _number_argument(name: str, args: Sequence[Any], position: int) -> float:
+def number_argument(name: str, args: Sequence[Any], position: int) -> float:
     """Return the number argument at the 1-based ``position``, converting a numeric string."""
     argument: Any = args[position - 1] if position <= len(args) else None
     if type_of(argument) == "number":
@@ -115,7 +158,7 @@ def _number_argument(name: str, args: Sequence[Any], position: int) -> float:
 
 def _optional_integer(name: str, args: Sequence[Any], position: int, default: int) -> int:
     missing = position > len(args) or args[position - 1] is None
-    return default if missing else int(_number_argument(name, args, position))
+    return default if missing else int(number_argument(name, args, position))
 
 
 def type_of(value: Any) -> str:
@@ -126,7 +169,7 @@ def type_of(value: Any) -> str:
         return "boolean"
     if isinstance(value, bytes):
         return "string"
-    return "number" if isinstance(value, int | float) else lua51.lua_type(value) or "userdata"
+    return "number" if isinstance(value, int | float) else lua51.lua_type(value) or "function"
 
 
 def is_table(value: Any) -> bool:
@@ -136,55 +179,176 @@ def is_table(value: Any) -> bool:
 
 # -- cjson, compatible with lua-cjson 2.1
 
-_SPARSE_FROM: Final = 10
-_SPARSE_RATIO: Final = 2
+JSON_CONSTANTS: Final = {b"_NAME": b"cjson", b"_VERSION": b"2.1.0"}
+_INT_MAX: Final = 2**31 - 1
+_SWITCH: Final = (b"off", b"on")
+_JSON_SETTINGS: Final[dict[str, tuple[tuple[Any, Any], ...]]] = {
+    "encode_sparse_array": ((False, _SWITCH), (2, range(_INT_MAX + 1)), (10, range(_INT_MAX + 1))),
+    "encode_max_depth": ((1000, range(1, _INT_MAX + 1)),),
+    "decode_max_depth": ((1000, range(1, _INT_MAX + 1)),),
+    "encode_number_precision": ((14, range(1, 15)),),
+    "encode_keep_buffer": ((True, _SWITCH),),
+    "encode_invalid_numbers": ((False, (*_SWITCH, b"null")),),
+    "decode_invalid_numbers": ((True, _SWITCH),),
+}
+"""The configuration functions, with the default and the allowed values of each argument."""
+_JSON_DEFAULTS: Final = {
+    name: tuple(default for default, _ in each) for name, each in _JSON_SETTINGS.items()
+}
+JSON_NAMES: Final = ("encode", "decode", *_JSON_SETTINGS)
+_IN_PROCESS_JSON_BYTES: Final = 256 * 1024
+"""Size of the longest text that is decoded in the node's process, where that cannot be paused."""
+_QUOTE_CHUNK_BYTES: Final = 8192
 _SPECIAL: Final = re.compile(rb'[\x00-\x1f"\\/\x7f]')
 _SHORT_ESCAPES: Final = {8: b"\\b", 9: b"\\t", 10: b"\\n", 12: b"\\f", 13: b"\\r"}
 
 
-def _encode_json(value: Any, depth: int) -> Iterator[bytes]:
-    if value is None or type_of(value) == "userdata":
-        yield b"null"
-    elif isinstance(value, bool):
-        yield b"true" if value else b"false"
-    elif isinstance(value, int | float):
-        if not math.isfinite(value):
-            raise located_error("Cannot serialise number: must not be NaN or Inf")
-        yield b"%.14g" % value
-    elif isinstance(value, bytes):
-        yield _quote(value)
-    elif not is_table(value):
-        raise located_error(f"Cannot serialise {type_of(value)}: type not supported")
-    elif depth >= MAX_DEPTH:
-        raise located_error(f"Cannot serialise, excessive nesting ({depth + 1})")
-    else:
-        yield from _encode_json_table(list(value.items()), depth + 1)
+class Json:
+    """The ``cjson`` library, with the settings that one script has made."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._settings = context, _JSON_DEFAULTS
+
+    def configure(self, name: str, args: Sequence[Any]) -> tuple[Any, ...]:
+        """Call the configuration function ``name``, and return its current values."""
+        values = list(self._settings[name])
+        if len(args) > len(values):
+            raise _argument_error(name, len(values) + 1, "found too many arguments")
+        for index, (arg, (_, allowed)) in enumerate(zip(args, _JSON_SETTINGS[name], strict=False)):
+            if arg is None:
+                continue
+            if isinstance(allowed, range):
+                arg = int(number_argument(name, args, index + 1))
+                if arg not in allowed:
+                    expected = f"expected integer between {allowed[0]} and {allowed[-1]}"
+                    raise _argument_error(name, 1, expected)
+            elif not isinstance(arg, bool):
+                arg = string_argument(name, args, index + 1)
+                if arg not in allowed:
+                    option = arg[:128].decode(errors="replace")
+                    raise _argument_error(name, index + 1, f"invalid option '{option}'")
+                arg = {b"off": False, b"on": True}.get(arg, arg)
+            values[index] = arg
+        self._settings = self._settings | {name: tuple(values)}
+        return tuple(values)
+
+    def encode(self, args: Sequence[Any]) -> bytes:
+        """Implement ``cjson.encode``."""
+        output = bytearray()
+        self._encode(_single_argument("encode", args), output, 0)
+        return bytes(output)
+
+    def _encode(self, value: Any, output: bytearray, depth: int) -> None:
+        kind = type(value)
+        if kind is bytes:
+            self._quote(value, output)
+        elif kind is int or kind is float:
+            output += self._encode_number(value)
+        elif kind is bool:
+            output += b"true" if value else b"false"
+        elif is_table(value):
+            self._encode_table(value, output, depth + 1)
+        elif value is None or lua51.lua_type(value) == "userdata":
+            output += b"null"
+        else:
+            raise located_error(f"Cannot serialise {type_of(value)}: type not supported")
+
+    def _encode_number(self, number: float) -> bytes:
+        if not math.isfinite(number):
+            (mode,) = self._settings["encode_invalid_numbers"]
+            if not mode:
+                raise located_error("Cannot serialise number: must not be NaN or Inf")
+            if mode == b"null":
+                return b"null"
+        return b"%.*g" % (self._settings["encode_number_precision"][0], number)
+
+    def _encode_table(self, table: Any, output: bytearray, depth: int) -> None:
+        if depth > MAX_DEPTH or depth > self._settings["encode_max_depth"][0]:
+            raise located_error(f"Cannot serialise, excessive nesting ({depth})")
+        context = self._context
+        keys, values, highest = _read_table(context, table)
+        convert, ratio, safe = self._settings["encode_sparse_array"]
+        if ratio and highest > safe and highest > len(keys) * ratio:
+            if not convert:
+                raise located_error("Cannot serialise table: excessively sparse array")
+            highest = -1
+        if highest > 0:
+            context.reserve(5 * highest)
+            elements = dict(zip(keys, values, strict=True))
+            for index in range(1, highest + 1):
+                output += b"," if index > 1 else b"["
+                self._encode(elements.get(index), output, depth)
+                if not index & 255:
+                    context.spend(256 * _VALUE_STEPS)
+            output += b"]"
+            return
+        output += b"{"
+        for index, key in enumerate(keys):
+            if type(key) not in (bytes, int, float):
+                reason = "table key must be a number or string"
+                raise located_error(f"Cannot serialise {type_of(key)}: {reason}")
+            if index:
+                output += b","
+            self._quote(key if type(key) is bytes else self._encode_number(key), output)
+            output += b":"
+            self._encode(values[index], output, depth)
+            if index & 255 == 255:
+                context.spend(256 * _VALUE_STEPS)
+        output += b"}"
+
+    def _quote(self, text: bytes, output: bytearray) -> None:
+        if len(text) < _QUOTE_CHUNK_BYTES and not _SPECIAL.search(text):
+            output += b'"%b"' % text
+            return
+        output += b'"'
+        for start in range(0, len(text), _QUOTE_CHUNK_BYTES):
+            chunk, escapes = _SPECIAL.subn(_escape, text[start : start + _QUOTE_CHUNK_BYTES])
+            self._context.reserve(5 * escapes)
+            self._context.spend(len(chunk) // 4 + 10 * escapes)
+            output += chunk
+        output += b'"'
+
+    def decode(self, args: Sequence[Any]) -> Any:
+        """Implement ``cjson.decode``."""
+        _single_argument("decode", args)
+        data = string_argument("decode", args, 1)
+        self._context.check_size(len(data), _IN_PROCESS_JSON_BYTES)
+        self._context.spend(len(data))
+        decoder = _JSON_DECODERS[self._settings["decode_invalid_numbers"][0]]
+        try:
+            value = decoder.decode(data.decode(errors="surrogateescape"))
+            return self._convert(value, min(MAX_DEPTH, self._settings["decode_max_depth"][0]))
+        except json.JSONDecodeError as error:
+            location = f"at character {error.pos + 1}"
+            raise located_error(f"Expected value but found invalid token {location}") from None
+        except RecursionError:
+            raise located_error("Found too many nested data structures") from None
+
+    def _convert(self, value: Any, depth: int) -> Any:
+        """Convert a decoded value, with at most ``depth`` levels of tables, to a Lua value."""
+        kind = type(value)
+        if kind is str:
+            return value.encode("utf-8", "surrogateescape")
+        if kind is not list and kind is not dict:
+            return self._context.null if value is None else value
+        if not depth:
+            raise RecursionError
+        convert = self._convert
+        if kind is list:
+            return self._context.array([convert(each, depth - 1) for each in value])
+        fields = {convert(key, 0): convert(each, depth - 1) for key, each in value.items()}
+        return self._context.mapping(fields)
 
 
-def _encode_json_table(items: Sequence[tuple[Any, Any]], depth: int) -> Iterator[bytes]:
-    indexed = {key: value for key, value in items if type(key) is int and key > 0}
-    if items and len(indexed) == len(items):
-        highest = max(indexed)
-        if highest > _SPARSE_FROM and highest > len(items) * _SPARSE_RATIO:
-            raise located_error("Cannot serialise table: excessively sparse array")
-        for position in range(1, highest + 1):
-            yield b"," if position > 1 else b"["
-            yield from _encode_json(indexed.get(position), depth)
-        yield b"]"
-        return
-    yield b"{"
-    for number, (key, value) in enumerate(items):
-        if isinstance(key, bool) or not isinstance(key, bytes | int | float):
-            kind = type_of(key)
-            raise located_error(f"Cannot serialise {kind}: table key must be a number or string")
-        name = key if isinstance(key, bytes) else b"%.14g" % key
-        yield (b"," if number else b"") + _quote(name) + b":"
-        yield from _encode_json(value, depth)
-    yield b"}"
+def _reject_constant(name: str) -> None:
+    raise json.JSONDecodeError(name, "", 0)
 
 
-def _quote(value: bytes) -> bytes:
-    return b'"%b"' % _SPECIAL.sub(_escape, value)
+_JSON_DECODERS: Final = {
+    True: json.JSONDecoder(parse_int=float, strict=False),
+    False: json.JSONDecoder(parse_int=float, strict=False, parse_constant=_reject_constant),
+}
+"""The decoder for each value of ``decode_invalid_numbers``."""
 
 
 def _escape(found: re.Match[bytes]) -> bytes:
@@ -194,32 +358,21 @@ def _escape(found: re.Match[bytes]) -> bytes:
     return b"\\" + found[0] if 32 <= code < 127 else b"\\u%04x" % code
 
 
-def _decode(table: MakeTable, null: object, *args: Any) -> Any:
-    def convert(value: Any, depth: int) -> Any:
-        if depth > MAX_DEPTH:
-            raise RecursionError
-        if isinstance(value, str):
-            return value.encode(errors="surrogateescape")
-        if isinstance(value, list):
-            return table([convert(each, depth + 1) for each in value])
-        if isinstance(value, dict):
-            return table({convert(k, 0): convert(v, depth + 1) for k, v in value.items()})
-        return null if value is None else value
-
-    _single_argument("decode", args)
-    source = string_argument("decode", args, 1).decode(errors="surrogateescape")
-    try:
-        return convert(json.loads(source, parse_int=float, strict=False), 0)
-    except json.JSONDecodeError as error:
-        location = f"at character {error.pos + 1}"
-        raise located_error(f"Expected value but found invalid token {location}") from None
-    except RecursionError:
-        raise located_error("Found too many nested data structures") from None
-
-
 # -- cmsgpack, compatible with lua-cmsgpack 0.4
-# Existing packages do not fit, because its strings are arbitrary bytes rather than UTF-8.
+# Its strings are arbitrary bytes rather than UTF-8, so msgspec can decode only the usual input.
 
+MSGPACK_CONSTANTS: Final = {
+    b"_NAME": b"cmsgpack",
+    b"_VERSION": b"lua-cmsgpack 0.4.0",
+    b"_DESCRIPTION": b"MessagePack C implementation for Lua",
+    b"_COPYRIGHT": b"Copyright (C) 2012, Salvatore Sanfilippo",
+}
+_MSGSPEC_BYTES: Final = 16384
+_LONG_HEADER: Final = re.compile(rb"\xdc[^\0]|\xdd")
+"""Matches the header of any array of 256 or more elements, for which msgspec would allocate memory
+before it has seen the elements.
+"""
+_decode_msgpack: Final = msgspec.msgpack.Decoder().decode
 _MAX_PACK_DEPTH: Final = 16
 """Maximum nesting depth for ``cmsgpack.pack``. More deeply nested tables are encoded as nil."""
 _NUMBERS: Final = dict(zip(range(0xCA, 0xD4), "fdBHIQbhiq", strict=True))
@@ -239,28 +392,37 @@ maps each such type byte to the ``struct`` format of that field.
 _SIMPLE: Final = {0xC0: None, 0xC2: False, 0xC3: True}
 
 
-def _pack_all(*args: Any) -> bytes:
+def _pack_all(context: Context, *args: Any) -> bytes:
     if not args:
         raise _argument_error("pack", 0, "MessagePack pack needs input.")
-    return b"".join(_pack(value, 0) for value in args)
+    output = bytearray()
+    _pack(context, args, output, 0)
+    return bytes(output)
 
 
-def _pack(value: Any, depth: int) -> bytes:
-    if isinstance(value, bool):
-        return b"\xc3" if value else b"\xc2"
-    if isinstance(value, bytes):
-        return _pack_header(_STRING, len(value)) + value
-    if isinstance(value, int | float):
-        return _pack_number(value)
-    if not is_table(value) or depth == _MAX_PACK_DEPTH:
-        return b"\xc0"
-    items = list(value.items())
-    indexed = {key: each for key, each in items if type(key) is int and 0 < key <= len(items)}
-    if len(indexed) == len(items):
-        kind, parts = _ARRAY, [indexed[position] for position in sorted(indexed)]
-    else:
-        kind, parts = _MAP, [part for item in items for part in item]
-    return _pack_header(kind, len(items)) + b"".join(_pack(part, depth + 1) for part in parts)
+def _pack(context: Context, values: Sequence[Any], output: bytearray, depth: int) -> None:
+    for index, value in enumerate(values):
+        kind = type(value)
+        if kind is bytes:
+            output += _pack_header(_STRING, len(value))
+            output += value
+        elif kind is int or kind is float:
+            output += _pack_number(value)
+        elif kind is bool:
+            output += b"\xc3" if value else b"\xc2"
+        elif not is_table(value) or depth == _MAX_PACK_DEPTH:
+            output += b"\xc0"
+        else:
+            keys, elements, highest = _read_table(context, value)
+            output += _pack_header(_ARRAY if highest == len(keys) else _MAP, len(keys))
+            if highest == len(keys):
+                by_key = dict(zip(keys, elements, strict=True))
+                parts = [by_key[key] for key in range(1, highest + 1)]
+            else:
+                parts = [part for item in zip(keys, elements, strict=True) for part in item]
+            _pack(context, parts, output, depth + 1)
+        if index & 255 == 255:
+            context.spend(256 * _VALUE_STEPS)
 
 
 def _pack_header(kind: int, size: int) -> bytes:
@@ -271,10 +433,7 @@ def _pack_header(kind: int, size: int) -> bytes:
 def _pack_number(number: float) -> bytes:
     if not (-(2**63) <= number < 2**63 and number == int(number)):
         return _pack_shortest(number, {0xCA: "f", 0xCB: "d"})
-    if -32 <= number < 128:
-        return struct.pack("b", int(number))
-    type_bytes = range(0xCC, 0xD0) if number > 0 else range(0xD0, 0xD4)
-    return _pack_shortest(int(number), {first: _NUMBERS[first] for first in type_bytes})
+    return msgspec.msgpack.encode(int(number))
 
 
 def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
@@ -294,7 +453,43 @@ def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
     return packed
 
 
-def _unpack(table: MakeTable, data: bytes, limit: int, offset: int) -> tuple[Any, ...]:
+def _unpack_all(context: Context, *args: Any) -> Any:
+    """Implement ``cmsgpack.unpack``."""
+    data = string_argument("unpack", args, 1)
+    if len(data) <= _MSGSPEC_BYTES and not _LONG_HEADER.search(data):
+        try:
+            return _from_msgspec(context, _decode_msgpack(data), 0)
+        except (msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError):
+            pass
+    return _unpack(context, data, 0, 0)
+
+
+def _from_msgspec(context: Context, value: Any, depth: int) -> Any:
+    """Convert a value that msgspec has decoded to a Lua value.
+
+    Raises:
+        TypeError: ``cmsgpack`` may treat the input differently.
+    """
+    kind = type(value)
+    if kind is str:
+        return value.encode()
+    if kind is int:
+        return float(value)
+    if kind is float or kind is bool or value is None:
+        return value
+    if kind is list and depth < MAX_DEPTH:
+        return context.array([_from_msgspec(context, each, depth + 1) for each in value])
+    if kind is dict and depth < MAX_DEPTH:
+        return context.mapping(
+            {
+                str.encode(key): _from_msgspec(context, each, depth + 1)
+                for key, each in value.items()
+            }
+        )
+    raise TypeError
+
+
+def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any, ...]:
     """Decode the MessagePack values in ``data``, for ``cmsgpack.unpack`` and its variants.
 
     Returns:
@@ -315,14 +510,14 @@ def _unpack(table: MakeTable, data: bytes, limit: int, offset: int) -> tuple[Any
                 "too many return values at once; use unpack_one or unpack_limit instead."
             )
         try:
-            value, pos = _unpack_value(table, data, pos, 0)
+            value, pos = _unpack_value(context, data, pos, 0)
         except (IndexError, struct.error):
             raise located_error("Missing bytes in input.") from None
         values.append(value)
     return tuple(values) if unpack_all else (pos if pos < len(data) else -1, *values)
 
 
-def _unpack_value(table: MakeTable, data: bytes, pos: int, depth: int) -> tuple[Any, int]:
+def _unpack_value(context: Context, data: bytes, pos: int, depth: int) -> tuple[Any, int]:
     """Unpack the value at ``pos``, and return it with its end offset."""
     first, pos = data[pos], pos + 1
     if first < 0x80 or first >= 0xE0:
@@ -340,14 +535,17 @@ def _unpack_value(table: MakeTable, data: bytes, pos: int, depth: int) -> tuple[
     if depth == MAX_DEPTH:
         raise located_error("Found too many nested data structures")
     parts = []
-    for _ in range(size if kind == _ARRAY else 2 * size):
-        part, pos = _unpack_value(table, data, pos, depth + 1)
+    for index in range(size if kind == _ARRAY else 2 * size):
+        if index & 255 == 255:
+            context.spend(256 * _VALUE_STEPS)
+            context.reserve(256 * _VALUE_BYTES)
+        part, pos = _unpack_value(context, data, pos, depth + 1)
         parts.append(part)
     if kind == _ARRAY:
-        return table(parts), pos
+        return context.array(parts), pos
     if any(key is None or key != key for key in parts[::2]):
         raise located_error("table index is nil or NaN")
-    return table(dict(zip(parts[::2], parts[1::2], strict=True))), pos
+    return context.mapping(dict(zip(parts[::2], parts[1::2], strict=True))), pos
 
 
 def _unpack_header(first: int, data: bytes, pos: int) -> tuple[int, int, int]:
@@ -373,7 +571,9 @@ _BYTES.update({"f": 4, "d": 8, "x": 1, "c": 1, "s": 0, "!": 8})
 _MAX_INTEGER_BYTES: Final = 32
 
 
-def _fields(name: str, args: Sequence[Any]) -> Iterator[tuple[str, int, Any, int]]:
+def _fields(
+    context: Context, name: str, args: Sequence[Any]
+) -> Iterator[tuple[str, int, Any, int]]:
     """Parse the format string in ``args[0]`` for the Lua function ``struct.<name>``.
 
     Yields:
@@ -381,6 +581,7 @@ def _fields(name: str, args: Sequence[Any]) -> Iterator[tuple[str, int, Any, int
     """
     order, max_alignment = "little", 1
     for found in _OPTION.finditer(string_argument(name, args, 1).partition(b"\0")[0]):
+        context.spend(_VALUE_STEPS)
         letter, digits = (found[1] or found[3]).decode("latin-1"), found[2]
         if letter in "<> ":
             order = {"<": "little", ">": "big"}.get(letter, order)
@@ -406,9 +607,9 @@ def _padding(pos: int, alignment: int) -> int:
     return (alignment - (pos & (alignment - 1))) & (alignment - 1)
 
 
-def _struct_pack(*args: Any) -> bytes:
+def _struct_pack(context: Context, *args: Any) -> bytes:
     packed, position = bytearray(), 1
-    for letter, size, order, alignment in _fields("pack", args):
+    for letter, size, order, alignment in _fields(context, "pack", args):
         packed += bytes(_padding(len(packed), alignment) + (letter == "x"))
         if letter == "x":
             continue
@@ -419,20 +620,20 @@ def _struct_pack(*args: Any) -> bytes:
                 raise _argument_error("pack", position + 1, "string too short")
             packed += argument[: size or None] + (b"\0" if letter == "s" else b"")
         elif letter in "fd":
-            native = struct.pack(letter, _number_argument("pack", args, position))
+            native = struct.pack(letter, number_argument("pack", args, position))
             packed += native if order == "little" else native[::-1]
         else:
-            integer = int(_number_argument("pack", args, position)) % 2**64
+            integer = int(number_argument("pack", args, position)) % 2**64
             packed += (integer % 256**size).to_bytes(size, order)
     return bytes(packed)
 
 
-def _struct_unpack(*args: Any) -> tuple[Any, ...]:
+def _struct_unpack(context: Context, *args: Any) -> tuple[Any, ...]:
     data, pos = string_argument("unpack", args, 2), _optional_integer("unpack", args, 3, 1) - 1
     if pos < 0:
         raise _argument_error("unpack", 3, "offset must be 1 or greater")
     values: list[Any] = []
-    for letter, size, order, alignment in _fields("unpack", args):
+    for letter, size, order, alignment in _fields(context, "unpack", args):
         pos += _padding(pos, alignment)
         if letter == "c" and not size:
             if not values or not isinstance(values[-1], float):
@@ -458,9 +659,9 @@ def _struct_unpack(*args: Any) -> tuple[Any, ...]:
     return (*values, pos + 1)
 
 
-def _struct_size(*args: Any) -> int:
+def _struct_size(context: Context, *args: Any) -> int:
     pos = 0
-    for letter, size, _, alignment in _fields("size", args):
+    for letter, size, _, alignment in _fields(context, "size", args):
         if letter == "s" or (letter == "c" and not size):
             option = "'s'" if letter == "s" else "'c0'"
             raise _argument_error("size", 1, f"option {option} has no fixed size")
@@ -474,9 +675,9 @@ _BIT: Final[dict[str, tuple[int, Callable[..., int]]]] = {
     "tobit": (1, lambda x: x),
     "bnot": (1, operator.invert),
     "bswap": (1, lambda x: int.from_bytes(x.to_bytes(4, "little"), "big")),
-    "band": (0, lambda *each: reduce(operator.and_, each)),
-    "bor": (0, lambda *each: reduce(operator.or_, each)),
-    "bxor": (0, lambda *each: reduce(operator.xor, each)),
+    "band": (0, operator.and_),
+    "bor": (0, operator.or_),
+    "bxor": (0, operator.xor),
     "lshift": (2, lambda x, n: x << n % 32),
     "rshift": (2, lambda x, n: x >> n % 32),
     "arshift": (2, lambda x, n: _signed(x) >> n % 32),
@@ -485,22 +686,26 @@ _BIT: Final[dict[str, tuple[int, Callable[..., int]]]] = {
 }
 """The functions of Lua's ``bit`` library, by name.
 
-Each name maps to the argument count (0 if variadic) and an implementation on unsigned 32-bit
-integers.
+Each name maps to the argument count and an implementation on unsigned 32-bit integers. A count of 0
+means that the function combines any number of arguments in pairs.
 """
 
 
-def _bit(name: str, *args: Any) -> int:
-    count, function = _BIT[name]
+def _bit(name: str, count: int, function: Callable[..., int], *args: Any) -> int:
+    if len(args) == 2 and count != 1:
+        x, y = args
+        if type(x) is int and type(y) is int and -(2**51) < x < 2**51 and -(2**51) < y < 2**51:
+            return (function(x & 0xFFFFFFFF, y & 0xFFFFFFFF) + 2**31) % 2**32 - 2**31
     positions = range(1, (count or len(args) or 1) + 1)
-    return _signed(function(*(_to_uint32(name, args, position) for position in positions)))
+    numbers = [_to_uint32(name, args, position) for position in positions]
+    return _signed(function(*numbers) if count else reduce(function, numbers))
 
 
 def _to_uint32(name: str, args: Sequence[Any], position: int) -> int:
     """Convert an argument to uint32 as BitOp does: add 1.5 * 2**52 and take the low 32 bits."""
     return int(
         struct.unpack(
-            "<II", struct.pack("<d", _number_argument(name, args, position) + 1.5 * 2**52)
+            "<II", struct.pack("<d", number_argument(name, args, position) + 1.5 * 2**52)
         )[0]
     )
 

@@ -1,24 +1,54 @@
-"""``LuaRunner``: runs a Lua script from synchronous code in a fiber."""
+"""``LuaRunner``: runs a Lua script in the node's process or in a sandboxed worker process.
+
+A script runs in the node's process unless the caller or ``script_isolation`` requires a worker. If
+it then needs a feature or an amount of work that cannot be bounded there, it is rolled back and run
+again in a worker. Both places give the same results (see the ``lua`` module).
+
+Scripts run in fibers, and are suspended every few milliseconds. Each suspended script has its own
+interpreter or worker, so a long script does not delay the scripts of other groups.
+"""
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
 
-from raftcache.cache.engine.fiber import wait
+from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.runtime.subprocess_worker import WorkerError
+from raftcache.native import ENABLED, core
+from raftcache.runtime.effects import Runtime
+from raftcache.runtime.subprocess_worker import Worker, WorkerCpuError, WorkerError
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.replies import OK, REDIS_VERSION, error
+from raftcache.server.resp.scripting import lua
 
-ACL_CHECK: Final = 1
+ACL_CHECK: Final = lua.ACL_CHECK
 """The ``version`` with which ``redis.acl_check_cmd`` calls ``ScriptHost.call``."""
+MAX_INTERPRETERS: Final = 8
+"""Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
+MAX_WORKERS: Final = 8
+"""Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
+NEW_WORKER_DELAY_S: Final = 0.25
+"""Time for which all workers must be busy with the same scripts before another one is started."""
+MAX_ISOLATED_SCRIPTS: Final = 256
+"""Maximum number of scripts that a node remembers to have needed a worker."""
+_MAX_SKIPPED_RUNS: Final = 256
+_WORKER_TIMEOUT_FACTOR: Final = 10
+"""Multiple of ``max_script_time`` after which a silent worker is killed. A worker enforces that
+limit itself, in CPU time, so this applies only if the worker is stopped or compromised.
+"""
+_MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
+"""Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
 _log = structlog.get_logger("raftcache.scripts")
+_encode = msgspec.msgpack.Encoder().encode
+_decode_query = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
 
 
 class Script(NamedTuple):
@@ -57,16 +87,55 @@ class CompileError(RedisError):
     """A script has a syntax error, or a function library failed to load."""
 
 
+class _NoHost:
+    """The host of a script that is only compiled."""
+
+    def call(self, version: int, args: list[bytes], /) -> bytes:
+        raise RedisError("ERR commands cannot be called while a library is loaded")
+
+    def restart(self) -> None:
+        pass
+
+
+_NO_HOST: Final = _NoHost()
+
+
 class LuaRunner:
     """A node's Lua interpreters. Its methods must be called in a fiber, which they may suspend."""
 
     def __init__(self, backend: Backend) -> None:
-        limits, self._service = backend.limits, backend.service
-        self._worker = self._service.runtime.worker(
-            str(Path(__file__).with_name("lua.py")),
-            [str(limits.max_script_steps), str(limits.max_script_memory), REDIS_VERSION],
-            limits.max_script_time,
-            2 * limits.max_script_memory + 2**20,
+        limits, service = backend.limits, backend.service
+        runtime = service.runtime
+        self._limits = lua.ScriptLimits(
+            limits.max_script_steps, limits.max_script_memory, limits.max_script_time
+        )
+        self._environment = lua.Environment(
+            runtime.now if runtime.cpu_clock else None,
+            runtime.cpu_clock,
+            lambda remaining_s: checkpoint(),
+            service.random_int,
+            _log_message,
+            _error_reply,
+        )
+        self._in_process = ENABLED and limits.script_isolation == "auto"
+        self._idle: list[lua.Interpreter] = []
+        self._interpreters = 0
+        self._isolated: dict[bytes, tuple[int, int]] = {}
+        """The scripts whose latest attempts in the node's process failed, by name.
+
+        Each value is the number of runs that still go directly to a worker, and the number that
+        will after the next failure. That number doubles, so one large run does not affect later
+        runs, and a script that always needs a worker is rarely run twice.
+        """
+        self._workers = _WorkerPool(
+            runtime,
+            partial(
+                runtime.worker,
+                lua.__file__,
+                [*map(str, self._limits), REDIS_VERSION],
+                _WORKER_TIMEOUT_FACTOR * max(limits.max_script_time, 1.0),
+                2 * limits.max_script_memory + _MESSAGE_OVERHEAD_BYTES,
+            ),
         )
 
     def run(
@@ -88,7 +157,7 @@ class LuaRunner:
             CompileError: The script has a syntax error.
             LimitError: The script exceeded a limit. The caller must roll back its effects.
         """
-        return self._run(script, keys, args, resp3, host)
+        return self._run(script, keys, args, resp3, host, isolated)
 
     def compile(self, script: Script, *, isolated: bool) -> bytes:
         """Compile a script, or load a function library, without calling it.
@@ -101,7 +170,7 @@ class LuaRunner:
             CompileError: The source is invalid.
             LimitError: Loading exceeded a limit.
         """
-        return self._run(script, None, [], False, None)
+        return self._run(script, None, [], False, _NO_HOST, isolated)
 
     def _run(
         self,
@@ -109,37 +178,194 @@ class LuaRunner:
         keys: list[bytes] | None,
         args: list[bytes],
         resp3: bool,
-        host: ScriptHost | None,
+        host: ScriptHost,
+        isolated: bool,
     ) -> bytes:
-        failures: list[Exception] = []
-
-        def handle(request: bytes) -> bytes:
-            version, *command = msgspec.msgpack.decode(request)
-            if version == 0:
-                text = command[1].decode(errors="replace")
-                getattr(_log, _LOG_LEVELS[int(command[0])])("script log message", text=text)
-                return OK
-            assert host is not None
-            try:
-                return host.call(version, command)
-            except Exception as failure:
-                if isinstance(failure, RedisError) and not isinstance(failure, LimitError):
-                    return error(str(failure))
-                failures.append(failure)
-                return b""
-
-        seed = self._service.random_int() & 0xFFFFFFFF
-        fields = (script.code, script.name, keys, args, resp3, seed, {}, script.library)
-        result = self._worker.run(msgspec.msgpack.encode(fields), handle)
-        if not result.done():
-            wait(result.add_done_callback)
+        code, name, _, library = script
         try:
-            reply = result.result()
+            if isolated or (name in self._isolated and self._skip_attempt(name)):
+                interpreter = None
+            else:
+                interpreter = self._idle.pop() if self._idle else self._new_interpreter()
+            if interpreter is not None:
+                try:
+                    reply = interpreter.run(code, name, library, keys, args, resp3, host.call)
+                except lua.IsolationRequiredError:
+                    self._note_isolation(name)
+                else:
+                    if self._isolated:
+                        self._isolated.pop(name, None)
+                    return reply
+                finally:
+                    self._idle.append(interpreter)
+                host.restart()
+            request = (code, name, library, keys, args, resp3, self._environment.seed())
+            return self._run_in_worker(_encode(request), host)
+        except lua.ScriptCompileError as failure:
+            raise CompileError(failure.args[0].decode(errors="replace")) from None
+        except lua.ScriptLimitError as failure:
+            raise LimitError(f"ERR the script exceeded {failure}; it was not applied") from None
+
+    def _new_interpreter(self) -> lua.Interpreter | None:
+        """Return a new interpreter in the node's process, or None if a worker must be used."""
+        if not self._in_process or self._interpreters == MAX_INTERPRETERS:
+            return None
+        try:
+            new = lua.Interpreter(self._limits, REDIS_VERSION, self._environment, core.LuaWatchdog)
+        except OSError as failure:
+            _log.warning("all scripts will run in worker processes", reason=str(failure))
+            self._in_process = False
+            return None
+        self._interpreters += 1
+        return new
+
+    def _skip_attempt(self, name: bytes) -> bool:
+        """Return whether this run of a script in ``_isolated`` goes directly to a worker."""
+        remaining, backoff = self._isolated[name]
+        self._isolated[name] = max(0, remaining - 1), backoff
+        return remaining > 0
+
+    def _note_isolation(self, name: bytes) -> None:
+        """Record that a script could not finish in the node's process."""
+        _, backoff = self._isolated.pop(name, (0, 0))
+        self._isolated[name] = backoff, min(2 * backoff + 1, _MAX_SKIPPED_RUNS)
+        if len(self._isolated) > MAX_ISOLATED_SCRIPTS:
+            del self._isolated[next(iter(self._isolated))]
+
+    def _run_in_worker(self, request: bytes, host: ScriptHost) -> bytes:
+        """Run an encoded request (see ``lua.Program``), and return the script's reply."""
+        worker, inbox = self._workers.acquire(), _Inbox()
+        try:
+            worker.start(request, inbox.put)
+            while (message := inbox.take()).startswith(lua.QUERY):
+                try:
+                    reply = _reply_to(message, host)
+                    checkpoint()
+                except Exception:
+                    worker.reply(b"")  # cheaper than restarting the worker
+                    inbox.take()
+                    raise
+                worker.reply(reply)
+        except WorkerCpuError:
+            raise lua.ScriptLimitError(f"max_script_time ({self._limits.cpu_s:g} s)") from None
         except WorkerError as failure:
-            raise LimitError(f"ERR {failure}; it was not applied") from None
-        if failures:
-            raise failures.pop()
-        if reply.startswith(b"!"):
-            kind = CompileError if reply.startswith(b"!-ERR Error ") else LimitError
-            raise kind(reply[2:-2].decode(errors="replace"))
+            raise LimitError(f"ERR {failure}; the script was not applied") from None
+        finally:
+            worker.cancel()
+            self._workers.release(worker)
+        kind, result = message[1:2], message[2:]
+        if kind == lua.COMPILE_ERROR:
+            raise lua.ScriptCompileError(result)
+        if kind != lua.REPLY:
+            raise lua.ScriptLimitError(result.decode(errors="replace"))
+        return result
+
+
+def _reply_to(query: bytes, host: ScriptHost) -> bytes:
+    """Return the reply to a query from a worker."""
+    version, args = _decode_query(memoryview(query)[1:])
+    if version == lua.LOG:
+        _log_message(int(args[0]), args[1])
+        return OK
+    try:
+        return host.call(version, args)
+    except Exception as failure:
+        reply = _error_reply(failure)
+        if reply is None:
+            raise
         return reply
+
+
+def _error_reply(failure: BaseException) -> bytes | None:
+    """Return the error reply for an exception that a script may catch, and None for any other."""
+    if isinstance(failure, RedisError) and not isinstance(failure, LimitError):
+        return error(str(failure))
+    return None
+
+
+def _log_message(level: int, text: bytes) -> None:
+    """Implement ``redis.log``."""
+    getattr(_log, _LOG_LEVELS[level])("script log message", text=text.decode(errors="replace"))
+
+
+class _Inbox:
+    """The messages from a worker that a fiber has not taken yet."""
+
+    def __init__(self) -> None:
+        self._messages: deque[bytes | WorkerError] = deque()
+        self._waiters: list[Callable[[None], None]] = []
+
+    def put(self, message: bytes | WorkerError) -> None:
+        """Add a message, and resume the fiber if it is waiting."""
+        self._messages.append(message)
+        if self._waiters:
+            self._waiters.pop()(None)
+
+    def take(self) -> bytes:
+        """Return the next message, suspending the current fiber until there is one.
+
+        Raises:
+            WorkerError: The worker has failed.
+        """
+        if not self._messages:
+            wait(self._waiters.append)
+        message = self._messages.popleft()
+        if isinstance(message, WorkerError):
+            raise type(message)(*message.args)  # a copy, which forms no cycle with this frame
+        return message
+
+
+class _WorkerPool:
+    """A node's worker processes, and the fibers that wait for one.
+
+    Short scripts share one worker. Another is started only if long scripts occupy all of them.
+    """
+
+    def __init__(self, runtime: Runtime, create: Callable[[], Worker]) -> None:
+        self._runtime, self._create = runtime, create
+        self._idle, self._count = [create()], 1
+        self._waiters: deque[Callable[[Worker], None]] = deque()
+        self._releases = 0
+        self._timer_set = False
+
+    def acquire(self) -> Worker:
+        """Return an idle worker, suspending the current fiber until there is one."""
+        if self._idle and not self._waiters:
+            return self._idle.pop()
+        queued: list[Callable[[Worker], None]] = []
+
+        def enqueue(finish: Callable[[Worker], None]) -> None:
+            queued.append(finish)
+            self._waiters.append(finish)
+            self._set_timer()
+
+        try:
+            return wait(enqueue)
+        except BaseException:
+            for finish in queued:
+                self._waiters.remove(finish)
+            raise
+
+    def release(self, worker: Worker) -> None:
+        """Return a worker to the pool."""
+        self._idle.append(worker)
+        self._releases += 1
+        if self._waiters:
+            self._runtime.call_soon(self._assign)
+
+    def _assign(self) -> None:
+        while self._idle and self._waiters:
+            self._waiters.popleft()(self._idle.pop())
+
+    def _set_timer(self) -> None:
+        if self._waiters and not self._timer_set and self._count < MAX_WORKERS:
+            self._timer_set = True
+            self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
+
+    def _grow(self, releases: int) -> None:
+        """Add a worker if fibers are waiting and the number of releases is still ``releases``."""
+        self._timer_set = False
+        if self._waiters and releases == self._releases:
+            self._count += 1
+            self.release(self._create())
+        self._set_timer()

@@ -1,149 +1,459 @@
--- The script sandbox: global environment, execution limits and error handling. Loaded by lua.py.
+-- The script sandbox: global environment, error handling and replies. Loaded by lua.py.
+--
+-- `guards` is the result of guards.lua in the node's process, and nil in a worker process.
+-- No function here may have more than three named parameters and `...` (CVE-2014-5461).
 
-local functions, constants, null = ...
+local functions, constants, null, guards = ...
 local as_function, sethook, getinfo = python.as_function, debug.sethook, debug.getinfo
-local load, create, resume, setfenv = loadstring, coroutine.create, coroutine.resume, setfenv
-local error, getmetatable, pairs, pcall, setmetatable, tostring, type, xpcall =
-  error, getmetatable, pairs, pcall, setmetatable, tostring, type, xpcall
-local abs, byte, format = math.abs, string.byte, string.format
+local raw_metatable, loadstring, setfenv = debug.getmetatable, loadstring, setfenv
+local collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable =
+  collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable
+local tonumber, tostring, type, unpack, xpcall = tonumber, tostring, type, unpack, xpcall
+local abs, byte, format, gsub, lower = math.abs, string.byte, string.format, string.gsub, string.lower
+local insert, min = table.insert, math.min
 
-local thread, env    -- coroutine and global environment of the running script
-local chunk_name     -- name of the script in error messages
-local abort_reason   -- reason the script must stop, or nil
-local pending_error  -- most recent error raised by a Python callback
+local HOOK_STEPS, COROUTINE_HOOK_STEPS = 10000, 100
+local MAX_TOKENS, MAX_TOKEN_BYTES = 64, 1048576  -- per call of `node.emit` or `node.push`
+local MAX_DEPTH = constants.max_depth
+local READ_ONLY = 'Attempt to modify a readonly table'
 
-local shared, libraries = {}, {
-  redis = constants, cjson = {null = null}, cmsgpack = {}, struct = {}, bit = {},
+-- libraries
+
+local libraries = {
+  redis = constants.redis, cjson = constants.cjson, cmsgpack = constants.cmsgpack,
+  struct = {}, bit = {}, node = {},
 }
-for name in ([[
-  assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber
-  type _VERSION
-]]):gmatch('%S+') do shared[name] = _G[name] end
-for name in ('math string table'):gmatch('%S+') do
+for _, name in pairs({'math', 'string', 'table'}) do
   libraries[name] = {}
   for key, value in pairs(_G[name]) do libraries[name][key] = value end
 end
-libraries.string.dump = nil
 for name, call in pairs(functions) do
   local library, key = name:match('(.*)%.(.*)')
   libraries[library][key] = as_function(call)
 end
-local load_api = {register_function = libraries.redis.register_function}
-libraries.redis.register_function = nil
-for key, value in pairs(libraries.redis) do  -- the API available while a library loads
-  if key == 'log' or key:find('^LOG_') or key:find('^REDIS_') then load_api[key] = value end
-end
-getmetatable('').__index, getmetatable('').__metatable = libraries.string, false
+local node = libraries.node  -- callbacks that scripts cannot reach
+libraries.node, libraries.cjson.null = nil, null
 
-setmetatable(shared, {__index = function(_, name)
-  error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-end})
-
--- Hide addresses, so that scripts are deterministic.
-function shared.tostring(...)
-  if select('#', ...) == 0 then error("bad argument #1 to 'tostring' (value expected)", 2) end
-  local value = ...
-  local kind = type(value)
-  if value == null then return 'userdata: (nil)' end
-  if kind ~= 'table' and kind ~= 'function' and kind ~= 'userdata'
-     or (getmetatable(value) or {}).__tostring then return tostring(...) end
-  return kind .. ': 0x0'
-end
-
--- Bound the indexes, because the result count can overflow in C (CVE-2025-46817).
-function shared.unpack(list, first, last)
-  if (first or last) and type(list) == 'table' then
-    local from, to = tonumber(first) or 1, tonumber(last) or #list
-    if not (abs(from) < 2^30 and abs(to) < 2^30) then
-      error('too many results to unpack', 2)
-    end
+for name in pairs(guards and functions or {}) do
+  local library, key = name:match('(.*)%.(.*)')
+  local fields = libraries[library] or (key == 'call_json' or key == 'register_function') and node
+  if fields then
+    fields[key] = dispatch_by_count(fields[key], function(...)
+      local values, count = {...}, select('#', ...)
+      for first = 1, count, MAX_TOKENS do
+        node.push(first, unpack(values, first, min(first + MAX_TOKENS - 1, count)))
+      end
+      return node.call_pushed(name)
+    end)
   end
-  return unpack(list, first, last)
 end
 
-local function compile(text, name)
-  -- Crafted bytecode can access arbitrary memory.
-  if byte(text) == 27 then return nil, 'loading bytecode is not allowed' end
-  return load(text, name)
+local json_names = {}
+for name, value in pairs(libraries.cjson) do
+  if type(value) == 'function' then insert(json_names, name) end
+end
+table.sort(json_names)
+
+function libraries.cjson.new()
+  local instance = node.new_json()
+  local new = {null = null, new = libraries.cjson.new}
+  new._NAME, new._VERSION = libraries.cjson._NAME, libraries.cjson._VERSION
+  for _, name in ipairs(json_names) do
+    new[name] = function(...) return node.call_json(instance, name, ...) end
+  end
+  return new
 end
 
-function shared.loadstring(text, name)
-  local chunk, err = compile(text, name)
-  if chunk then setfenv(chunk, env) end
-  return chunk, err
-end
+-- errors
 
-local function stop()
-  abort_reason = abort_reason or 'steps'
-  sethook(thread, stop, '', 1)  -- fail on every instruction, so that pcall cannot recover
-  error(abort_reason, 0)
-end
+local proxies = setmetatable({}, {__mode = 'k'})  -- userdata that scripts have created
 
+-- Return the value that a script may see for a caught error. Every function that catches errors
+-- calls this, and `node.caught` raises again if the script has to stop.
 local function resolve_error(err)
-  if type(err) ~= 'userdata' or err == null then return err end
-  local pending = pending_error
-  pending_error = nil
-  if pending == nil then  -- Python ran out of memory while converting the arguments
-    abort_reason = 'memory'
-    sethook(thread, stop, '', 1)
-  end
-  return pending
+  if err == 'not enough memory' then node.out_of_memory() end
+  if type(err) == 'userdata' and err ~= null and not proxies[err] then return node.caught(true) end
+  node.caught(false)
+  return err
 end
 
 local function pcall_results(ok, ...)
   if ok then return true, ... end
   local err = resolve_error((...))
-  if type(err) == 'table' and type(err.err) == 'string' then err = err.err end
-  return false, err
+  local text = type(err) == 'table' and rawget(err, 'err')
+  return false, type(text) == 'string' and text or err
 end
 
-function shared.pcall(...) return pcall_results(pcall(...)) end
-
-function shared.xpcall(call, handler)
-  return xpcall(call, function(err) return handler(resolve_error(err)) end)
+-- The handler runs after the stack has unwound. At the point of the error, hooks may be disabled.
+local function xpcall_results(handler, ok, ...)
+  if ok then return true, ... end
+  local handled, value = pcall(handler, (resolve_error((...))))
+  if handled then return false, value end
+  resolve_error(value)
+  return false, 'error in error handling'
 end
 
-local function reject_write() error('Attempt to modify a readonly table', 2) end
-
-local function read_only(contents)
-  return setmetatable({}, {__index = contents, __newindex = reject_write, __metatable = false})
+-- Raise the argument error of the built-in function `name` at the caller of its wrapper.
+local function reject(name, call, ...)
+  local _, err = pcall(call, ...)
+  error((gsub(resolve_error(err), "'%?'", "'" .. name .. "'")), 3)
 end
 
--- Run a chunk, and return its status, its result or error, and the line of the error.
--- If `get_callback` is given, the chunk is a library. After the library has been loaded,
--- `get_callback` returns the function to call.
-local function run(chunk, name, keys, arguments, steps, get_callback)
-  abort_reason, pending_error, chunk_name = nil, nil, name
-  local globals = setmetatable({}, {__index = shared})
-  for name, library in pairs(libraries) do globals[name] = read_only(library) end
-  env = read_only(globals)
-  globals._G, globals.server = env, globals.redis
-  local main = setfenv(chunk, env)
-  if get_callback then
-    local redis = globals.redis
-    globals.redis, globals.server = read_only(load_api), read_only(load_api)
-    main = function()
-      chunk()
-      globals.redis, globals.server = redis, redis
-      local call = get_callback()
-      if call then return call(keys, arguments) end
-    end
-  else
-    globals.KEYS, globals.ARGV = keys, arguments
+-- the global environment
+
+local globals = {}
+for name in ([[
+  assert error getmetatable ipairs rawequal select setmetatable tonumber type _VERSION
+]]):gmatch('%S+') do globals[name] = _G[name] end
+
+-- Scripts see shared tables through empty proxies, so the environment is never rebuilt.
+local contents = {}
+
+local function reject_write() error(READ_ONLY, 2) end
+
+local function read_only(fields)
+  local proxy = setmetatable({}, {__index = fields, __newindex = reject_write, __metatable = false})
+  contents[proxy] = fields
+  return proxy
+end
+
+local env = read_only(globals)
+local WORKER_ONLY = {
+  collectgarbage = true, coroutine = true, gcinfo = true, load = true, loadstring = true,
+  newproxy = true,
+}
+
+setmetatable(globals, {__index = function(_, name)
+  if WORKER_ONLY[name] then node.isolate() end
+  name = type(name) == 'string' and name or type(name) == 'number' and tostring(name) or '?'
+  error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
+end})
+
+function globals.rawget(list, ...)
+  if type(list) ~= 'table' or select('#', ...) == 0 then reject('rawget', rawget, list, ...) end
+  if guards and list == env and WORKER_ONLY[...] then node.isolate() end
+  return rawget(contents[list] or list, ...)
+end
+
+function globals.rawset(list, ...)
+  if contents[list] then error(READ_ONLY, 0) end
+  if type(list) ~= 'table' or select('#', ...) < 2 then reject('rawset', rawset, list, ...) end
+  return rawset(list, ...)
+end
+
+local function next_field(list, key)
+  if type(list) ~= 'table' then reject('next', next, list) end
+  if guards and list == env then node.isolate() end
+  return next(contents[list] or list, key)
+end
+globals.next = next_field
+
+function globals.pairs(list)
+  if type(list) ~= 'table' then reject('pairs', next, list) end
+  return contents[list] and next_field or next, list, nil
+end
+
+function libraries.table.insert(list, ...)
+  if contents[list] then error(READ_ONLY, 0) end
+  local count = select('#', ...)
+  if type(list) ~= 'table' or count ~= 1 and (count ~= 2 or not tonumber((...))) then
+    reject('insert', insert, list, ...)
   end
-  thread = create(main)  -- hooks are per coroutine
-  sethook(thread, stop, '', steps)
-  local ok, value = resume(thread)
-  if abort_reason then return abort_reason end
-  if ok then return 'returned', value end
-  if value == 'not enough memory' then return 'memory' end
-  value = resolve_error(value)
-  if abort_reason then return abort_reason end
-  local level, info = 0, nil
-  repeat
-    info, level = getinfo(thread, level, 'Sl'), level + 1
-  until not info or info.source == chunk_name and info.currentline > 0
-  return 'failed', value, info and info.currentline or 0
+  if guards and count == 2 then guards.check_shift(list, (...)) end
+  insert(list, ...)
+end
+
+-- Hide addresses, so that scripts are deterministic.
+function globals.tostring(...)
+  local value = ...
+  local kind = type(value)
+  if kind == 'string' then return value end
+  if kind == 'number' or kind == 'boolean' then return tostring(value) end
+  if value == nil then
+    if select('#', ...) == 0 then reject('tostring', tostring) end
+    return 'nil'
+  end
+  if value == null then return 'userdata: (nil)' end
+  local metatable = raw_metatable(value)
+  if metatable and rawget(metatable, '__tostring') ~= nil then return tostring(value) end
+  return kind .. ': 0x0'
+end
+
+-- Bound the indexes, because the result count can overflow in C (CVE-2025-46817).
+function globals.unpack(list, first, last)
+  if type(list) ~= 'table' then reject('unpack', unpack, list) end
+  local from, to = first == nil and 1 or tonumber(first), last == nil and #list or tonumber(last)
+  if not (from and to) then reject('unpack', unpack, list, first, last) end
+  if not (abs(from) < 2^30 and abs(to) < 2^30 and to - from < 7997) then
+    error('too many results to unpack', 2)
+  end
+  return unpack(list, from, to)
+end
+
+function globals.pcall(...)
+  if select('#', ...) == 0 then reject('pcall', pcall) end
+  return pcall_results(pcall(...))
+end
+
+function globals.xpcall(call, ...)
+  if select('#', ...) == 0 then reject('xpcall', xpcall, call) end
+  return xpcall_results((...), pcall(call))
+end
+
+-- Crafted bytecode can access arbitrary memory. The caller's reference keeps `name` alive while the
+-- parser runs (CVE-2025-49844).
+local function compile(text, name)
+  if byte(text) == 27 then return nil, 'loading bytecode is not allowed' end
+  local chunk, err = loadstring(text, name)
+  if not chunk then return nil, resolve_error(err) end
+  return setfenv(chunk, env)
+end
+
+local prepare_worker  -- resets the state that only scripts in a worker process can change
+
+if guards then
+  guards.install(libraries, node.isolate)
+  sethook(function() node.poll(0) end, '', HOOK_STEPS)
+else
+  local function hook() node.poll(HOOK_STEPS) end
+  local function coroutine_hook() node.poll(COROUTINE_HOOK_STEPS) end
+  local create, resume, threads, tuned = coroutine.create, coroutine.resume, {}, false
+
+  function prepare_worker()
+    if threads[1] then
+      for _, thread in ipairs(threads) do sethook(thread) end
+      threads = {}
+    end
+    if tuned then
+      tuned = false
+      collectgarbage('setpause', 200)
+      collectgarbage('setstepmul', 200)
+      collectgarbage('restart')
+    end
+    sethook(hook, '', HOOK_STEPS)
+  end
+
+  function globals.loadstring(text, name)
+    if type(text) ~= 'string' and type(text) ~= 'number' then
+      reject('loadstring', loadstring, text)
+    end
+    return compile(text, name)
+  end
+
+  function globals.load(read, name)
+    if type(read) ~= 'function' then reject('load', load, read) end
+    local parts = {}
+    while true do
+      local ok, part = pcall(read)
+      if not ok then return nil, resolve_error(part) end
+      if part == nil or part == '' then break end
+      if type(part) ~= 'string' and type(part) ~= 'number' then
+        return nil, 'reader function must return a string'
+      end
+      parts[#parts + 1] = part
+    end
+    return compile(table.concat(parts), name or '=(load)')
+  end
+
+  function globals.collectgarbage(...)
+    tuned = true
+    local ok, result = pcall(collectgarbage, ...)
+    if not ok then reject('collectgarbage', error, result, 0) end
+    return result
+  end
+
+  -- A finalizer could run during a later script, so the worker exits after this one.
+  function globals.newproxy(...)
+    node.retire()
+    local proxy = newproxy(...)
+    proxies[proxy] = true
+    return proxy
+  end
+
+  local function new_thread(call)
+    local thread = create(call)
+    -- lupa frees a Lua value through the coroutine that passed it to Python, so the coroutine must
+    -- outlive the script (https://github.com/scoder/lupa/issues/84).
+    threads[#threads + 1] = thread
+    sethook(thread, coroutine_hook, '', COROUTINE_HOOK_STEPS)
+    return thread
+  end
+
+  local function resume_results(ok, ...)
+    if ok then return true, ... end
+    return false, resolve_error((...))
+  end
+
+  local function wrap_results(ok, ...)
+    if not ok then error(resolve_error((...)), 0) end
+    return ...
+  end
+
+  globals.gcinfo = gcinfo
+  libraries.coroutine = {
+    create = new_thread,
+    resume = function(...) return resume_results(resume(...)) end,
+    wrap = function(call)
+      local thread = new_thread(call)
+      return function(...) return wrap_results(resume(thread, ...)) end
+    end,
+    running = coroutine.running, status = coroutine.status, yield = coroutine.yield,
+  }
+end
+
+for name, library in pairs(libraries) do globals[name] = read_only(library) end
+local redis = globals.redis
+globals._G, globals.server = env, redis
+getmetatable('').__index, getmetatable('').__metatable = libraries.string, false
+
+-- function libraries
+
+local wanted, callback  -- lowercase name of the function to call, and the function
+
+-- Stand in for `redis.register_function` in a library that has been validated before.
+local function select_function(name, call)
+  if type(name) == 'table' then
+    for key, value in next, name do
+      key = type(key) == 'string' and lower(key)
+      if key == 'function_name' then name = value elseif key == 'callback' then call = value end
+    end
+  end
+  if type(name) == 'string' and lower(name) == wanted then callback = call end
+end
+
+local function load_api(register)
+  local api = {register_function = register}
+  for key, value in pairs(libraries.redis) do
+    if key == 'log' or key:find('^LOG_') or key:find('^REDIS_') then api[key] = value end
+  end
+  return read_only(api)
+end
+local validating_api, selecting_api = load_api(node.register_function), load_api(select_function)
+
+-- replies
+--
+-- A table is passed to Python as a sequence of tokens. A string, number or boolean stands for
+-- itself. Everything else takes three tokens: nil, a RESP type marker, and a length or value. All
+-- reads are raw, so no code of the script runs.
+
+local tokens, count, size
+
+local function add(marker, value)
+  tokens[count + 1], tokens[count + 2], tokens[count + 3] = nil, marker, value
+  count = count + 3
+  if type(value) == 'string' then size = size + #value end
+end
+
+local function flatten(value, depth)
+  if count >= MAX_TOKENS or size >= MAX_TOKEN_BYTES then
+    node.emit(unpack(tokens, 1, count))
+    count, size = 0, 0
+  end
+  local kind = type(value)
+  if kind == 'string' or kind == 'number' or kind == 'boolean' then
+    count = count + 1
+    tokens[count] = value
+    if kind == 'string' then size = size + #value end
+    return
+  end
+  if kind ~= 'table' then return add('_', 0) end
+  if depth == MAX_DEPTH then return add('-', 'ERR reached lua stack limit') end
+  local fields = value
+  if raw_metatable(value) then
+    fields = {}
+    for _, name in next, {'err', 'ok', 'double', 'big_number', 'verbatim_string', 'map', 'set'} do
+      fields[name] = rawget(value, name)
+    end
+  end
+  local field = fields.err
+  if field and type(field) == 'string' then return add('-', field) end
+  field = fields.ok
+  if field and type(field) == 'string' then return add('+', field) end
+  field = fields.double
+  if field and type(field) == 'number' then return add(',', field) end
+  field = fields.big_number
+  if field and type(field) == 'string' then return add('(', field) end
+  field = fields.verbatim_string
+  if field and type(field) == 'table' then
+    local name, text = rawget(field, 'format'), rawget(field, 'string')
+    if type(name) == 'string' and type(text) == 'string' then
+      return add('=', (name .. '   '):sub(1, 3) .. ':' .. text)
+    end
+  end
+  local map, set, length = fields.map, fields.set, 0
+  map, set = map and type(map) == 'table' and map, set and type(set) == 'table' and set
+  if map or set then
+    for _ in next, map or set do length = length + 1 end
+    add(map and '%' or '~', length)
+    for key, element in next, map or set do
+      flatten(key, depth + 1)
+      if map then flatten(element, depth + 1) end
+    end
+    return
+  end
+  for index in ipairs(value) do length = index end
+  add('*', length)
+  for index = 1, length do flatten(value[index], depth + 1) end
+end
+
+-- running
+
+local chunk_name, failed_line
+
+local function note_line(err)
+  for level = 2, 50 do
+    local info = getinfo(level, 'Sl')
+    if not info then break end
+    if info.source == chunk_name and info.currentline > 0 then
+      failed_line = info.currentline
+      break
+    end
+  end
+  return err
+end
+
+-- Call `main`, and return its result as the last tokens of the reply. If it fails, return nil, '!',
+-- the error text and the line.
+local function execute(main, name)
+  chunk_name, failed_line = name, 0
+  if prepare_worker then prepare_worker() end
+  local ok, value = xpcall(main, note_line)
+  globals.KEYS, globals.ARGV = nil, nil
+  if not ok then
+    value = resolve_error(value)
+    local text = type(value) == 'table' and rawget(value, 'err')
+    if type(text) ~= 'string' then
+      local printable = value == nil or type(value) == 'string' or type(value) == 'number'
+      text = printable and tostring(value) or 'the script raised an error that is not a string'
+      text = 'ERR ' .. text
+    end
+    return nil, '!', text, failed_line
+  end
+  local kind = type(value)
+  if kind == 'number' or kind == 'string' or kind == 'boolean' then return value end
+  if kind ~= 'table' then return nil end
+  local result = {nil, nil, nil, nil, nil, nil, nil, nil}
+  tokens, count, size = result, 0, 0
+  flatten(value, 0)
+  tokens = nil
+  return nil, '.', unpack(result, 1, count)
+end
+
+-- Run a script. If `name` is given, evaluate a library and call its function with that name.
+local function run(chunk, name, keys, arguments)
+  if not name then
+    globals.KEYS, globals.ARGV = keys, arguments
+    return execute(chunk, '@user_script')
+  end
+  wanted, callback = name, nil
+  return execute(function()
+    globals.redis, globals.server = selecting_api, selecting_api
+    chunk()
+    globals.redis, globals.server = redis, redis
+    local call = callback
+    wanted, callback = nil, nil
+    if call then return call(keys, arguments) end
+  end, '@user_function')
 end
 
 return {
@@ -151,20 +461,39 @@ return {
     local chunk, err = compile(text, name)
     return chunk, err
   end,
-  run = function(...)
-    local status, value, line = run(...)
-    env = nil
-    return status, value, line
+  dump = string.dump,
+  run = run,
+  -- Like `run`, with the number of keys followed by the keys and arguments.
+  run_inline = function(chunk, name, key_count, ...)
+    if key_count == 1 then return run(chunk, name, {(...)}, {select(2, ...)}) end
+    return run(chunk, name, {unpack({...}, 1, key_count)}, {select(key_count + 1, ...)})
   end,
-  release = function() thread = nil end,
-  set_error = function(value, with_location)
-    local info = with_location and getinfo(thread, 1, 'l')
-    local line = info and info.currentline or 0
-    local prefix = line > 0 and format('%s:%d: ', chunk_name:sub(2), line) or ''
-    pending_error = with_location and prefix .. value or value
+  validate = function(chunk)
+    return execute(function()
+      globals.redis, globals.server = validating_api, validating_api
+      chunk()
+      globals.redis, globals.server = redis, redis
+    end, '@user_function')
   end,
-  abort = function(reason)
-    abort_reason = reason
-    sethook(thread, stop, '', 1)
+  -- Drop what a failed script has left behind.
+  reset = function()
+    globals.KEYS, globals.ARGV, globals.redis, globals.server = nil, nil, redis, redis
+    wanted, callback, tokens = nil, nil, nil
+    pcall(node.fail)
   end,
+  -- Return the position of the Lua code that has called the running Python function.
+  where = function()
+    local info = getinfo(guards and 4 or 3, 'Sl')
+    local known = info and info.source == chunk_name and info.currentline > 0
+    return known and format('%s:%d: ', info.short_src, info.currentline) or ''
+  end,
+  append = function(list, length, ...)
+    local values = {...}
+    for index = 1, select('#', ...) do list[length + index] = values[index] end
+  end,
+  assign = function(list, ...)
+    local values = {...}
+    for index = 1, select('#', ...), 2 do list[values[index]] = values[index + 1] end
+  end,
+  collect_step = function() return collectgarbage('step', 64) end,
 }

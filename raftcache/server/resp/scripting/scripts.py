@@ -7,10 +7,9 @@ replicas do not have to run them.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -24,11 +23,11 @@ from raftcache.cache.commands.spec import (
     CommandSpec,
 )
 from raftcache.cache.engine.draft import Workspace
+from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Get, Status
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
-from raftcache.runtime.subprocess_worker import QueryHandler, WorkerError
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.unsupported import unsupported_hint
@@ -36,13 +35,13 @@ from raftcache.server.resp.commands.keyspace.scan import scan_options
 from raftcache.server.resp.plans import Invocation, Job, JobBudget, OpsPlan, Plan
 from raftcache.server.resp.replies import (
     OK,
-    REDIS_VERSION,
     RedisError,
     array,
     bulk,
     error,
     integer,
 )
+from raftcache.server.resp.scripting import runner
 from raftcache.server.resp.session import Session
 
 _command = partial(CommandSpec, "scripting")
@@ -204,15 +203,10 @@ class ScriptEngine:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._limits = limits = backend.limits
+        self._limits = backend.limits
         service = backend.service
         self._store = service.scripts
-        self._worker = service.runtime.worker(
-            str(Path(__file__).with_name("lua.py")),
-            [str(limits.max_script_steps), str(limits.max_script_memory), REDIS_VERSION],
-            limits.max_script_time,
-            2 * limits.max_script_memory + _MESSAGE_OVERHEAD_BYTES,
-        )
+        self._runner = backend.shared(runner.LuaRunner)
 
     def find(self, sha: bytes) -> bytes:
         """Return the source of a script that was loaded on any node.
@@ -303,17 +297,44 @@ class ScriptEngine:
     async def _run(
         self,
         script: Script,
-        call: tuple[object, ...],
+        call: tuple[Any, ...],
         values: dict[bytes, bytes | None],
-        handle_request: QueryHandler,
+        handle_request: Callable[[bytes], bytes],
     ) -> bytes:
         """Send a request to the Lua worker process, and return its result."""
-        seed = self._backend.service.random_int() & 0xFFFFFFFF
-        request = _encode((script.code, script.name, *call, seed, values, script.library))
+        result = self._backend.service.runtime.future()
+
+        def run() -> None:
+            target, host = runner.Script(*script), _Host(handle_request)
+            try:
+                reply = self._runner.run(target, call[0], call[1], call[2], host, isolated=True)
+            except RedisError as failure:
+                reply = b"!" + error(str(failure))
+            if not result.done():
+                result.set_result(reply)
+
+        fiber = Fiber(self._backend.tick, run)
+        fiber.start()
         try:
-            return await self._worker.run(request, handle_request)
-        except WorkerError as failure:
-            return b"!" + error(f"ERR {failure}; it was not applied")
+            reply: bytes = await result
+        finally:
+            fiber.cancel()
+        return reply
+
+
+class _Host(NamedTuple):
+    """A ``ScriptHost`` for a function that handles encoded requests."""
+
+    handle_request: Callable[[bytes], bytes]
+
+    def call(self, version: int, args: list[bytes], /) -> bytes:
+        reply = self.handle_request(_encode([version, *args]))
+        if not reply:
+            raise LimitError("ERR the script was aborted")
+        return reply
+
+    def restart(self) -> None:
+        raise NotImplementedError
 
 
 class ScriptCommands:

@@ -1,0 +1,293 @@
+/* A watchdog for a Lua 5.1 state that runs scripts in the node's process.
+ *
+ * Lua's count hook alone cannot bound a stall, because one instruction can compare two long strings
+ * or rehash a table whose keys all collide. The watchdog replaces the state's allocator and hook:
+ *
+ * - The allocator limits the heap and the size of each string and table. This bounds the cost of one
+ *   instruction. It also interrupts a library function that allocates for too long.
+ * - The hook reads a coarse clock, and calls the hook that was set with ``debug.sethook`` whenever
+ *   the clock has advanced, a number of instructions have run, or a limit has been exceeded.
+ *
+ * There is no Python equivalent. Without the C extension, all scripts run in worker processes. The
+ * Lua functions are looked up in the ``lupa`` extension module, which contains the interpreter. */
+
+#pragma once
+
+#include <Python.h>
+#include <dlfcn.h>
+#include <stdint.h>
+#include <structmember.h>
+#include <time.h>
+
+#ifdef CLOCK_MONOTONIC_COARSE
+#define WATCHDOG_CLOCK CLOCK_MONOTONIC_COARSE
+#else
+#define WATCHDOG_CLOCK CLOCK_MONOTONIC
+#endif
+
+enum {
+    WATCHDOG_POLL_STEPS = 10000, /* instructions between calls of the Lua hook */
+    WATCHDOG_STRIDE = 8, /* instructions between readings of the clock */
+    WATCHDOG_LARGE_BYTES = 128 * 1024, /* while a block this large exists, the stride is 1 */
+    WATCHDOG_MAX_BLOCK_BYTES = 4 * 1024 * 1024, /* one string, or an array of 262,144 elements */
+    WATCHDOG_MAX_NODES = 4096, /* hash keys of one table; a rehash can be quadratic */
+    WATCHDOG_MAX_ARGUMENTS = 16384, /* of one function call */
+    WATCHDOG_MAX_ARGUMENT_BYTES = 8 * 1024 * 1024,
+    WATCHDOG_DIRECT_ARGUMENTS = 64, /* see watchdog_dispatch */
+    WATCHDOG_MAX_BUSY_NS = 25 * 1000 * 1000, /* CPU time of one library function that allocates */
+};
+
+/* Definitions from Lua 5.1's lua.h and lobject.h, for 64-bit platforms. */
+enum { LUA_HOOKCALL = 0, LUA_MASKCALL = 1, LUA_MASKCOUNT = 8, LUA_TSTRING = 4, LUA_GLOBALSINDEX = -10002 };
+enum { LUA_MULTRET = -1, LUA_NODE_BYTES = 40 };
+typedef struct lua_State lua_State;
+typedef struct {
+    int event; /* the other fields are not used */
+} lua_Debug;
+typedef void (*lua_Hook)(lua_State *, lua_Debug *);
+typedef void *(*lua_Alloc)(void *, void *, size_t, size_t);
+
+static struct {
+    lua_Alloc (*getallocf)(lua_State *, void **);
+    void (*setallocf)(lua_State *, lua_Alloc, void *);
+    lua_Hook (*gethook)(lua_State *);
+    int (*sethook)(lua_State *, lua_Hook, int, int);
+    int (*gettop)(lua_State *);
+    int (*type)(lua_State *, int);
+    size_t (*objlen)(lua_State *, int);
+    void (*pushcclosure)(lua_State *, int (*)(lua_State *), int);
+    void (*pushvalue)(lua_State *, int);
+    void (*insert)(lua_State *, int);
+    void (*call)(lua_State *, int, int);
+    void (*setfield)(lua_State *, int, const char *);
+} lua;
+
+typedef struct {
+    PyObject_HEAD
+    lua_State *state; /* the main thread, or NULL before it is attached and after it is closed */
+    lua_Alloc allocate;
+    void *allocator_data;
+    lua_Hook poll;
+    Py_ssize_t used, limit; /* bytes allocated since the watchdog was created */
+    Py_ssize_t large_blocks;
+    long long steps, next_poll;
+    int stride;
+    int64_t hook_tick, allocator_tick; /* latest readings of the clock */
+    int64_t busy_since; /* CPU time when the allocator found the hook overdue, or 0 */
+    char timed, armed, exceeded;
+} LuaWatchdog;
+
+static int64_t watchdog_read(clockid_t clock)
+{
+    struct timespec now;
+    clock_gettime(clock, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+/* Return a number that changes every 2 to 4 ms, or a constant in the simulator. */
+static int64_t watchdog_tick(const LuaWatchdog *watchdog)
+{
+    return watchdog->timed ? watchdog_read(WATCHDOG_CLOCK) >> 21 : 0;
+}
+
+static void watchdog_hook(lua_State *state, lua_Debug *event);
+
+static void watchdog_set_stride(LuaWatchdog *watchdog, int stride)
+{
+    watchdog->stride = stride;
+    if (watchdog->state != NULL)
+        lua.sethook(watchdog->state, watchdog_hook, LUA_MASKCALL | LUA_MASKCOUNT, stride);
+}
+
+/* Return whether the arguments of the function being called are too large. lupa copies every
+ * argument of a Python function, even if all of them are the same long string. */
+static int watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *state)
+{
+    int count = lua.gettop(state);
+    if (count <= WATCHDOG_MAX_ARGUMENT_BYTES / WATCHDOG_LARGE_BYTES && !watchdog->large_blocks)
+        return 0;
+    if (count > WATCHDOG_MAX_ARGUMENTS)
+        return 1;
+    size_t bytes = 0;
+    for (int i = 1; i <= count; i++)
+        if (lua.type(state, i) == LUA_TSTRING)
+            bytes += lua.objlen(state, i);
+    return bytes > WATCHDOG_MAX_ARGUMENT_BYTES;
+}
+
+static void watchdog_hook(lua_State *state, lua_Debug *event)
+{
+    void *data;
+    lua.getallocf(state, &data);
+    LuaWatchdog *watchdog = data;
+    if (!watchdog->armed)
+        return;
+    if (event->event == LUA_HOOKCALL) {
+        watchdog->steps++;
+        watchdog->exceeded |= watchdog_arguments_too_large(watchdog, state);
+    } else {
+        watchdog->steps += watchdog->stride;
+        int stride = watchdog->large_blocks ? 1 : WATCHDOG_STRIDE;
+        if (stride != watchdog->stride)
+            watchdog_set_stride(watchdog, stride);
+    }
+    int64_t tick = watchdog_tick(watchdog);
+    if (tick == watchdog->hook_tick && watchdog->steps < watchdog->next_poll && !watchdog->exceeded)
+        return;
+    watchdog->next_poll = watchdog->steps + WATCHDOG_POLL_STEPS;
+    watchdog->busy_since = 0;
+    watchdog->poll(state, event); /* may suspend the fiber, or raise a Lua error */
+    watchdog->hook_tick = watchdog->allocator_tick = watchdog_tick(watchdog);
+    watchdog->busy_since = 0;
+}
+
+/* Return whether Lua has used too much CPU time without running the hook. */
+static int watchdog_busy_too_long(LuaWatchdog *watchdog)
+{
+    int64_t tick = watchdog_tick(watchdog);
+    if (tick == watchdog->allocator_tick || PyGILState_Check())
+        return 0;
+    watchdog->allocator_tick = tick;
+    int64_t now = watchdog_read(CLOCK_THREAD_CPUTIME_ID);
+    if (!watchdog->busy_since) {
+        watchdog->busy_since = now;
+        watchdog_set_stride(watchdog, 1); /* the next instruction, if there is one, clears the mark */
+    }
+    return now - watchdog->busy_since > WATCHDOG_MAX_BUSY_NS;
+}
+
+/* Return whether a new block of this size could be the hash part of a table with too many keys. */
+static int watchdog_is_large_hash(size_t size)
+{
+    size_t nodes = size / LUA_NODE_BYTES;
+    return nodes > WATCHDOG_MAX_NODES && size % LUA_NODE_BYTES == 0 && (nodes & (nodes - 1)) == 0;
+}
+
+static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t size)
+{
+    LuaWatchdog *watchdog = data;
+    Py_ssize_t growth = (Py_ssize_t)size - (Py_ssize_t)old_size;
+    if (size > old_size && watchdog->armed
+        && (size > WATCHDOG_MAX_BLOCK_BYTES || watchdog->used + growth > watchdog->limit
+            || (block == NULL && watchdog_is_large_hash(size)) || watchdog_busy_too_long(watchdog))) {
+        watchdog->exceeded = 1;
+        watchdog_set_stride(watchdog, 1);
+        /* Lua reports a failed allocation with longjmp, which must not cross Python's frames. lupa
+         * holds the GIL exactly while its own code runs. The hook stops the script in that case. */
+        if (!PyGILState_Check())
+            return NULL;
+    }
+    int closing = block != NULL && block == (void *)watchdog->state;
+    void *result = watchdog->allocate(watchdog->allocator_data, block, old_size, size);
+    if (closing) { /* lua_close frees the main thread last, and lupa calls it with the GIL */
+        watchdog->state = NULL;
+        Py_DECREF(watchdog);
+    } else if (result != NULL || size == 0) {
+        watchdog->used += growth;
+        watchdog->large_blocks += (size >= WATCHDOG_LARGE_BYTES) - (old_size >= WATCHDOG_LARGE_BYTES);
+        if (size >= WATCHDOG_LARGE_BYTES && watchdog->stride != 1)
+            watchdog_set_stride(watchdog, 1);
+    }
+    return result;
+}
+
+/* The Lua function ``attach_watchdog``, which takes over the current hook of the main thread. */
+static int watchdog_attach(lua_State *state)
+{
+    void *data;
+    lua.getallocf(state, &data);
+    LuaWatchdog *watchdog = data;
+    watchdog->state = state;
+    watchdog->poll = lua.gethook(state);
+    watchdog_set_stride(watchdog, WATCHDOG_STRIDE);
+    return 0;
+}
+
+/* Call the first upvalue if there are few arguments, and the second one otherwise. lupa needs
+ * quadratic time for the arguments of a Python function, so long lists are passed in chunks. This
+ * is not written in Lua, because a tail call of a Lua function would lose the caller's line. */
+static int watchdog_dispatch(lua_State *state)
+{
+    int count = lua.gettop(state);
+    lua.pushvalue(state, LUA_GLOBALSINDEX - (count <= WATCHDOG_DIRECT_ARGUMENTS ? 1 : 2));
+    lua.insert(state, 1);
+    lua.call(state, count, LUA_MULTRET);
+    return lua.gettop(state);
+}
+
+/* The Lua function ``dispatch_by_count(few, many)``, which returns a ``watchdog_dispatch``. */
+static int watchdog_new_dispatch(lua_State *state)
+{
+    lua.pushcclosure(state, watchdog_dispatch, 2);
+    return 1;
+}
+
+static int watchdog_find_functions(const char *path)
+{
+    void *library = sizeof(void *) == 8 ? dlopen(path, RTLD_NOW | RTLD_NOLOAD) : NULL;
+#define FIND(name) (*(void **)&lua.name = dlsym(library, "lua_" #name))
+    return library != NULL && FIND(getallocf) && FIND(setallocf) && FIND(gethook) && FIND(sethook) && FIND(gettop)
+        && FIND(type) && FIND(objlen) && FIND(pushcclosure) && FIND(pushvalue) && FIND(insert) && FIND(call)
+        && FIND(setfield);
+#undef FIND
+}
+
+static PyObject *watchdog_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
+{
+    const char *path;
+    unsigned long long address;
+    int timed;
+    if (!PyArg_ParseTuple(args, "sKp", &path, &address, &timed))
+        return NULL;
+    if (lua.setfield == NULL && !watchdog_find_functions(path))
+        return PyErr_Format(PyExc_OSError, "%s does not export the Lua API for a 64-bit platform", path);
+    LuaWatchdog *watchdog = (LuaWatchdog *)type->tp_alloc(type, 0);
+    if (watchdog == NULL)
+        return NULL;
+    lua_State *thread = (lua_State *)(uintptr_t)address;
+    watchdog->timed = (char)timed;
+    watchdog->allocate = lua.getallocf(thread, &watchdog->allocator_data);
+    lua.setallocf(thread, watchdog_allocate, Py_NewRef(watchdog));
+    lua.pushcclosure(thread, watchdog_attach, 0);
+    lua.setfield(thread, LUA_GLOBALSINDEX, "attach_watchdog");
+    lua.pushcclosure(thread, watchdog_new_dispatch, 0);
+    lua.setfield(thread, LUA_GLOBALSINDEX, "dispatch_by_count");
+    return (PyObject *)watchdog;
+}
+
+static PyObject *watchdog_arm(LuaWatchdog *watchdog, PyObject *max_bytes)
+{
+    Py_ssize_t allowance = PyLong_AsSsize_t(max_bytes);
+    if (allowance == -1 && PyErr_Occurred())
+        return NULL;
+    watchdog->limit = watchdog->used + allowance;
+    watchdog->steps = watchdog->busy_since = 0;
+    watchdog->next_poll = WATCHDOG_POLL_STEPS;
+    watchdog->hook_tick = watchdog->allocator_tick = watchdog_tick(watchdog);
+    watchdog->armed = 1, watchdog->exceeded = 0;
+    watchdog_set_stride(watchdog, watchdog->large_blocks ? 1 : WATCHDOG_STRIDE);
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef watchdog_methods[] = {
+    {"arm", (PyCFunction)watchdog_arm, METH_O, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef watchdog_members[] = {
+    {"used", T_PYSSIZET, offsetof(LuaWatchdog, used), READONLY, NULL},
+    {"steps", T_LONGLONG, offsetof(LuaWatchdog, steps), READONLY, NULL},
+    {"exceeded", T_BOOL, offsetof(LuaWatchdog, exceeded), READONLY, NULL},
+    {"armed", T_BOOL, offsetof(LuaWatchdog, armed), 0, NULL},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PyTypeObject LuaWatchdogType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.LuaWatchdog",
+    .tp_basicsize = sizeof(LuaWatchdog),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_doc = "Limits the memory of a Lua state, and the time between calls of its hook.",
+    .tp_new = watchdog_new,
+    .tp_methods = watchdog_methods,
+    .tp_members = watchdog_members,
+};
