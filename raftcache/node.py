@@ -31,7 +31,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Batch, Callers, FinishCallback
+from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap, BootstrapResult
@@ -64,6 +64,8 @@ from raftcache.cluster.messages import (
     RebalancePlan,
     RemoveReply,
     RemoveRequest,
+    ScriptReply,
+    ScriptRequest,
     ScriptUpdate,
     SentinelNames,
     ShutdownQuery,
@@ -224,7 +226,7 @@ class Node:
             runtime, peers, topology, self.replicas, settings.leader_placement
         )
         file = None if self._data is None else HintFile(runtime, self._data.scripts)
-        self.scripts = ScriptStore(peers, file)
+        self.scripts = ScriptStore(runtime, peers, file)
         file = None if self._data is None else HintFile(runtime, self._data.users)
         dependencies = UserStoreDependencies(
             runtime, peers, self.router, self.replicas, topology, self.clock
@@ -523,9 +525,6 @@ class Node:
             self.router.on_change(group)
             self.balancer.on_change(group)
 
-    def on_run(self, batch: Batch) -> None:
-        self.local.on_run(batch)
-
     def cluster_metadata(self, settings: Configure) -> tuple[str, bytes]:
         return self.controller.log_metadata(settings)
 
@@ -558,6 +557,10 @@ class Node:
                 self.balancer.pin(body.group)
             case ScriptUpdate() as body:
                 self.scripts.on_update(body)
+            case ScriptRequest() as body:
+                self.scripts.on_request(node, body)
+            case ScriptReply() as body:
+                self.scripts.on_reply(node, body)
             case SentinelNames() as body:
                 self.names.on_update(body)
             case UsersRequest() as body:

@@ -417,18 +417,36 @@ class Query(Call, frozen=True, tag=34):
     """An invocation of a read-only Redis command on keys in one group."""
 
 
+class KeyUse(enum.IntEnum):
+    """The keys that a script accesses, as far as its earlier calls have shown."""
+
+    UNKNOWN = 0
+    DECLARED = 1
+    """Only the keys in ``KEYS``."""
+    UNDECLARED = 2
+    """Also other keys of the same group."""
+    CROSS_GROUP = 3
+    """Also undeclared keys of other groups, or the whole keyspace."""
+
+
 class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=43):
     """An invocation of a Lua script (``EVAL``, ``EVALSHA``) or function (``FCALL``).
 
-    The result's ``value`` is the encoded reply.
+    The result's ``value`` is the encoded reply. Its ``number`` is the ``KeyUse`` of this call if
+    that updates ``key_use``, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
+    denials (see ``server.resp.scripting.outcomes``).
     """
 
     key: bytes
     """The key that determines the group, with its database prefix."""
-    name: bytes
-    """The SHA-1 digest of the script in hexadecimal, or the name of the function."""
-    source: bytes | None = None
-    """The source code, or None if the evaluating node is expected to have it."""
+    sha: bytes
+    """The SHA-1 digest of the script or function library, in hexadecimal.
+
+    If it is empty, ``args`` is a single command, which runs as if a script had called it.
+    """
+    node: str = ""
+    """The client's node, from which the source code can be fetched."""
+    key_use: KeyUse = KeyUse.UNKNOWN
     keys: tuple[bytes, ...] = ()
     """The declared keys (``KEYS``), without a database prefix."""
     args: tuple[bytes, ...] = ()
@@ -436,8 +454,8 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     resp3: bool = False
     read_only: bool = False
     """Whether the script must not write, as for ``EVAL_RO``."""
-    function: bool = False
-    """Whether ``name`` is the name of a function."""
+    function: bytes = b""
+    """The name of the function to call, or empty for a script."""
     user: bytes = b""
     """The encoded ACL user and its rules, or empty if the user has full permissions."""
 
@@ -612,9 +630,12 @@ class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     @property
     def key(self) -> bytes | None:
         """The first key, by which the operation is routed to a group, or None if there is none."""
-        if self.ops:
-            return self.ops[0].key
-        return self.watched[0][0] if self.watched else None
+        for op in self.ops:
+            if type(op) is not Eval or op.keys:
+                return op.key
+        if self.watched:
+            return self.watched[0][0]
+        return self.ops[0].key if self.ops else None  # only scripts without keys
 
 
 class Idempotent(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -812,17 +833,6 @@ class ReadUnchanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
         return self.keys[0]
 
 
-class RunScript(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=40):
-    """Run Lua scripts for a client on the group's leader.
-
-    ``value`` holds the client's commands that invoke the scripts, as encoded by
-    ``server.resp.scripting.shipping``. The result's ``value`` is the reply. This operation is never
-    written to the log.
-    """
-
-    value: bytes
-
-
 DIGEST_BYTES: Final = 20
 """Length in bytes of the digest that identifies the stored Lua libraries or ACL user table.
 
@@ -875,7 +885,6 @@ Write = (
     | Idempotent
     | Effects
     | TwoPhaseCommit
-    | RunScript
     | WriteLibraries
     | WriteUsers
 )

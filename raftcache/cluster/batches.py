@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     Call,
     Delete,
     DeleteMany,
+    Eval,
     Get,
     Idempotent,
     Incr,
@@ -46,9 +47,9 @@ first request applies to all.
 """
 
 
-_UNSHARED_KINDS: Final = (BatchKind.SCAN, BatchKind.RUN)
+_UNSHARED_KINDS: Final = (BatchKind.SCAN,)
 """Kinds of batches that hold exactly one request."""
-MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE, BatchKind.RUN)
+MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
 """Kinds of batches that may modify state."""
 PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
 """Kinds of batches that record where each client's operations end (``Batch.pipelines``)."""
@@ -454,6 +455,8 @@ def size_of(op: Op) -> int:
         return sum(map(len, op.keys))
     if isinstance(op, Call):
         return len(op.key) + sum(map(len, op.args))
+    if isinstance(op, Eval):
+        return sum(map(len, op.keys)) + sum(map(len, op.args)) + len(op.user)
     if isinstance(op, Move):
         return len(op.key) + len(op.to)
     compared = getattr(getattr(op, "condition", None), "value", b"")

@@ -29,7 +29,6 @@ class BatchKind(enum.IntEnum):
     STALE_READ = 3
     TRANSFER = 4
     SCAN = 5
-    RUN = 7
     EVALUATE = 8
     """Writes that the leader evaluates before it logs their effects."""
     SEQUENCE = 9
@@ -114,6 +113,19 @@ class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
 
     sources: list[bytes]
     flush: bool = False
+
+
+class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
+    """A request for the source of a script or function library that the receiver has called."""
+
+    sha: bytes
+
+
+class ScriptReply(msgspec.Struct, array_like=True, gc=False, tag=42):
+    """The reply to a ``ScriptRequest``. ``source`` is None if the sender does not have it."""
+
+    sha: bytes
+    source: bytes | None
 
 
 class GroupStatistics(msgspec.Struct, array_like=True, gc=False):
@@ -812,6 +824,8 @@ Message = (
     | Touches
     | LoadReport
     | ScriptUpdate
+    | ScriptRequest
+    | ScriptReply
     | NodeStatistics
     | PinLeader
     | ShutdownQuery

@@ -233,12 +233,10 @@ class Limits(BaseModel):
     )
     max_script_keys: Integer = setting(
         "Limits",
-        "Maximum number of keys that one Lua script may access. The same limit applies to the"
-        " number of commands with which a script modifies collections. Each replica applies all"
-        " of a script's changes without interruption, which takes about 20 us per change.",
-        default=10_000,
+        "Maximum number of keys that one Lua script may access, including missing ones. The node"
+        " that runs the script needs about 200 bytes of memory for each key until the commit.",
+        default=2_000_000,
         ge=1,
-        le=MAX_TRANSACTION_KEYS,
     )
     max_script_time: Duration = setting(
         "Limits",

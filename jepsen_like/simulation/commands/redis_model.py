@@ -74,6 +74,9 @@ def execute(state: KeyspaceState, args: tuple[bytes, ...]) -> Any:
     if any(len(arg) > MAX_VALUE_BYTES for arg in args):
         session.dirty = session.queue is not None
         return lambda actual: isinstance(actual, Error)
+    if session.queue is not None and (name == "function" or name.endswith("subscribe")):
+        session.dirty = True
+        return Error(b"ERR Command not allowed inside a transaction")
     if session.queue is not None and name not in UNQUEUED_COMMANDS:
         session.queue.append(args)
         return Simple(b"QUEUED")
@@ -791,12 +794,6 @@ def _database(index: bytes) -> int:
 
 # -- whole keyspace
 
-KEYSPACE_COMMANDS: Final = ("flushall", "flushdb", "dbsize", "keys", "scan", "randomkey")
-"""Commands that operate on the whole keyspace.
-
-They process one group after another, and are therefore not allowed in a transaction.
-"""
-
 
 @command("flushall", -1)
 def flushall(state: KeyspaceState, *mode: bytes) -> Simple:
@@ -891,10 +888,6 @@ def exec_(state: KeyspaceState) -> Any:
 
 
 def _dispatch_in_transaction(state: KeyspaceState, args: tuple[bytes, ...]) -> Any:
-    name = args[0].lower().decode()
-    is_pubsub = name == "pubsub" or name.endswith("subscribe")
-    if name in (*KEYSPACE_COMMANDS, "function") or is_pubsub or b"maxmemory-policy" in args:
-        return Error(f"ERR {name} is not available inside MULTI".encode())
     if ENDLESS in args or sha_of(ENDLESS) in args:
         raise UndecidedError  # it also exhausts the step budget of subsequent commands
     reply = _dispatch(state, args)

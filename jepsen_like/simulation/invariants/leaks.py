@@ -160,11 +160,14 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (
         eviction.LFU_MAX_COUNT + 1
     ),
-    "ScriptStore._sources": lambda *_: script_cache.MAX_BYTES,
-    "ScriptStore._bytes": lambda _, store: sum(map(len, store._sources.values())),
+    "_SourceCache.sources|ScriptStore._referenced|Source.key_use": lambda *_: (
+        script_cache.MAX_BYTES
+    ),
+    "_SourceCache.bytes": lambda _, cache: sum(len(each.code) for each in cache.sources.values()),
     "ServiceNames._names": lambda *_: sentinel_names.MAX_NAMES,
     # Function libraries and users are permanent.
     "LibraryCache._value|LibraryCache._parsed|LibraryCache._parsed[]": _unbounded,
+    "LibraryCache._functions|LibraryCache._functions[]": _unbounded,
     "Library.functions|Function.flags": _unbounded,
     "Access.users|Access._defined|Access._by_certificate|Access.configured": _unbounded,
     "User.*|Selector.*": _unbounded,
@@ -219,7 +222,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "AllowedHosts.known": lambda *_: origins._MAX_CACHED_HOSTS,
     # Lazily created components of the Redis front end.
     "Backend._shared": lambda *_: 12,  # one per class that is passed to ``Backend.shared``
-    "Backend.on_disconnect|JobScheduler.rounds|ClientMemory.sources": lambda *_: 10,
+    "Backend.on_disconnect|ClientMemory.sources": lambda *_: 10,
     "LuaRunner._idle": lambda _, lua_runner: lua_runner._interpreters,
     "LuaRunner._isolated": lambda *_: runner.MAX_ISOLATED_SCRIPTS,
     "_WorkerPool._idle": lambda _, pool: pool._count,

@@ -158,6 +158,8 @@ class Overlay(Transaction):
         self._stored_entries = len(cache.table)
         self.run_script: Callable[[Eval, Overlay], Result] = _reject_script
         """Runs a script, whose commands call ``evaluate``. It may raise ``LimitError``."""
+        self.unlock: Callable[[], None] = _do_nothing
+        """Releases any locks that protect this evaluation, because a scan would wait for them."""
         self.deferred: LongReplies | None = LongReplies()
         """The long replies to reads, which the caller must take and encode. The results contain
         placeholders for them. If this is None, all replies are encoded immediately.
@@ -180,7 +182,9 @@ class Overlay(Transaction):
         self._savepoint: Savepoint | None = None
         self._running = self._needs_memory = self._any_needs_memory = False
         self._moved: bytes | None = None
-        self._hits = self._misses = self._logged_bytes = 0
+        self._hits = self._misses = self._key_bytes = 0
+        self.written = 0
+        """Total size of the strings and edits that were written, including those rolled back."""
         self._total_cost = 0
         """Memory that all changed entries will use, in bytes."""
         self._pinned_bytes: int | None = None
@@ -196,7 +200,18 @@ class Overlay(Transaction):
     @property
     def size(self) -> int:
         """A generous estimate of the encoded size of the effects, in bytes."""
-        return self._logged_bytes + self.cache.meter.bytes
+        return self._key_bytes + self.written + self.cache.meter.bytes
+
+    @property
+    def keys_used(self) -> int:
+        """Number of keys that the operations have read or written."""
+        return len(self._stored)
+
+    @property
+    def script_savepoint(self) -> Savepoint:
+        """The state before the script that ``run_script`` has just received."""
+        assert self._savepoint is not None
+        return self._savepoint
 
     def changed_keys(self) -> dict[bytes, tuple[bool, bool]]:
         """Map each changed key to whether it is stored in the group and whether it exists now."""
@@ -232,7 +247,7 @@ class Overlay(Transaction):
             if entry is not None and type(entry[0]) is not bytes:
                 entry = Entry(entry[0].tracked(key), *entry[1:])
             self._stored[key] = entry
-            self._logged_bytes += _CHANGE_BYTES + len(key)
+            self._key_bytes += _CHANGE_BYTES + len(key)
         self._entries[key] = entry
         return entry
 
@@ -499,9 +514,9 @@ class Overlay(Transaction):
         if not isinstance(new, Edit):
             self._entries[key] = new
             if entry is not None and pending.source is None and type(entry[0]) is bytes:
-                self._logged_bytes += pending.cost
+                self.written += pending.cost
             return
-        self._logged_bytes += sum(len(chunk) for _, chunk in new.chunks)
+        self.written += sum(len(chunk) for _, chunk in new.chunks)
         if entry is not None and pending.edits and before is not None and before.edits:
             self._overwrite(key, new.chunks, entry)  # ``live`` has already copied the string
         else:
@@ -738,6 +753,10 @@ def _eval(transaction: Transaction, op: Eval) -> Result:
         raise
     finally:
         transaction.long_replies = sink
+
+
+def _do_nothing() -> None:
+    pass
 
 
 def _reject_script(op: Eval, overlay: Overlay) -> Result:

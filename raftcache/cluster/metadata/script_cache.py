@@ -4,94 +4,175 @@ A client may load a script on one node (``SCRIPT LOAD``) and run it by hash on a
 (``EVALSHA``). A node broadcasts new scripts and sends all its scripts to each peer that connects.
 It also saves them in its data directory to survive a full cluster restart. As in Redis, this is
 only a cache: if a script is missing, the client gets ``NOSCRIPT`` and sends it again.
+
+A call reaches the leader of its keys without the source code. If the leader does not have the
+source, it fetches it from the client's node, which retains it until the call has completed.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Final
+from weakref import WeakValueDictionary
 
+from raftcache.cache.ops import KeyUse
 from raftcache.cluster.hint_file import HintFile
-from raftcache.cluster.messages import ScriptUpdate, broadcast
+from raftcache.cluster.messages import ScriptReply, ScriptRequest, ScriptUpdate, broadcast, payload
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.effects import Cancellable, Runtime
 
 MAX_BYTES: Final = 768 * 1024
 """Maximum total size of the scripts, which must fit in one message. Beyond it, the least recently
 used scripts are evicted.
 """
+MAX_FETCHED_BYTES: Final = 2 * 1024 * 1024
+"""Maximum total size of the sources that a node retains after fetching them from other nodes."""
+FETCH_TIMEOUT_S: Final = 1.0
+"""Maximum time that a leader waits for the source of a script. The group's writes wait as well."""
+
+FetchCallback = Callable[[bytes | None], None]
+
+
+def sha_of(source: bytes) -> bytes:
+    """Return the SHA-1 digest of ``source`` in hexadecimal."""
+    return hashlib.sha1(source).hexdigest().encode()
+
+
+class Source:
+    """The source code of a script or function library.
+
+    Other nodes can fetch it for as long as this object is referenced.
+    """
+
+    __slots__ = ("__weakref__", "code", "key_use", "sha")
+
+    def __init__(self, sha: bytes, code: bytes) -> None:
+        self.sha, self.code = sha, code
+        self.key_use: dict[bytes, KeyUse] = {}
+        """The keys that earlier calls have used, by function name. A script has no name."""
+
+
+class _SourceCache:
+    """Sources by digest. Beyond ``max_bytes``, the least recently used ones are evicted."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self.sources: dict[bytes, Source] = {}
+        self.bytes = 0
+
+    def find(self, sha: bytes) -> Source | None:
+        source = self.sources.pop(sha, None)
+        if source is not None:
+            self.sources[sha] = source
+        return source
+
+    def add(self, source: Source) -> bool:
+        """Store ``source``, and return whether it is new."""
+        if source.sha in self.sources:
+            return False
+        self.sources[source.sha] = source
+        self.bytes += len(source.code)
+        while self.bytes > self._max_bytes and len(self.sources) > 1:
+            self.bytes -= len(self.sources.pop(next(iter(self.sources))).code)
+        return True
+
+    def clear(self) -> None:
+        self.sources, self.bytes = {}, 0
 
 
 class ScriptStore:
     """The script cache of a node. It is persisted only if ``file`` is given."""
 
-    def __init__(self, peers: Peers, file: HintFile | None) -> None:
-        self._peers = peers
+    def __init__(self, runtime: Runtime, peers: Peers, file: HintFile | None) -> None:
+        self._runtime, self._peers = runtime, peers
         self._file = file
-        self._sources: dict[bytes, bytes] = {}
-        self._bytes = 0
+        self._loaded = _SourceCache(MAX_BYTES)
+        self._fetched = _SourceCache(MAX_FETCHED_BYTES)
+        self._referenced: WeakValueDictionary[bytes, Source] = WeakValueDictionary()
+        self._fetches: dict[tuple[str, bytes], tuple[Cancellable, list[FetchCallback]]] = {}
+        """The timer and the callbacks of each pending ``ScriptRequest``, by node and digest."""
+        self.find: Callable[[bytes], Source | None] = self._loaded.find
+        """Returns the loaded script with a digest, or None, and marks it most recently used."""
         if file is not None:
             self._merge(file.read())
 
-    def add(self, sha: bytes, source: bytes) -> None:
-        """Cache a script and mark it most recently used. A new script is also broadcast to the
-        peers.
+    def source_of(self, code: bytes) -> Source:
+        """Return the ``Source`` for ``code``, without loading it into the cache."""
+        sha = sha_of(code)
+        return self._referenced.setdefault(sha, Source(sha, code))
 
-        Args:
-            sha: The hexadecimal SHA-1 digest of ``source``.
-        """
-        if self.find(sha) is None:
-            self._store(sha, source)
+    def add(self, source: Source) -> None:
+        """Load a script into the caches of all nodes."""
+        if self._loaded.add(source):
             self._save()
-            broadcast(self._peers, ScriptUpdate([source]))
-
-    def _store(self, sha: bytes, source: bytes) -> None:
-        self._sources[sha] = source
-        self._bytes += len(source)
-        while self._bytes > MAX_BYTES and len(self._sources) > 1:
-            self._bytes -= len(self._sources.pop(next(iter(self._sources))))
-
-    def find(self, sha: bytes) -> bytes | None:
-        """Return the source of a script and mark it most recently used, or return None if it is not
-        cached.
-        """
-        source = self._sources.pop(sha, None)
-        if source is not None:
-            self._sources[sha] = source
-        return source
+            broadcast(self._peers, ScriptUpdate([source.code]))
 
     def __len__(self) -> int:
-        return len(self._sources)
+        return len(self._loaded.sources)
 
     def __contains__(self, sha: bytes) -> bool:
-        return sha in self._sources
+        return sha in self._loaded.sources
 
     def flush(self) -> None:
         """Remove all scripts on all nodes."""
         broadcast(self._peers, ScriptUpdate([], flush=True))
-        self._sources, self._bytes = {}, 0
+        self._loaded.clear()
         self._save()
 
     def full_update(self) -> ScriptUpdate:
         """Return a message with all scripts, for a newly connected peer."""
-        return ScriptUpdate(list(self._sources.values()))
+        return ScriptUpdate([each.code for each in self._loaded.sources.values()])
 
     def on_update(self, message: ScriptUpdate) -> None:
         """Apply a peer's script update or flush."""
         if message.flush:
-            self._sources, self._bytes = {}, 0
+            self._loaded.clear()
         if self._merge(message.sources) or message.flush:
             self._save()
 
     def _merge(self, sources: list[bytes]) -> bool:
         """Store ``sources`` and return whether any of them was new."""
-        new = False
-        for source in sources:
-            sha = hashlib.sha1(source).hexdigest().encode()
-            if sha not in self._sources:
-                self._store(sha, source)
-                new = True
-        return new
+        return sum(self._loaded.add(self.source_of(code)) for code in sources) > 0
 
     def _save(self) -> None:
         if self._file is not None:
-            self._file.write(list(self._sources.values()))
+            self._file.write(self.full_update().sources)
+
+    # -- sources for calls in progress
+
+    def available(self, sha: bytes) -> Source | None:
+        """Return the source with the digest ``sha`` if this node has it, even if it is not loaded.
+
+        That includes function libraries, and scripts that were flushed during a call.
+        """
+        return self._loaded.find(sha) or self._fetched.find(sha) or self._referenced.get(sha)
+
+    def fetch(self, node: str, sha: bytes, finish: FetchCallback) -> None:
+        """Request a source from ``node``, and call ``finish`` with its code, or with None if the
+        node does not provide it within ``FETCH_TIMEOUT_S``.
+        """
+        if not self._peers.connected(node):
+            finish(None)
+            return
+        if (node, sha) not in self._fetches:
+            timeout = ScriptReply(sha, None)
+            timer = self._runtime.call_later(FETCH_TIMEOUT_S, self.on_reply, node, timeout)
+            self._fetches[node, sha] = timer, []
+            self._peers.send(node, payload(ScriptRequest(sha)))
+        self._fetches[node, sha][1].append(finish)
+
+    def on_request(self, node: str, request: ScriptRequest) -> None:
+        """Send ``node`` the source that it has requested."""
+        source = self.available(request.sha)
+        reply = ScriptReply(request.sha, None if source is None else source.code)
+        self._peers.send(node, payload(reply))
+
+    def on_reply(self, node: str, reply: ScriptReply) -> None:
+        """Complete the calls of ``fetch`` that wait for ``reply``."""
+        if reply.source is not None:
+            self._fetched.add(self.source_of(reply.source))
+        if (fetch := self._fetches.pop((node, reply.sha), None)) is not None:
+            fetch[0].cancel()
+            for finish in fetch[1]:
+                self._runtime.call_soon(finish, reply.source)

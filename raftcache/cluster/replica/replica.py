@@ -176,10 +176,6 @@ class ReplicaHost(Protocol):
         """
         ...
 
-    def on_run(self, batch: Batch) -> None:
-        """Execute a batch of scripts for a group that this node leads."""
-        ...
-
     def cluster_metadata(self, settings: Configure) -> tuple[str, bytes]:
         """Return the cluster ID and the encoded membership list to write to the log of group 0 (the
         metadata group).
@@ -408,11 +404,6 @@ class Replica:
             self.evaluator.submit(batch)
         elif batch.kind is BatchKind.TRANSFER:
             self._transfer(batch)
-        elif batch.kind is BatchKind.RUN:
-            if self.raft.is_leader:
-                self._host.on_run(batch)
-            else:
-                batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         else:
             self._read(batch)
 

@@ -28,10 +28,10 @@ from raftcache.cache.command_batch import Results
 from raftcache.cache.ops import (
     Atomic,
     Call,
+    Eval,
     Export,
     ReadUnchanged,
     Result,
-    RunScript,
     Scan,
     Status,
 )
@@ -235,7 +235,7 @@ def _copies(ops: Iterable[object], results: Iterable[Result], forwarded: bool) -
             yield from (part.value for part in parts if part.value)
         elif result.value and (
             forwarded
-            or isinstance(op, (Call, RunScript, Scan))
+            or isinstance(op, (Call, Eval, Scan))
             or (type(op) is Export and result.status is Status.WRONG_TYPE)
         ):
             yield result.value

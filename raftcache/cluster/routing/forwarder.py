@@ -50,7 +50,7 @@ Larger results are sent in several messages, but a single value is never split.
 
 _TOO_LARGE: Final = Result(Status.RESPONSE_TOO_LARGE)
 _SLOW_KINDS: Final = frozenset(
-    (BatchKind.STALE_READ, BatchKind.TRANSFER, BatchKind.SCAN, BatchKind.SEQUENCE, BatchKind.RUN)
+    (BatchKind.STALE_READ, BatchKind.TRANSFER, BatchKind.SCAN, BatchKind.SEQUENCE)
 )
 """Kinds of batches that may take long to execute. A late reply to one of them does not mark the
 remote node as unresponsive.

@@ -40,7 +40,6 @@ from raftcache.cache.ops import (
     Read,
     ReadUnchanged,
     Result,
-    RunScript,
     Scan,
     Status,
     TwoPhaseCommit,
@@ -304,8 +303,6 @@ class Router:
         kind = read_kind if only_reads else _WRITE
         if Scan in types:
             kind = BatchKind.SCAN
-        elif RunScript in types:
-            kind = BatchKind.RUN
         elif not (only_reads or types <= LIGHT) and any(map(needs_evaluation, ops)):
             kind = BatchKind.EVALUATE
         if kind is not _STALE_READ:

@@ -257,10 +257,9 @@ class _Evaluation:
 
     def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
         """Evaluate and commit once. Return None if another attempt is needed."""
-        locked = set() if self._lock is None else self._lock.keys
         reader.prefetch(self._keys)
         overlay, results, size = self._owner.overlay(reader), list[Result](), 0
-        ends_at = self._runtime.now() + SHARED_S
+        overlay.unlock, ends_at = self._unlock, self._runtime.now() + SHARED_S
         for op in self._ops:
             try:
                 results.append(overlay.evaluate(op))
@@ -278,6 +277,7 @@ class _Evaluation:
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         parts = overlay.parts(home)
         if not home and not any(part.changes or part.missed for _, part in parts):
+            locked = set() if self._lock is None else self._lock.keys
             if locked.issuperset(self._keys):
                 return results
             if self._lock is None and len(self._keys) <= SLICE_KEYS:

@@ -9,14 +9,12 @@ has changed as a result, the script's writes are rejected at commit and the scri
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from raftcache.cache.engine.draft import KeyCopy
-from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.lock_table import KeyHold
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
-from raftcache.raft.proposals import ProposalOutcome
 
 
 class LocalKeys:
@@ -28,12 +26,6 @@ class LocalKeys:
 
     def __init__(self, topology: Topology, replicas: Mapping[int, Replica]) -> None:
         self._topology, self._replicas = topology, replicas
-        self.on_run: Callable[[Batch], None] = lambda batch: batch.end_attempt(
-            ProposalOutcome.NOT_APPLIED
-        )
-        """Callback that executes a ``RunScript`` batch when this node is the group's leader. Set by
-        the Redis front end.
-        """
 
     def _replica(self, key: bytes) -> Replica | None:
         replica = self._replicas.get(self._topology.slots.group_of(key))

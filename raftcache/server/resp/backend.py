@@ -194,12 +194,6 @@ class Backend:
         """Return the groups to which ``ops`` are routed."""
         return {*self._slots.groups_of([key_of(op) or b"" for op in ops])}
 
-    def leaderless(self, keys: Sequence[bytes]) -> bool:
-        """Return whether any of ``keys`` belongs to a leaderless group, that is, one for which
-        requests are waiting for a leader.
-        """
-        return any(map(self.service.leaderless, set(self._slots.groups_of(keys))))
-
     def group_of_slot(self, slot: int) -> int:
         """Return the group that owns ``slot``."""
         return self._slots.table[slot]

@@ -1,7 +1,7 @@
 """A RESP connection: turns commands into operations, and their results into replies.
 
 When the connection is idle, it combines its buffered commands into a batch. The batch ends before
-any command that must run alone, such as a script. The operations of a batch are submitted together,
+any command that must run alone, such as ``KEYS``. The operations of a batch are submitted together,
 and the replies are written together.
 
 A connection therefore reads its own writes, and its commands for one group take effect in order.
@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import structlog
 
@@ -47,7 +47,6 @@ from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.pause import Pause
 from raftcache.server.resp.commands.admin.slowlog import SlowLog
 from raftcache.server.resp.commands.pubsub import (
-    publish_after_commit,
     publish_messages,
     subscriptions_allowed,
 )
@@ -60,11 +59,12 @@ from raftcache.server.resp.plans import (
     ChainedPlan,
     DeferredPlan,
     InGroups,
-    Job,
     OpsPlan,
+    PendingPlan,
     Plan,
     SequencedPlan,
     Steps,
+    Waiting,
 )
 from raftcache.server.resp.replies import (
     INTERNAL_ERROR,
@@ -77,7 +77,11 @@ from raftcache.server.resp.replies import (
     Rendered,
     error,
 )
-from raftcache.server.resp.scripting.optimistic import JobScheduler
+from raftcache.server.resp.scripting.outcomes import (
+    MAY_HOLD_SCRIPTS,
+    complete_outcomes,
+    record_outcomes,
+)
 from raftcache.server.resp.session import Session
 
 MAX_BATCH_OPERATIONS: Final = 4096
@@ -103,8 +107,8 @@ Any web page can make a browser send such a request. The connection is therefore
 request body can be executed as Redis commands.
 """
 
-PlannedCommand = tuple[list[str], OpsPlan, User | None]
-"""A command or transaction that is ready to execute, as ``(names, plan, user)``.
+PlannedCommand = tuple[list[str], OpsPlan, User | None, "Connection"]
+"""A command or transaction that is ready to execute, as ``(names, plan, user, connection)``.
 
 For a transaction, ``names`` lists the commands from ``MULTI`` to ``EXEC``. The plan holds the
 operations and builds the reply to the last command. The user is the one whose permissions
@@ -272,10 +276,6 @@ class Connection(ClientConnection):
         self._backend = backend
         self._parser = Parser(backend.max_value_bytes, backend.max_command_bytes)
         self.session = Session(backend, self)
-        self._job: Job | None = None
-        """The running ``Job``, if any: a script, command or transaction that is executed with
-        optimistic concurrency control.
-        """
         self._continuation: Callable[[bytes], Plan] | None = None
         """The callback that plans the second stage of the running command from the reply of its
         first stage.
@@ -338,9 +338,6 @@ class Connection(ClientConnection):
         super().connection_lost(exc)
 
     def on_client_eof(self) -> None:
-        if self._job is not None and not self.disconnected:
-            self._job.abandoned = self._backend.leaderless(self._job.keys)
-            self.pending_finish = self._job.pending_finish
         super().on_client_eof()
         if self.session.blocked is not None:
             self.session.blocked.on_closing()
@@ -467,9 +464,9 @@ class Connection(ClientConnection):
         plan = plan_of(session, commands[0])[1] if len(names) == 1 else self._plan_exec(commands)
         counters.routed, session.last_command = routed, names[-1]
         if isinstance(plan, OpsPlan):
-            return (names, plan, self.user), plan.ops, plan.confined
+            return (names, plan, self.user, self), plan.ops, plan.confined
         if isinstance(plan, bytes) and len(names) == 1:
-            return (names, OpsPlan((), lambda _: plan), self.user), (), False
+            return (names, OpsPlan((), lambda _: plan), self.user, self), (), False
         return None
 
     def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
@@ -572,6 +569,10 @@ class Connection(ClientConnection):
                 if len(groups) > 1 and ops:
                     self._first_plan = command, plan
                     break
+            if type(plan) is PendingPlan and not count:
+                self._commands = commands
+                self._wait_for(plan.steps, partial(self._on_planned, command))
+                return
             publishes = isinstance(plan, Publication)
             if not isinstance(plan, bytes | OpsPlan) or messages:
                 if count > (len(messages) if publishes else 0):
@@ -629,6 +630,39 @@ class Connection(ClientConnection):
             return False
         return Member(plan.ops[0], self._backend.topology.slots).parts is not None
 
+    def _wait_for(
+        self,
+        steps: Waiting[Any],
+        then: Callable[[Any], None],
+        results: Sequence[Result] | None = None,
+    ) -> None:
+        """Run ``steps``, and call ``then`` with its return value or with an error reply."""
+        backend = self._backend
+        try:
+            step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
+        except StopIteration as end:
+            value = end.value
+        except DelayedError as exc:
+            value = delayed_error(exc)
+        except RedisError as exc:
+            value = error(str(exc))
+        except Exception:
+            _log.exception("command failed")
+            value = INTERNAL_ERROR
+        else:
+            resume = partial(self._wait_for, steps, then)
+            if step is None:
+                self._tick.defer(partial(resume, ()))
+            else:
+                step.begin(backend.deadline(), cast(Any, partial(backend.call_soon, resume)))
+            return
+        then(value)
+
+    def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
+        """Start a batch with the command whose ``PendingPlan`` has produced ``plan``."""
+        self._first_plan = command, plan
+        self._backend.call_soon(self._resume_after_pause)
+
     def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
         """Retry ``commands`` when the ``CLIENT PAUSE`` ends or their deadline passes."""
         self._commands = commands
@@ -668,11 +702,10 @@ class Connection(ClientConnection):
     def _run_exclusive(self, session: Session, plan: Plan) -> None:
         if isinstance(plan, bytes):
             self._finish_exclusive(plan)
-        elif isinstance(plan, Job):
-            self._job = plan
-            self._backend.shared(JobScheduler).begin(plan, self._deadline, self._finish_exclusive)
         elif isinstance(plan, SequencedPlan):
             self._step(session, atomic_steps(plan.plan), None)
+        elif isinstance(plan, PendingPlan):
+            self._step(session, cast(Steps, plan.steps), None)
         elif isinstance(plan, ChainedPlan):
             self._continuation = plan.then
             self._run_exclusive(session, plan.plan)
@@ -717,6 +750,10 @@ class Connection(ClientConnection):
 
         def finish(results: Sequence[Result]) -> None:
             self.pending_finish = None
+            if isinstance(step, AcrossGroups):
+                record_outcomes(session, (step.op,), results)
+            elif not (reads or isinstance(step, InGroups)):
+                record_outcomes(session, cast(Sequence[Write], step), results)
             if self._maybe_applied or not reads:
                 results = mark_indeterminate(results, self._maybe_applied)
                 self._maybe_applied = self._maybe_applied or any(
@@ -750,12 +787,6 @@ class Connection(ClientConnection):
             backend.submit(step, self._deadline, finish, session.read_only)
 
     def _finish_exclusive(self, reply: bytes) -> None:
-        job, self._job = self._job, None
-        for denial in job.denials if job is not None else ():
-            permissions.log_denial(self.session, denial, "lua")
-        if job is not None and job.messages:
-            self._step(self.session, publish_after_commit(self.session, job.messages, reply), None)
-            return
         if self._continuation is not None:
             continuation, self._continuation = self._continuation, None
             self._run_exclusive(self.session, continuation(reply))
@@ -780,7 +811,8 @@ class Connection(ClientConnection):
             rest = iter(results)
             for reply in replies:
                 reply.complete(rest)
-            self.reply(())
+            record_outcomes(self.session, ops, results)
+            self._reply_after_outcomes(())
 
         self.busy, self.pending_finish = True, finish
         self.access.check_lease()
@@ -821,13 +853,31 @@ class Connection(ClientConnection):
             else:
                 start, offset = offset, offset + len(reply.ops)
                 pending = PendingReply(reply, results[start:offset], backend, self.allowance)
+                if reply.ops and type(reply.ops[0]) in MAY_HOLD_SCRIPTS:
+                    record_outcomes(self.session, reply.ops, results[start:offset])
                 if resubmits:
                     pending.wait_for_returned(self.user)
                 replies.append(pending)
         self._batch, self._counts, self._replies = [], {}, []
         if not self._commands:
             self.session.argv_bytes = 0
-        self.session.working_bytes = 0
-        self.reply(replies)
+        self.session.working_bytes, self.session.functions = 0, None
+        self._reply_after_outcomes(replies)
         if self.session.memory_bytes >= ACCOUNTING_BYTES:
             self.account_memory()
+
+    def _reply_after_outcomes(self, replies: Sequence[bytes | PendingReply]) -> None:
+        """Publish the messages of the client's committed scripts, and then send ``replies``."""
+        if self.session.script_outcomes:
+            self.busy, self.pending_finish = True, None
+            self._wait_for(complete_outcomes(self.session), lambda _: self.reply(replies))
+        else:
+            self.reply(replies)
+
+    def hold_replies(self) -> None:
+        """Delay the replies that the fast path is rendering until the messages of the client's
+        scripts have been published.
+        """
+        if not self.busy:
+            self.busy, self.fastpath_eligible = True, False
+            self._backend.call_soon(self._reply_after_outcomes, ())

@@ -107,6 +107,8 @@ def plan(
         if not command.accepts(len(args)):
             raise _arity_error(session, command)
         command.check_subcommand(args)
+        if session.queue is not None and "no_multi" in command.flags:
+            raise RedisError("ERR Command not allowed inside a transaction")
         if (client := session.connection) is not None:
             if client.user is None or not (client.user.unrestricted and client.access.current):
                 _check_login(client, session, command, args)

@@ -21,6 +21,7 @@ from raftcache.server.resp.connection import Connection, PendingReply, PlannedCo
 from raftcache.server.resp.parser import Parser
 from raftcache.server.resp.plans import OpsPlan
 from raftcache.server.resp.replies import FAILURES, OK, QUEUED, Rendered, join_chunks
+from raftcache.server.resp.scripting.outcomes import MAY_HOLD_SCRIPTS, record_outcomes
 
 DEFERRED_BYTES: Final = 16 * 1024
 """Value size above which a reply is rendered only when the client is ready to receive it.
@@ -100,12 +101,19 @@ class RedisFastPath(FastPath):
         Args:
             planned: The data that ``Connection.plan`` returned for the command.
         """
-        counters, (names, ops_plan, user) = self._backend.counters, planned
+        counters, (names, ops_plan, user, client) = self._backend.counters, planned
         for name in names:
             counters.observe(name, self.seconds)
         pending = PendingReply(ops_plan, results, self._backend)
         pending.wait_for_returned(user)
-        reply = _defer_if_needed(pending) or pending.render()
+        if ops_plan.ops and type(ops_plan.ops[0]) in MAY_HOLD_SCRIPTS:
+            record_outcomes(client.session, ops_plan.ops, results)
+        reply: Rendered | Deferred
+        if client.session.script_outcomes:
+            client.hold_replies()
+            reply = b"", pending, b""
+        else:
+            reply = _defer_if_needed(pending) or pending.render()
         if len(names) == 1:
             return reply
         queued = OK + QUEUED * (len(names) - 2)

@@ -10,7 +10,7 @@ from raftcache.server.resp.commands.admin.info import Rates
 from raftcache.server.resp.commands.connection import describe
 from raftcache.server.resp.connection import Connection
 from raftcache.server.resp.fastpath import RedisFastPath
-from raftcache.server.resp.scripting.optimistic import JobScheduler
+from raftcache.server.resp.scripting.executor import ScriptExecutor
 
 
 class RespServer(Server[Connection]):
@@ -33,7 +33,7 @@ class RespServer(Server[Connection]):
         super().__init__(context, self.counters)
         self.backend = Backend(context, self.counters, max_staleness_s, idle_timeout_s)
         self.backend.describe = describe
-        context.service.local.on_run = self.backend.shared(JobScheduler).shipping.receive
+        context.service.run_script = ScriptExecutor(self.backend).run
         if context.native:
             self.use_fastpath(RedisFastPath(self.backend).native)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcache.cache.commands.spec import CommandSpec
+from raftcache.cache.ops import Eval
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.net.connection import ClientConnection
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
     from raftcache.server.resp.commands.pubsub import Subscriber
     from raftcache.server.resp.commands.tracking import Tracker
+    from raftcache.server.resp.scripting.libraries import FunctionTable
+    from raftcache.server.resp.scripting.outcomes import Outcome
 
 QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
@@ -40,6 +43,7 @@ class Session:
         "database",
         "dirty",
         "effective_user",
+        "functions",
         "in_transaction",
         "last_command",
         "library",
@@ -56,6 +60,7 @@ class Session:
         "read_only",
         "reply_off",
         "resp3",
+        "script_outcomes",
         "skip_next",
         "subscriber",
         "tracker",
@@ -94,6 +99,10 @@ class Session:
         """The client's subscriptions, or None if it has none."""
         self.tracker: Tracker | None = None
         """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
+        self.functions: FunctionTable | None = None
+        """The functions as read for the client's current batch, or None if they were not read."""
+        self.script_outcomes: list[tuple[Eval, Outcome]] = []
+        """The client's committed scripts whose messages have yet to be published."""
         self.reset()
 
     def reset(self) -> None:

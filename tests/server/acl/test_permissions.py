@@ -14,7 +14,6 @@ from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.keyspace.glob import as_regex, matches
 from raftcache.native import ENABLED
-from raftcache.server.resp.scripting import optimistic
 from tests.support.acl.http import body
 from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -186,9 +185,8 @@ def test_function_runs_with_caller_permissions(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-def test_script_limits_ignore_hidden_keys(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_limits_ignore_hidden_keys(node: str) -> None:
     """An error that depends on hidden keys would reveal their names, one guess at a time."""
-    monkeypatch.setattr(optimistic, "MAX_ATOMIC_KEYS", 3)
     stage = Stage(durable=False, groups=1, max_script_keys=1)
     stage.lead(0, "n1")
     set_user(stage, "app", "~a* (~* db=1) +@all")
@@ -207,11 +205,10 @@ def test_script_limits_ignore_hidden_keys(node: str, monkeypatch: pytest.MonkeyP
         assert replies[0] == replies[1] == replies[2]
 
 
-def test_script_limits_ignore_hidden_keys_written_in_the_same_round() -> None:
+def test_script_limits_ignore_hidden_keys_written_concurrently() -> None:
     stage = Stage(size=1, durable=False, groups=1, max_script_keys=2)
     set_user(stage, "app", "~a* +@all")
     admin, app = Client(stage), Client(stage, user="app")
-    # The script runs again after the listing, so the other clients keep writing.
     writers = [Client(stage) for _ in range(8)]
     for number, writer in enumerate(writers):
         writer.send(*[f"EVAL return(redis.call('incr',KEYS[1])) 1 hidden{number}"] * 8)

@@ -10,9 +10,6 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.resp.dispatch import plan
-from raftcache.server.resp.plans import Job
-from raftcache.server.resp.scripting.optimistic import JobScheduler
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 
@@ -83,20 +80,6 @@ def test_rejected_transaction_keeps_selected_database(
     unpause()
     assert client.pipeline(("SET", "n", "7")) == [b"+OK\r\n"]
     assert admin.pipeline(("GET", "n")) == [b"$1\r\n7\r\n"]
-
-
-def test_expired_script_does_not_join_a_round(stage: Stage) -> None:
-    """Scripts on the same keys normally run in one round, which uses the latest deadline."""
-    client, now = Client(stage, "n1"), stage.node().now()
-    session = client._connection.session
-    assert session is not None
-    jobs, replies = session.backend.shared(JobScheduler), list[bytes]()
-    for deadline in (now + 1.0, now - 1.0):
-        _, job = plan(session, [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"])
-        assert isinstance(job, Job)
-        jobs.begin(job, deadline, replies.append)
-    stage.wait(0.5)
-    assert replies[0].startswith(REJECTED) and replies[1:] == [b":1\r\n"]
 
 
 def test_half_closed_client_gets_replies_unless_paused(stage: Stage) -> None:

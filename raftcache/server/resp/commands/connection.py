@@ -91,7 +91,7 @@ def echo(session: Session, args: list[bytes]) -> Plan:
     return bulk(args[1])
 
 
-@_command("select", 2, CONNECTION, summary="Selects a database.")
+@_command("select", 2, "loading stale fast", summary="Selects a database.")
 def select(session: Session, args: list[bytes]) -> Plan:
     session.database = database_argument(args[1])
     return OK

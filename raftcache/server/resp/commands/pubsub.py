@@ -296,7 +296,7 @@ for _topic, _prefix in _PREFIXES.items():
     _command(
         f"{_prefix.decode()}subscribe",
         -2,
-        f"pubsub {SERVER}",
+        f"pubsub {SERVER} no_multi",
         max_args=_max_args,
         values=1,
         channels=_channels,
@@ -306,7 +306,7 @@ for _topic, _prefix in _PREFIXES.items():
     _command(
         f"{_prefix.decode()}unsubscribe",
         -1,
-        f"pubsub {SERVER}",
+        f"pubsub {SERVER} no_multi",
         max_args=MAX_NAMES,
         values=1,
         while_subscribed=True,
@@ -370,44 +370,6 @@ def publish_messages(
         if results[-1].status is not Status.OK:  # later messages must not overtake failed ones
             results += [Result(Status.UNAVAILABLE)] * (len(messages) - len(results))
     return [_FAILURES.get(each.status) or integer(each.number) for each in results]
-
-
-def publish_after_commit(session: Session, messages: Sequence[Publication], reply: bytes) -> Steps:
-    """Publish the messages of a committed script, then return its ``reply``."""
-    yield from publish_messages(session, messages)
-    return reply
-
-
-class QueuedMessages:
-    """The Pub/Sub messages that a transaction publishes, held back until it commits.
-
-    ``PUBLISH`` returns the number of receivers, which is unknown until then. The ``EXEC`` reply
-    therefore holds a placeholder for each count until the messages are published.
-    """
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._messages: list[Publication] = []
-        self._placeholder = integer(-session.backend.service.random_int())
-
-    def placeholder(self, message: Publication) -> bytes:
-        """Queue ``message`` for publication after the transaction commits.
-
-        Return the placeholder that stands for the message's receiver count in the ``EXEC`` reply.
-        """
-        self._messages.append(message)
-        return self._placeholder
-
-    def publish(self, reply: bytes) -> Steps:
-        """Publish the transaction's queued messages, and return the completed ``EXEC`` reply.
-
-        ``reply`` has a placeholder for the receiver count of each ``PUBLISH``, which this method
-        fills in. If the transaction did not commit, ``reply`` has no placeholders and nothing is
-        published.
-        """
-        *before, last = reply.split(self._placeholder)
-        counts = yield from publish_messages(self._session, self._messages if before else ())
-        return b"".join(part + count for part, count in zip(before, counts, strict=True)) + last
 
 
 # -- introspection

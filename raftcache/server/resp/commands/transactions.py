@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -20,9 +19,7 @@ from raftcache.cache.commands.spec import (
     PAIRS,
     CommandSpec,
 )
-from raftcache.cache.engine.draft import Workspace
 from raftcache.cache.engine.participant import all_keys
-from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import (
@@ -30,8 +27,9 @@ from raftcache.cache.ops import (
     Atomic,
     Call,
     Delete,
+    Eval,
     Get,
-    Inspect,
+    KeyUse,
     Move,
     ReadUnchanged,
     Result,
@@ -42,25 +40,24 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.batches import keys_and_size
-from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.sequencer import suits_sequencer
 from raftcache.cluster.txn.slices import can_be_split
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.commands.pubsub import QueuedMessages
+from raftcache.server.resp.commands.after_commit import AfterCommit
 from raftcache.server.resp.plans import (
     CHUNK_KEYS,
     AcrossGroups,
     ChainedPlan,
-    Invocation,
-    Job,
-    JobBudget,
     OpsPlan,
+    PendingPlan,
     Plan,
     SequencedPlan,
     Steps,
+    Waiting,
 )
 from raftcache.server.resp.replies import (
     EMPTY,
@@ -78,6 +75,8 @@ from raftcache.server.resp.replies import (
     integer,
     join_chunks,
 )
+from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS
+from raftcache.server.resp.scripting.scripts import plan_keyspace_command
 from raftcache.server.resp.session import Session
 
 _command = partial(CommandSpec, "transactions")
@@ -184,11 +183,7 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
     if session.queued_user is not session.user and not session.user.unrestricted:
         queue = [*_recheck_permissions(session, queue)]
-    if not any(command.publishes for command, _ in queue):
-        return _plan_exec(session, queue, watched, is_large)
-    messages = QueuedMessages(session)
-    queue = [(_defer_publish(command, messages), args) for command, args in queue]
-    return ChainedPlan(_plan_exec(session, queue, watched, is_large), messages.publish)
+    return _plan_exec(session, queue, watched, is_large)
 
 
 def _recheck_permissions(
@@ -213,25 +208,16 @@ def _recheck_permissions(
             )
 
 
-def _defer_publish(command: CommandSpec, messages: QueuedMessages) -> CommandSpec:
-    """Return ``command``, wrapped so that any message it publishes is held until the commit."""
-    if not command.publishes:
-        return command
-
-    def defer(session: Session, args: list[bytes]) -> Plan:
-        plan: Plan = command.handler(session, args)
-        return messages.placeholder(plan) if isinstance(plan, Publication) else plan
-
-    return replace(command, handler=defer)
-
-
 def _plan_exec(
     session: Session,
     queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
     is_large: bool,
 ) -> Plan:
-    if is_large:
+    # One node evaluates a transaction with scripts as a whole, whatever its size.
+    if is_large and not any(
+        x.group == "scripting" or x.name in KEYSPACE_COMMANDS for x, _ in queue
+    ):
         return _exec_in_chunks(session, queue, watched)
     steps = _plan_queue(session, queue, watched)
     try:
@@ -239,7 +225,7 @@ def _plan_exec(
     except StopIteration as end:  # the common case: planned in one tick
         plan: Plan = end.value
         return plan
-    return steps
+    return PendingPlan(steps)
 
 
 def _plan_queue(
@@ -247,7 +233,7 @@ def _plan_queue(
     queue: Sequence[tuple[CommandSpec, list[bytes]]],
     watched: tuple[tuple[bytes, int], ...],
     applied: bool = False,
-) -> Steps:
+) -> Waiting[Plan]:
     """Build the plan (the work to execute) of each command queued since ``MULTI``.
 
     If planning takes long, yield to the event loop between commands. If the transaction has already
@@ -255,8 +241,8 @@ def _plan_queue(
     """
     resp3, settings = session.resp3, session.settings
     tick, remaining = session.backend.tick, session.backend.limits.max_payload_bytes
-    plans: list[bytes | OpsPlan | Job] = []
-    calls: list[Invocation | bytes] = []
+    plans: list[bytes | OpsPlan] = []
+    after = AfterCommit(session)
 
     def restore_settings() -> None:
         """Undo changes to connection settings, for example by ``HELLO``, if the transaction is not
@@ -266,10 +252,13 @@ def _plan_queue(
 
     try:
         for command, arguments in queue:
-            plan = plan_queued_command(session, command, arguments)
+            plan = _plan_queued_command(session, command, arguments, after)
+            if isinstance(plan, PendingPlan):
+                yield None  # ``_plan_exec`` discards the first step
+                plan = yield from _await_plan(plan)
+            if isinstance(plan, OpsPlan) and plan.ops and type(plan.ops[0]) is Eval:
+                after.add_script(plan.ops[0])
             plans.append(plan)
-            invocation = Invocation(session.database, session.resp3, arguments)
-            calls.append(plan if isinstance(plan, bytes) else invocation)
             if isinstance(plan, OpsPlan):
                 remaining -= keys_and_size(plan.ops)[1]
             elif isinstance(plan, bytes):
@@ -280,7 +269,7 @@ def _plan_queue(
                 yield None
         changed = session.settings != settings
         combined = _combine_plans(
-            session, plans, calls, watched, resp3, restore_settings if changed else lambda: None
+            session, plans, watched, resp3, restore_settings if changed else lambda: None
         )
     except RedisError as exc:
         restore_settings()
@@ -288,11 +277,11 @@ def _plan_queue(
     if applied:
         return combined
     # Later commands may change the same settings, so they must wait for the outcome.
-    return (
-        _as_steps(session, combined)
-        if changed and isinstance(combined, OpsPlan)
-        else across_groups(session, combined)
-    )
+    if changed and isinstance(combined, OpsPlan):
+        combined = _as_steps(session, combined)
+    else:
+        combined = across_groups(session, combined)
+    return ChainedPlan(combined, after.run) if after.placeholder else combined
 
 
 def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:
@@ -383,12 +372,13 @@ def _exec_in_chunks(
     """
     pairs: list[tuple[bytes, bytes]] = []
     uses: Counter[bytes] = Counter()
+    after = AfterCommit(session)
     try:
         for command, arguments, last in _split_commands(queue):
             if tick.exhausted:
                 yield None
             plan, completed_command = (
-                plan_queued_command(session, command, arguments),
+                _plan_queued_command(session, command, arguments, after),
                 command if last else None,
             )
             if command.keys_at == PAIRS and isinstance(plan, OpsPlan):
@@ -403,9 +393,9 @@ def _exec_in_chunks(
                 parts.append((completed_command, plan))
                 continue
             added = [op for op in getattr(plan, "ops", ()) if isinstance(op, Simple)]
-            if isinstance(plan, Job) or not can_be_split(added, independent=True):
+            if isinstance(plan, PendingPlan) or not can_be_split(added, independent=True):
                 raise LimitError(
-                    f"{_LARGE_TRANSACTION} cannot contain scripts or commands such as RENAME and"
+                    f"{_LARGE_TRANSACTION} cannot contain commands such as RENAME and"
                     " MSETNX; run them in a separate transaction"
                 )
             remaining -= keys_and_size(added)[1]
@@ -439,7 +429,7 @@ def _exec_in_chunks(
             rendered = []
         if tick.exhausted:
             yield None
-    return array(replies)
+    return (yield from after.run(array(replies))) if after.placeholder else array(replies)
 
 
 def _split_commands(
@@ -500,8 +490,7 @@ def _as_steps(session: Session, ops_plan: OpsPlan) -> Steps:
 
 def _combine_plans(
     session: Session,
-    plans: Sequence[bytes | OpsPlan | Job],
-    calls: list[Invocation | bytes],
+    plans: Sequence[bytes | OpsPlan],
     watched: tuple[tuple[bytes, int], ...],
     resp3: bool,
     restore_settings: Callable[[], None],
@@ -513,10 +502,6 @@ def _combine_plans(
         restore_settings: Called to undo changes to connection settings if the transaction is not
             applied.
     """
-    if any(isinstance(plan, Job) or _has_cross_group_dependency(session, plan) for plan in plans):
-        job = OptimisticTransaction(session.backend, plans, calls, watched, resp3, restore_settings)
-        job.user = session.user
-        return job
     ops: list[Simple] = []
     parts: list[bytes | tuple[int, OpsPlan]] = []
     for plan in plans:
@@ -547,26 +532,21 @@ def _combine_plans(
     return OpsPlan((atomic,), render, confined)
 
 
-def _has_cross_group_dependency(session: Session, plan: bytes | OpsPlan) -> bool:
-    """Return whether a command's effect in one group depends on keys in another group."""
-    if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan):
-        return False
-    op = plan.ops[0]
-    return isinstance(op, Move | Call) or (isinstance(op, SetMany) and op.only_new)
-
-
-def plan_queued_command(
-    session: Session, command: CommandSpec, arguments: list[bytes]
-) -> bytes | OpsPlan | Job:
+def _plan_queued_command(
+    session: Session, command: CommandSpec, arguments: list[bytes], after: AfterCommit
+) -> bytes | OpsPlan | PendingPlan:
     """Return the work to execute for one command of a transaction, or its reply if already known.
 
-    Any ``RedisError`` other than those below is returned as the command's error reply.
+    Any ``RedisError`` other than those below is returned as the command's error reply. A command
+    that must wait for the commit is added to ``after``.
 
     Raises:
         DelayedError: Authentication failed and the reply must be delayed. This aborts the
             transaction.
         LimitError: The command exceeds a limit. This also aborts the transaction.
     """
+    if command.name in KEYSPACE_COMMANDS:
+        return plan_keyspace_command(session, arguments)
     session.in_transaction = True
     try:
         plan = command.plan(session, arguments)
@@ -578,9 +558,19 @@ def plan_queued_command(
         return error(str(exc))
     finally:
         session.in_transaction = False
-    if isinstance(plan, bytes | OpsPlan | Job):
-        return plan
-    return error(f"ERR {command.name} is not available inside MULTI")
+    return plan if isinstance(plan, bytes | OpsPlan | PendingPlan) else after.postpone(plan)
+
+
+def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
+    """Complete the planning of a queued command. See ``_plan_queued_command`` for errors."""
+    try:
+        plan = yield from pending.steps
+    except LimitError:
+        raise
+    except RedisError as exc:
+        return error(str(exc))
+    assert isinstance(plan, bytes | OpsPlan)
+    return plan
 
 
 def across_groups(session: Session, plan: Plan) -> Plan:
@@ -589,15 +579,21 @@ def across_groups(session: Session, plan: Plan) -> Plan:
 
     For any other command, return ``plan`` (the command's work to execute) unchanged.
     """
+    if isinstance(plan, PendingPlan):
+        return PendingPlan(_pending_across_groups(session, plan))
     if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan := standalone(plan)):
         return plan
     op = plan.ops[0]
-    if isinstance(op, Move | Call):
-        return OptimisticCommand(plan)
+    if needs_all_groups(op, session.backend.topology.slots):
+        return SequencedPlan(plan)
     atomic = Atomic((op,)) if isinstance(op, SetMany) else op
     if isinstance(atomic, Atomic) and suits_sequencer(atomic):
         return SequencedPlan(plan)
     return atomic_steps(plan)
+
+
+def _pending_across_groups(session: Session, pending: PendingPlan) -> Waiting[Plan]:
+    return across_groups(session, (yield from pending.steps))
 
 
 def standalone(plan: OpsPlan) -> OpsPlan:
@@ -611,13 +607,25 @@ def standalone(plan: OpsPlan) -> OpsPlan:
 def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
     """Return whether a command that must be atomic has keys in several groups."""
     op = ops_plan.ops[0] if ops_plan.ops else None
-    if isinstance(op, Atomic | Move | SetMany | Call):
+    if type(op) is Eval and len(op.keys) < 2:
+        return op.key_use is KeyUse.CROSS_GROUP
+    if isinstance(op, Atomic | Move | SetMany | Call | Eval):
+        if ops_plan.confined and _has_cross_group_script(op):
+            return True
         return not session.backend.in_one_group(all_keys(op))
     # Reads are not atomic after ``READONLY``, because each replica serves its own state.
     if len(ops_plan.ops) == 1 or session.backend.groups == 1 or session.read_only:
         return False
     keys = [get.key for get in _reads(ops_plan)]
     return len(keys) > 1 and not session.backend.in_one_group(keys)
+
+
+def _has_cross_group_script(op: Simple | Atomic) -> bool:
+    """Return whether ``op`` is or contains a script whose last call used undeclared keys of other
+    groups.
+    """
+    ops = op.ops if isinstance(op, Atomic) else (op,)
+    return any(type(each) is Eval and each.key_use is KeyUse.CROSS_GROUP for each in ops)
 
 
 def _reads(ops_plan: OpsPlan) -> list[Get]:
@@ -632,95 +640,9 @@ def atomic_steps(ops_plan: OpsPlan) -> Steps:
         return ops_plan.with_results(split_result(result, len(ops_plan.ops)))
     if isinstance(op, Atomic):
         return ops_plan.with_results((yield AcrossGroups(op)))
-    assert isinstance(op, SetMany)
+    assert isinstance(op, Simple)
     (result,) = yield AcrossGroups(Atomic((op,)))
     return ops_plan.with_results(split_result(result, 1))
-
-
-class OptimisticCommand(Job):
-    """A command whose effect in one group depends on keys in another, such as a cross-group
-    ``RENAME``.
-
-    It uses optimistic concurrency control: it runs on local copies of its keys, and is retried if
-    the stored keys change before the commit.
-    """
-
-    def __init__(self, ops_plan: OpsPlan) -> None:
-        super().__init__([key for op in ops_plan.ops for key in keys_used(op)])
-        self._plan = ops_plan
-
-    def run(self, state: Workspace, budget: JobBudget) -> bytes:
-        return join_chunks(_render_or_abort(self._plan, state.run(self._plan.ops)))
-
-
-class OptimisticTransaction(Job):
-    """A transaction that is executed with optimistic concurrency control.
-
-    It runs on local copies of the cache entries, and is retried if those entries change before the
-    commit. A transaction must run this way if it contains a script, or a command whose effect in
-    one group depends on keys in another.
-    """
-
-    def __init__(
-        self,
-        backend: Backend,
-        plans: Sequence[bytes | OpsPlan | Job],
-        calls: list[Invocation | bytes],
-        watched: Sequence[tuple[bytes, int]],
-        resp3: bool,
-        restore_settings: Callable[[], None],
-    ) -> None:
-        keys = [key for key, _ in watched]
-        for plan in plans:
-            if isinstance(plan, OpsPlan):
-                keys += [key for op in plan.ops for key in keys_used(op)]
-            elif isinstance(plan, Job):
-                keys += plan.keys
-        super().__init__(keys)
-        self.has_scripts = any(isinstance(plan, Job) and plan.has_scripts for plan in plans)
-        self._backend = backend
-        self._plans = plans
-        self.has_functions = any(isinstance(plan, Job) and plan.has_functions for plan in plans)
-        self.calls, self.watched, self.resp3 = calls, watched, resp3
-        self._restore_settings = restore_settings
-
-    def on_end(self, reply: bytes) -> None:
-        """Undo the transaction's changes to connection settings (for example by ``HELLO``) if it
-        was not applied. Otherwise, call ``on_end`` on each of its jobs.
-        """
-        if not reply.startswith(b"*") or reply == NULL_ARRAY[False]:
-            self._restore_settings()
-            return
-        for plan in self._plans:
-            if isinstance(plan, Job):
-                plan.on_end(reply)
-
-    async def run(self, state: Workspace, budget: JobBudget) -> bytes:
-        """Run all commands and return their replies, or null if a watched key changed."""
-        if not state.validate(self.watched or ()):
-            return NULL_ARRAY[self.resp3]
-        replies: list[bytes] = []
-        written = state.written
-        for plan in self._plans:
-            if state.written - written > self._backend.limits.max_payload_bytes:
-                raise _too_large_error(self._backend)
-            replies.append(await _run_command(plan, state, budget))
-        self.denials = [x for plan in self._plans if isinstance(plan, Job) for x in plan.denials]
-        return array(replies)
-
-
-async def _run_command(plan: bytes | OpsPlan | Job, state: Workspace, budget: JobBudget) -> bytes:
-    """Run one command of a transaction and return its reply.
-
-    The command operates on ``state``, which holds the transaction's private copies of the keys.
-    """
-    if isinstance(plan, bytes):
-        return plan
-    if isinstance(plan, Job):
-        reply = plan.run(state, budget)
-        return reply if isinstance(reply, bytes) else await reply
-    budget.spend(state.size([op for op in plan.ops if type(op) is not Inspect]))
-    return join_chunks(_render_or_abort(plan, state.run(plan.ops)))
 
 
 def _render(part: bytes | tuple[int, OpsPlan], results: Sequence[Result]) -> Rendered:
@@ -729,20 +651,5 @@ def _render(part: bytes | tuple[int, OpsPlan], results: Sequence[Result]) -> Ren
     start, ops_plan = part
     try:
         return ops_plan.render(results[start : start + len(ops_plan.ops)])
-    except RedisError as exc:
-        return error(str(exc))
-
-
-def _render_or_abort(ops_plan: OpsPlan, results: Sequence[Result]) -> Rendered:
-    """Encode the reply of a command from its ``results``, converting an ordinary error to an error
-    reply.
-
-    Raises:
-        LimitError: The command exceeded a limit, which aborts it and any enclosing transaction.
-    """
-    try:
-        return ops_plan.render(results)
-    except LimitError:
-        raise
     except RedisError as exc:
         return error(str(exc))

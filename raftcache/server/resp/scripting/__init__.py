@@ -1,10 +1,11 @@
 """Lua scripts and functions.
 
-- ``scripts``: ``EVAL`` and ``SCRIPT``, and the execution of the commands that a script calls.
+- ``scripts``: ``EVAL`` and ``SCRIPT`` on the client's node.
 - ``functions``: ``FUNCTION`` and ``FCALL``.
 - ``libraries``: storage of function libraries.
-- ``shipping``: forwards scripts to the leader of their keys.
-- ``optimistic``: runs scripts in batches on the leader, and commits their changes.
+- ``executor``: runs a script on the leader, and the commands that the script calls.
+- ``keyspace``: commands such as ``KEYS`` in scripts and transactions.
+- ``outcomes``: Pub/Sub messages and ACL denials, which return to the client's node.
 - ``runner``: runs a script in the node's process or in a sandboxed worker process.
 - ``lua`` and ``sandbox.lua``: the interpreter, and the main program of a worker.
 - ``guards.lua``: limits on Lua's library functions in the node's process.

@@ -7,7 +7,7 @@ state carries over between calls.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -16,38 +16,33 @@ import msgspec
 from raftcache.cache.commands.arguments import check_flush
 from raftcache.cache.commands.rdb.payload import PayloadReader, check_footer, footer, string
 from raftcache.cache.commands.replies import Members, encode_reply
-from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
-from raftcache.cache.engine.draft import Workspace
+from raftcache.cache.commands.spec import CommandSpec
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, matches
-from raftcache.cache.ops import Result, Status
+from raftcache.cache.ops import Status
 from raftcache.cache.types.integers import parse_integer
-from raftcache.cluster.batches import FinishCallback
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.plans import DeferredPlan, JobBudget, Plan, Steps
+from raftcache.server.resp.plans import DeferredPlan, OpsPlan, PendingPlan, Plan, Steps, Waiting
 from raftcache.server.resp.replies import OK, RedisError, bulk, checked
 from raftcache.server.resp.scripting.libraries import (
     GROUP,
     MAX_BYTES,
     Function,
+    FunctionTable,
     Library,
     LibraryCache,
     make_write,
 )
 from raftcache.server.resp.scripting.scripts import (
-    EVAL_FLAGS,
-    Script,
-    ScriptCall,
-    ScriptEngine,
+    call_command,
     check_numkeys,
+    check_size,
+    compile_script,
+    library_script,
+    plan_eval,
 )
 from raftcache.server.resp.session import Session
 
 _command = partial(CommandSpec, "scripting")
-_FCALL_FIELDS: Final[dict[str, Any]] = {
-    "numkeys_at": 2,
-    "max_args": 2 * MAX_ATOMIC_KEYS,
-    "values": 1,
-}
 _LIBRARY_OPCODE: Final = b"\xf5"
 """The opcode that precedes each library in a ``FUNCTION DUMP`` payload."""
 _DUMP_VERSION: Final = 10
@@ -55,44 +50,41 @@ _DUMP_VERSION: Final = 10
 _decode: Final = msgspec.msgpack.Decoder(list[Function]).decode
 
 
-class FunctionCall(ScriptCall):
-    """A call of a Redis Function with ``FCALL`` or ``FCALL_RO``."""
-
-    def __init__(self, session: Session, args: list[bytes], count: int) -> None:
-        super().__init__(session, args, count)
-        self.has_functions = True
-        self._libraries = session.backend.shared(LibraryCache)
-
-    async def _execute(self, scripts: ScriptEngine, state: Workspace, budget: JobBudget) -> bytes:
-        for library in self._libraries.parse(state.libraries):
-            for each in library.functions:
-                if each.name.lower() != self._text.lower():
-                    continue
-                read_only = b"no-writes" in each.flags
-                if self.read_only and not read_only:
-                    raise RedisError(
-                        "ERR Can not execute a script with write flag using *_ro command."
-                    )
-                script = Script(_strip_shebang(library.source), each.name, read_only, library=True)
-                return (await scripts.run(script, self, state, budget)).removeprefix(b"!")
-        raise RedisError("ERR Function not found")
-
-
-@_command("fcall", -3, EVAL_FLAGS, **_FCALL_FIELDS, summary="Calls a function.")
-@_command(
-    "fcall_ro", -3, f"readonly {EVAL_FLAGS}", **_FCALL_FIELDS, summary="Calls a read-only function."
-)
+@call_command("fcall", "Calls a function.")
+@call_command("fcall_ro", "Calls a read-only function.")
 def fcall(session: Session, args: list[bytes]) -> Plan:
     count = parse_integer(args[2])
     if count is None:
         raise RedisError("ERR Bad number of keys provided")
-    return FunctionCall(session, args, check_numkeys(count, args))
+    check_numkeys(count, args)
+    if session.functions is None:
+        return PendingPlan(_read_and_plan(session, args, count))
+    return _plan_call(session, session.functions, args, count)
+
+
+def _read_and_plan(session: Session, args: list[bytes], count: int) -> Waiting[OpsPlan]:
+    """Read the current libraries, and plan a call. The other calls of the batch share the read."""
+    value, _ = yield from _read_libraries(session.backend)
+    session.functions = functions = session.backend.shared(LibraryCache).functions(value)
+    return _plan_call(session, functions, args, count)
+
+
+def _plan_call(
+    session: Session, functions: FunctionTable, args: list[bytes], count: int
+) -> OpsPlan:
+    if (found := functions.get(args[1].lower())) is None:
+        raise RedisError("ERR Function not found")
+    source, declaration = found
+    read_only = b"no-writes" in declaration.flags
+    if args[0].lower().endswith(b"_ro") and not read_only:
+        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
+    return plan_eval(session, source, args, count, read_only, declaration.name)
 
 
 @_command(
     "function",
     -2,
-    "noscript",
+    "noscript no_multi",
     values=2,
     subcommands={
         "delete": 3,
@@ -112,13 +104,13 @@ def function(session: Session, args: list[bytes]) -> Plan:
     backend = session.backend
     match args[1].upper():
         case b"LOAD":
-            return _load(backend, args[2:-1], args[-1])
+            return _load(session, args[2:-1], args[-1])
         case b"LIST":
             return _list(session, args[2:])
         case b"DUMP":
             return _dump(backend)
         case b"RESTORE":
-            return _restore(backend, args[2], args[3:])
+            return _restore(session, args[2], args[3:])
         case b"STATS":
             return _stats(session)
         case b"DELETE":
@@ -129,9 +121,7 @@ def function(session: Session, args: list[bytes]) -> Plan:
     raise RedisError("NOTBUSY No scripts in execution right now.")
 
 
-def _read_libraries(
-    backend: Backend,
-) -> Generator[DeferredPlan, Sequence[Result], tuple[bytes, Sequence[Library]]]:
+def _read_libraries(backend: Backend) -> Waiting[tuple[bytes, Sequence[Library]]]:
     libraries = backend.shared(LibraryCache)
     (result,) = yield DeferredPlan(libraries.read)
     value = checked(result).value or b""
@@ -165,47 +155,34 @@ def _remove_library(name: bytes, libraries: Sequence[Library]) -> Sequence[Libra
 # -- loading
 
 
-def _load(backend: Backend, options: Sequence[bytes], source: bytes) -> Steps:
+def _load(session: Session, options: Sequence[bytes], source: bytes) -> Steps:
     for option in options:
         if option.upper() != b"REPLACE":
             raise RedisError(f"ERR Unknown option given: {_printable(option)}")
-    new = yield from _compile_library(backend, source)
+    new = yield from _compile_library(session, source)
     return (
         yield from _update_libraries(
-            backend, partial(_add_library, new, bool(options)), bulk(new.name)
+            session.backend, partial(_add_library, new, bool(options)), bulk(new.name)
         )
     )
 
 
-def _compile_library(
-    backend: Backend, source: bytes
-) -> Generator[DeferredPlan, Sequence[Result], Library]:
-    """Evaluate a function library's source in the Lua worker to learn which functions it registers.
+def _compile_library(session: Session, source: bytes) -> Waiting[Library]:
+    """Evaluate a function library's source to learn which functions it registers.
 
     Raises:
         RedisError: The source is invalid or registers no functions.
     """
-    scripts, name = backend.shared(ScriptEngine), _parse_library_name(source)
-    scripts.check_size(source)
-
-    async def register(finish: FinishCallback) -> None:
-        output = await scripts.compile(Script(_strip_shebang(source), b"", True, library=True))
-        finish((Result(Status.OK, value=output),))
-
-    spawn = backend.service.runtime.spawn
-    (result,) = yield DeferredPlan(
-        lambda _, finish: spawn(register(finish), "function library load")
-    )
-    output = result.value or b""
-    if output[:1] in b"!-":
-        raise RedisError(output.removeprefix(b"!")[1:-2].decode(errors="replace"))
+    name = _parse_library_name(source)
+    check_size(session.backend, source)
+    output = yield from compile_script(session, library_script(source, b"", True))
     new = Library(name, source, _decode(output))
     if not new.functions:
         raise RedisError("ERR No functions registered")
     return new
 
 
-def _restore(backend: Backend, dump: bytes, options: Sequence[bytes]) -> Steps:
+def _restore(session: Session, dump: bytes, options: Sequence[bytes]) -> Steps:
     if len(options) > 1:
         raise RedisError(
             "ERR unknown subcommand or wrong number of arguments for 'RESTORE'. Try FUNCTION HELP."
@@ -221,7 +198,7 @@ def _restore(backend: Backend, dump: bytes, options: Sequence[bytes]) -> Steps:
     while not reader.at_end:
         if reader.take(1) != _LIBRARY_OPCODE:
             raise RedisError("ERR given type is not a function")
-        new.append((yield from _compile_library(backend, reader.string())))
+        new.append((yield from _compile_library(session, reader.string())))
 
     def transform(libraries: Sequence[Library]) -> Sequence[Library]:
         libraries = () if policy == b"FLUSH" else libraries
@@ -229,7 +206,7 @@ def _restore(backend: Backend, dump: bytes, options: Sequence[bytes]) -> Steps:
             libraries = _add_library(each, policy == b"REPLACE", libraries)
         return libraries
 
-    return (yield from _update_libraries(backend, transform, OK))
+    return (yield from _update_libraries(session.backend, transform, OK))
 
 
 def _add_library(new: Library, replace: bool, libraries: Sequence[Library]) -> Sequence[Library]:
@@ -267,10 +244,6 @@ def _parse_library_name(source: bytes) -> bytes:
     if engine.lower() != b"#!lua":
         raise RedisError(f"ERR Engine '{_printable(engine[2:])}' not found")
     return name
-
-
-def _strip_shebang(source: bytes) -> bytes:
-    return source[source.index(b"\n") :]
 
 
 def _printable(arg: bytes) -> str:

@@ -9,13 +9,14 @@ changed.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from raftcache.cache.ops import DIGEST_BYTES, ReadLibraries, Result, Status, WriteLibraries
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.metadata.script_cache import Source
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.replies import RedisError
 
@@ -39,6 +40,9 @@ class Library(msgspec.Struct, array_like=True, frozen=True):
     source: bytes
     functions: list[Function]
 
+
+FunctionTable = Mapping[bytes, tuple[Source, Function]]
+"""The library and the metadata of each function, by lowercase name."""
 
 _decode: Final = msgspec.msgpack.Decoder(list[Library]).decode
 
@@ -75,6 +79,7 @@ class LibraryCache:
         self._value = b""
         """The encoded function libraries, as last read from group 0."""
         self._parsed: tuple[bytes, Sequence[Library]] = b"", ()
+        self._functions: tuple[bytes, FunctionTable] = b"", {}
 
     def read(self, deadline: float, finish: FinishCallback) -> None:
         """Read the encoded function libraries from group 0, and call ``finish`` with the result.
@@ -98,3 +103,13 @@ class LibraryCache:
         if self._parsed[0] != (digest := value[:DIGEST_BYTES]):
             self._parsed = digest, decode_libraries(value)
         return self._parsed[1]
+
+    def functions(self, value: bytes) -> FunctionTable:
+        """Return the functions in the stored libraries ``value``, caching the last result."""
+        if self._functions[0] != (digest := value[:DIGEST_BYTES]):
+            table = {}
+            for library in self.parse(value):
+                source = self._backend.service.scripts.source_of(library.source)
+                table.update({each.name.lower(): (source, each) for each in library.functions})
+            self._functions = digest, table
+        return self._functions[1]

@@ -11,6 +11,7 @@ import tracemalloc
 import pytest
 
 from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.scripting.executor import ScriptCommands
 from tests.support.resp.server import Served
 
 INCREMENT = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
@@ -28,7 +29,7 @@ async def test_concurrent_scripts_lose_no_updates(served: Served) -> None:
     assert await served.call("GET", "n") == b"$3\r\n200\r\n"
 
 
-async def test_script_is_retried_after_conflicting_write(
+async def test_script_and_plain_writes_lose_no_updates(
     served: Served,
 ) -> None:
     wires = [await served.connect() for _ in range(12)]
@@ -98,12 +99,11 @@ async def test_script_can_delete_matching_keys(served: Served) -> None:
     assert await served.call("KEYS", "*") == b"*1\r\n$5\r\nother\r\n"
 
 
-async def test_script_key_listing_is_limited(served: Served) -> None:
-    await served.call("MSET", *(arg for i in range(4097) for arg in (i, i)))
-    rejected = await served.call("EVAL", "return redis.call('KEYS', '*')", 0)
-    assert rejected.startswith(b"-ERR KEYS in a script matches more than 4096 keys")
-    always_new = "return redis.call('KEYS', redis.call('TIME')[2] .. 'x')"
-    assert b"more than 8 patterns" in await served.call("EVAL", always_new, 0)
+async def test_script_lists_thousands_of_keys(served: Served) -> None:
+    await served.call("MSET", *(arg for i in range(6000) for arg in (i, i)))
+    assert await served.call("EVAL", "return #redis.call('KEYS', '*')", 0) == b":6000\r\n"
+    patterns = "local n = 0 for i = 0, 9 do n = n + #redis.call('KEYS', '*' .. i) end return n"
+    assert await served.call("EVAL", patterns, 0) == b":6000\r\n"
 
 
 @pytest.mark.integration
@@ -182,10 +182,9 @@ async def test_internal_error_in_script_does_not_affect_next(
         raise KeyError("injected bug")
 
     with monkeypatch.context() as patched:
-        patched.setattr("raftcache.server.resp.scripting.scripts.unsupported_hint", broken)
-        patched.setattr("raftcache.server.resp.scripting.scripts.TABLE", {})
+        patched.setattr(ScriptCommands, "call", broken)
         output = await served.call("EVAL", "return redis.call('INCR', KEYS[1])", 1, "k")
-        assert output == b"-ERR internal error; see the server log for details\r\n"
+        assert output.startswith(b"-ERR internal error")
     assert await served.call("EVAL", "return redis.call('INCR', KEYS[1])", 1, "k") == b":1\r\n"
 
 
@@ -207,19 +206,6 @@ async def test_transaction_accepts_thousands_of_setbit(served: Served) -> None:
     bits = [("SETBIT", "k", 3 * number, 1) for number in range(4_000)]
     output = await wire.pipeline(("MULTI",), *bits, ("EXEC",), ("BITCOUNT", "k"))
     assert output[-2] == b"*4000\r\n" + b":0\r\n" * 4000 and output[-1] == b":4000\r\n"
-
-
-async def test_transaction_with_script_limits_edited_bytes(served: Served) -> None:
-    wire = await served.connect()
-    await wire.call("SET", "k", b"v" * 90_000)
-    script = ("EVAL", "return 1", 0)
-    output = await wire.pipeline(("MULTI",), script, *[("APPEND", "k", "x")] * 1000, ("EXEC",))
-    assert (
-        output[-1].startswith(b"-EXECABORT") and b"ERR the command would process 90" in output[-1]
-    )
-    assert await wire.call("STRLEN", "k") == b":90000\r\n"
-    await wire.pipeline(("MULTI",), script, *[("APPEND", "k", "x")] * 800, ("EXEC",))
-    assert await wire.call("STRLEN", "k") == b":90800\r\n"
 
 
 async def test_cluster_slots_in_script_does_not_affect_later_scripts(served: Served) -> None:
@@ -328,7 +314,7 @@ async def test_errorstats_bound_script_error_codes(served: Served) -> None:
 
 
 async def test_undeclared_keys_are_counted_per_script(served: Served) -> None:
-    """Scripts with the same ``KEYS`` may run in the same round."""
+    """Scripts with the same ``KEYS`` may share a log entry."""
     wires = [await served.connect() for _ in range(40)]
     script = "return redis.call('SET', KEYS[1] .. ARGV[1], 'x')"
     calls = (wire.call("EVAL", script, 1, "{u}", n) for n, wire in enumerate(wires))

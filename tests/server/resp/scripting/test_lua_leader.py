@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cluster import messages
-from raftcache.server.resp.scripting.scripts import ScriptEngine
+from raftcache.server.resp.scripting.executor import ScriptCommands
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -23,13 +23,13 @@ return redis.call('HINCRBY', KEYS[1] .. ':count', 'taken', 1)
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Return a counter of script runs, by node name."""
-    counts, run = Counter[str](), ScriptEngine.run
+    counts, run = Counter[str](), ScriptCommands.begin
 
     def counting(self: Any, *arguments: Any) -> Any:
         counts[self._backend.service.name] += 1
         return run(self, *arguments)
 
-    monkeypatch.setattr(ScriptEngine, "run", counting)
+    monkeypatch.setattr(ScriptCommands, "begin", counting)
     return counts
 
 
@@ -67,7 +67,7 @@ def test_script_and_concurrent_writers_all_make_progress(runs: Counter[str], com
         assert written < 500
     assert all(reply[:1] == b":" for reply in client.replies(10))
     assert all(reply[:1] == b":" for writer in writers for reply in writer.replies(written))
-    assert 10 < runs.total() <= 30
+    assert runs.total() == 10
 
 
 @pytest.mark.parametrize("replication", [3, 1])

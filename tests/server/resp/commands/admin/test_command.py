@@ -59,9 +59,8 @@ def test_categories_and_key_flags_match_redis(
 _BLOCKING_POPS = ("blpop", "brpop", "bzpopmin", "bzpopmax", "blmove", "brpoplpush")
 FLAG_DIFFERENCES = {
     **{name: {"noscript"} for name in _BLOCKING_POPS},  # allowed in scripts, as in Redis 7.2
-    **{
-        name: {"noscript"} for name in ("select", "readonly", "readwrite")
-    },  # they change the session
+    **{name: {"noscript"} for name in ("readonly", "readwrite")},  # they change the session
+    **{f"{kind}{un}subscribe": {"no_multi"} for kind in ("", "p", "s") for un in ("", "un")},
     "shutdown": {"no_multi"},
 }
 NEWER_ARITY = {"zrank", "zrevrank"}

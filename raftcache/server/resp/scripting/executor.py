@@ -1,0 +1,395 @@
+"""The execution of scripts on the node that evaluates them: the leader of their keys, or the
+sequencer if they use several groups.
+
+``redis.call`` evaluates a command directly on the ``Overlay``, so a script sees its own writes and
+those of the operations before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raftcache.cache.commands.context import Keys
+from raftcache.cache.commands.plans import render_call
+from raftcache.cache.commands.rendering import join_chunks
+from raftcache.cache.commands.spec import (
+    MAX_OPTION_BYTES,
+    MAX_OPTIONS,
+    ONE_KEY,
+    TABLE,
+    CommandSpec,
+    operation_for,
+)
+from raftcache.cache.engine.fiber import checkpoint, wait
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
+from raftcache.cache.errors import CrossGroupError, LimitError, RedisError
+from raftcache.cache.ops import Eval, KeyUse, Read, Result, Status
+from raftcache.cluster.messages import Publication
+from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
+from raftcache.server.acl.rules import unpack
+from raftcache.server.acl.user import DEFAULT_USER
+from raftcache.server.resp import permissions
+from raftcache.server.resp.backend import Backend
+from raftcache.server.resp.commands.admin.unsupported import unsupported_hint
+from raftcache.server.resp.plans import DeferredPlan, InGroups, OpsPlan
+from raftcache.server.resp.replies import array, bulk, error, integer
+from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS, KeyspaceView
+from raftcache.server.resp.scripting.outcomes import Outcome
+from raftcache.server.resp.scripting.runner import ACL_CHECK, CompileError, LuaRunner
+from raftcache.server.resp.scripting.scripts import library_script, parse_script
+from raftcache.server.resp.session import Session
+
+MAX_DENIALS: Final = 16
+"""Maximum number of denials per script call that are recorded in ``ACL LOG``."""
+CALLS_PER_CHECKPOINT: Final = 32
+"""Number of commands after which a script checks its key limit, and lets the event loop run if the
+iteration's time is used up.
+"""
+_UNKNOWN_COMMAND: Final = "ERR Unknown Redis command called from script"
+_WRONG_ARITY: Final = "ERR Wrong number of args calling Redis command from script"
+_NOT_ALLOWED: Final = "ERR This Redis command is not allowed from script"
+_READ_ONLY: Final = "ERR Write commands are not allowed from read-only scripts."
+_NOT_APPLIED: Final = "it was not applied"
+_NO_SOURCE: Final = Result(
+    Status.LIMIT_EXCEEDED,
+    value=b"TRYAGAIN The leader could not fetch the script from the client's node; the script was"
+    b" not applied",
+)
+
+# Module-level aliases: looking up an enum member is about 10 times slower.
+_OK: Final = Status.OK
+_DECLARED: Final = KeyUse.DECLARED
+_UNDECLARED: Final = KeyUse.UNDECLARED
+
+
+class ScriptExecutor:
+    """A node's implementation of ``Overlay.run_script``."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._store = backend, backend.service.scripts
+        self._runner = backend.shared(LuaRunner)
+        self._max_reply_bytes = backend.limits.max_payload_bytes
+        self._idle: ScriptCommands | None = None
+        """An instance for the next script. Scripts of several groups may be in progress at once."""
+        self._keyed = {
+            spelling: spec
+            for name, spec in TABLE.items()
+            if spec.keys_at == ONE_KEY and "noscript" not in spec.flags
+            if not (spec.subcommands or spec.cluster_version)
+            for spelling in (name, name.lower())
+        }
+        """The commands on one key that scripts may call, by uppercase and lowercase name."""
+
+    def run(self, op: Eval, overlay: Overlay) -> Result:
+        """Run a script on ``overlay``, in a fiber, and return its result.
+
+        Raises:
+            LimitError: The script exceeded a limit. The overlay rolls it back.
+            KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
+        """
+        commands, self._idle = self._idle or ScriptCommands(self._backend, self._keyed), None
+        commands.begin(op, overlay)
+        try:
+            reply = self._run_script(op, commands) if op.sha else commands.run_alone()
+            if reply is None:
+                return _NO_SOURCE
+            if len(reply) > self._max_reply_bytes:
+                raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
+            return commands.result(reply)
+        finally:
+            commands.end()
+            self._idle = commands
+
+    def _run_script(self, op: Eval, commands: ScriptCommands) -> bytes | None:
+        """Return the reply of the script, or None if its source code is not available."""
+        source = self._store.available(op.sha)
+        code: bytes | None
+        code = source.code if source else wait(partial(self._store.fetch, op.node, op.sha))
+        if code is None:
+            return None
+        if op.function:
+            script = library_script(code, op.function, op.read_only)
+        else:
+            script = parse_script(code, op.sha)
+            commands.read_only |= script.read_only
+        try:
+            return self._runner.run(
+                script, [*op.keys], [*op.args], op.resp3, commands, isolated=bool(op.user)
+            )
+        except CompileError as exc:
+            return error(str(exc))
+        except LimitError as exc:
+            text = str(exc)
+        raise LimitError(text if _NOT_APPLIED in text else f"{text}; the script was not applied")
+
+
+class ScriptCommands:
+    """The executor of the commands that a script calls. Implements ``runner.ScriptHost``.
+
+    Args:
+        keyed: Commands on one key, by name, which need no further checks if their arguments are
+            short.
+    """
+
+    _op: Eval
+    _overlay: Overlay
+
+    def __init__(self, backend: Backend, keyed: dict[bytes, CommandSpec]) -> None:
+        self._backend, self._keyed, self._limits = backend, keyed, backend.limits
+        self._session = Session(backend)
+        self._session.in_transaction = True
+        self._short_bytes = min(backend.max_key_bytes, backend.max_value_bytes, MAX_OPTION_BYTES)
+        """Total size of arguments that cannot exceed a limit on keys, values or options."""
+
+    def begin(self, op: Eval, overlay: Overlay) -> None:
+        """Prepare for the script ``op``."""
+        self._op, self._overlay, self.read_only = op, overlay, op.read_only
+        self._savepoint = overlay.script_savepoint
+        self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
+        self._restricted = bool(op.user)
+        self._keys_before = overlay.keys_used
+        self._reset()
+
+    def _reset(self) -> None:
+        op, overlay = self._op, self._overlay
+        self._session.database = op.database
+        self._outcome: Outcome | None = None
+        self._calls = self._published = 0
+        self._keyless_s = 0.0
+        self._max_written = overlay.written + self._limits.max_script_memory
+        self._use = _DECLARED
+        """The keys that the script has used so far."""
+        self._declared = op.keys if len(op.keys) <= MAX_OPTIONS else frozenset(op.keys)
+
+    def restart(self) -> None:
+        """Roll back the effects of all calls, because the script is about to run again."""
+        self._overlay.roll_back(self._savepoint)
+        self._reset()
+
+    def result(self, reply: bytes) -> Result:
+        """Return the result of the script, whose reply is ``reply``."""
+        self._check_limits()
+        known, use = self._op.key_use, self._use
+        learned = 0 if use == known or (use < known == _UNDECLARED) else int(use)
+        if self._outcome is None:
+            return Result(_OK, 0, reply, -1, 0, learned)
+        return Result(_OK, 0, reply, number=learned, parts=self._outcome.to_parts())
+
+    def end(self) -> None:
+        """Release the references to the script and its overlay."""
+        del self._op, self._overlay, self._savepoint, self._declared
+        self._outcome = None
+
+    def run_alone(self) -> bytes:
+        """Run the single command of an ``Eval`` without a script, and return its reply."""
+        try:
+            return self.call(3 if self._op.resp3 else 2, [*self._op.args])
+        except LimitError:
+            raise
+        except RedisError as exc:
+            return error(str(exc))
+
+    # -- commands
+
+    def call(self, version: int, args: list[bytes], /) -> bytes:
+        """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
+        if version == ACL_CHECK:
+            return self._acl_check(args)
+        session, overlay, count = self._session, self._overlay, len(args)
+        session.resp3 = version == 3
+        self._calls += 1
+        if not self._calls % CALLS_PER_CHECKPOINT:
+            self._check_limits()
+            checkpoint()
+        spec = self._keyed.get(args[0])
+        if (
+            spec is None
+            or self._restricted
+            or (count != spec.arity and not 0 < -spec.arity <= count <= spec.max_args)
+            or (spec.writes and self.read_only)
+            or sum(map(len, args)) > self._short_bytes
+        ):
+            spec = self._check(args)
+            if not (spec.keys_at[0] or spec.kind):
+                return self._run_keyless(spec, args)
+        else:
+            name = args[1]
+            if name not in self._declared:
+                self._note_undeclared(name)
+            if (
+                spec.kind not in (None, bytes, Keys) and name >= b"\1"
+            ):  # the key has no reserved prefix
+                seed = session.random_int() if spec.random else 0
+                op = operation_for(spec, args[1:], session.database, version == 3, seed)
+                result = overlay.evaluate(op)
+                if result.status is _OK:
+                    return result.value or b""
+                return join_chunks(render_call((result,)))
+        plan = spec.plan(session, args)
+        if type(plan) is not OpsPlan:  # a subcommand without keys, such as ``OBJECT HELP``
+            return self._run_plan(plan)
+        ops = plan.ops
+        reply = plan.render(
+            (overlay.evaluate(ops[0]),) if len(ops) == 1 else [*map(overlay.evaluate, ops)]
+        )
+        if spec.writes and overlay.written > self._max_written:
+            self._check_limits()
+        return reply if type(reply) is bytes else join_chunks(reply)
+
+    def _check(self, args: list[bytes]) -> CommandSpec:
+        """Return the command that ``args`` invokes, if the script may run it.
+
+        Raises:
+            RedisError: The command is unknown, invalid or not allowed.
+        """
+        session, spec = self._session, TABLE.get(args[0].upper())
+        if spec is None:
+            raise RedisError(_UNKNOWN_COMMAND + unsupported_hint(args[0]))
+        if not spec.accepts(len(args)):
+            raise RedisError(_WRONG_ARITY)
+        if "noscript" in spec.flags:
+            raise RedisError(_NOT_ALLOWED)
+        if self.read_only and spec.writes:
+            raise RedisError(_READ_ONLY)
+        try:
+            spec.check_subcommand(args)
+        except RedisError as exc:
+            text = _WRONG_ARITY if "wrong number" in str(exc) else _UNKNOWN_COMMAND
+            raise RedisError(text) from None
+        keys = spec.check_lengths(session, args)
+        if spec.cluster_version:
+            self._require_cluster_version(spec)
+        if denial := permissions.denial_of(session.user, spec, args, session.database):
+            if len(self._record().denials) < MAX_DENIALS:
+                self._record().denials.append(denial)
+            text = permissions.denial_message(session.user, denial)
+            raise RedisError(f"ERR ACL failure in script: {text}")
+        for key in keys:
+            if key not in self._declared:
+                self._note_undeclared(key)
+        return spec
+
+    def _require_cluster_version(self, spec: CommandSpec) -> None:
+        """Raise ``RedisError`` unless the cluster supports the command. A node that has just
+        started first waits until it knows the cluster version.
+        """
+        for seconds in self._backend.wait_for_cluster_version():
+            wait(partial(self._sleep, seconds))
+        self._backend.require_cluster_version(spec.cluster_version, spec.name)
+
+    def _sleep(self, seconds: float, finish: Any) -> None:
+        self._backend.call_later(seconds, finish, None)
+
+    def _acl_check(self, args: list[bytes]) -> bytes:
+        """Return the reply to ``redis.acl_check_cmd``."""
+        session, spec = self._session, TABLE.get(args[0].upper())
+        if spec is None or not spec.accepts(len(args)):
+            raise RedisError("ERR Invalid command passed to redis.acl_check_cmd()")
+        spec.check_subcommand(args)
+        spec.check_lengths(session, args)
+        return integer(permissions.denial_of(session.user, spec, args, session.database) is None)
+
+    def _run_keyless(self, spec: CommandSpec, args: list[bytes]) -> bytes:
+        """Run a command without keys.
+
+        The limits on work do not cover such commands, and some wait for other nodes. Their total
+        duration is therefore limited to ``max_script_time``.
+        """
+        if spec.name == "time":
+            return self._time()
+        now, limit = self._backend.now, self._limits.max_script_time
+        if self._keyless_s > limit:
+            raise LimitError(
+                f"ERR the script's commands without keys exceeded max_script_time ({limit:g} s);"
+                f" {_NOT_APPLIED}"
+            )
+        started = now()
+        try:
+            if spec.name in KEYSPACE_COMMANDS:
+                return self._run_on_keyspace(spec, args)
+            return self._run_plan(spec.plan(self._session, args))
+        finally:
+            self._keyless_s += now() - started
+            checkpoint()
+
+    def _time(self) -> bytes:
+        """Return the reply to ``TIME``: the time at which all of the script's commands run."""
+        cache = self._overlay.cache
+        seconds, milliseconds = divmod(cache.time_ms + cache.epoch_ms, 1000)
+        return array((bulk(b"%d" % seconds), bulk(b"%d" % (milliseconds * 1000))))
+
+    def _run_plan(self, plan: Any) -> bytes:
+        """Return the reply of a command that does not consist of operations on keys."""
+        self._session.cluster_aware = False  # topology commands set this flag
+        if isinstance(plan, Generator):
+            plan = self._run_steps(plan)
+        if isinstance(plan, Publication):
+            self._record().messages.append(plan)
+            self._published += MESSAGE_BYTES + len(plan.channel) + len(plan.data)
+            self._check_limits()
+            return integer(self._backend.service.channels.receivers(plan))
+        if not isinstance(plan, bytes):
+            raise RedisError(_NOT_ALLOWED)
+        return plan
+
+    def _run_steps(self, steps: Generator[Any, Any, Any]) -> Any:
+        """Run a multi-step command that only reads, such as ``PUBSUB``, and return its plan."""
+        results: Sequence[Result] | None = None
+        while True:
+            try:
+                step = steps.send(results)
+            except StopIteration as end:
+                return end.value
+            if isinstance(step, DeferredPlan):
+                results = wait(partial(step.begin, self._backend.deadline()))
+            elif isinstance(step, InGroups) and isinstance(step.op, Read):
+                results = self._keyspace().read(step.op, step.groups)
+            elif step is None:
+                checkpoint()
+                results = ()
+            else:
+                raise RedisError(_NOT_ALLOWED)
+
+    def _run_on_keyspace(self, spec: CommandSpec, args: list[bytes]) -> bytes:
+        reply = KEYSPACE_COMMANDS[spec.name](self._keyspace(), args)
+        database = -1 if spec.name == "flushall" else self._session.database
+        if spec.writes and database not in self._record().flushed:
+            self._record().flushed.append(database)
+        return reply
+
+    def _keyspace(self) -> KeyspaceView:
+        if not self._overlay.all_groups:
+            raise CrossGroupError(self._op.key)
+        self._use = KeyUse.CROSS_GROUP
+        self._overlay.unlock()
+        return KeyspaceView(self._session, self._overlay, self._check_limits)
+
+    # -- bookkeeping
+
+    def _record(self) -> Outcome:
+        if self._outcome is None:
+            self._outcome = Outcome()
+        return self._outcome
+
+    def _note_undeclared(self, name: bytes) -> None:
+        """Record that the script uses the key ``name``, which is not in its ``KEYS``."""
+        if self._use is _DECLARED:
+            self._use = _UNDECLARED
+        if self._overlay.all_groups and not self._backend.in_one_group((self._op.key, name)):
+            self._use = KeyUse.CROSS_GROUP
+
+    def _check_limits(self) -> None:
+        """Raise ``LimitError`` if the script has exceeded a limit on its effects."""
+        overlay, limits = self._overlay, self._limits
+        if overlay.written > self._max_written:
+            reason = "wrote more than max_script_memory allows"
+        elif overlay.keys_used - self._keys_before > limits.max_script_keys:
+            reason = f"used more than {limits.max_script_keys} keys (max_script_keys)"
+        elif self._published > limits.max_payload_bytes // 2:
+            reason = "published more than 50% of max_batch_bytes"
+        else:
+            return
+        raise LimitError(f"ERR the script {reason}; {_NOT_APPLIED}")

@@ -1,0 +1,97 @@
+"""The part of a script's result that the client's node acts on, besides the reply.
+
+The leader cannot publish a script's messages, because they must not be sent before the commit and
+must stay in order with the client's other messages. It returns them in the result, together with
+the events for the client's ``ACL LOG`` and audit log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftcache.cache.ops import Atomic, Eval, KeyUse, Result, RevokeRefreshLeases, Status
+from raftcache.cluster.messages import Publication
+from raftcache.server.acl import Denial
+from raftcache.server.resp import permissions
+from raftcache.server.resp.commands.pubsub import publish_messages
+from raftcache.server.resp.plans import DeferredPlan, Waiting
+from raftcache.server.resp.session import Session
+
+MAY_HOLD_SCRIPTS: Final = frozenset((Eval, Atomic))
+"""The types of operations whose results ``record_outcomes`` must see."""
+
+
+class Outcome(msgspec.Struct, array_like=True, gc=False):
+    """What a script did besides reading and writing keys."""
+
+    messages: list[Publication] = []
+    denials: list[Denial] = []
+    flushed: list[int] = []
+    """The databases that the script flushed, or -1 for ``FLUSHALL``."""
+
+    def to_parts(self) -> tuple[Result, ...]:
+        """Return the outcome as the ``parts`` of the result of an ``Eval``."""
+        return (Result(Status.OK, value=msgspec.msgpack.encode(self)),)
+
+
+_decode: Final = msgspec.msgpack.Decoder(Outcome).decode
+
+
+def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Result]) -> None:
+    """Process the results of the applied scripts among ``ops``, including those in transactions.
+
+    The work that must complete before the client receives the replies is added to
+    ``session.script_outcomes``. The caller must then run ``complete_outcomes``.
+    """
+    for op, result in zip(ops, results, strict=False):
+        if result.status is Status.CROSS_GROUP:  # rejected; a retry must succeed
+            for each in op.ops if type(op) is Atomic else (op,):
+                if type(each) is Eval:
+                    _learn(session, each, KeyUse.UNDECLARED)
+        elif not (result.number or result.parts) or result.status is not Status.OK:
+            continue
+        elif type(op) is Eval:
+            _record(session, op, result)
+        elif type(op) is Atomic and Eval in map(type, op.ops):
+            record_outcomes(session, op.ops, result.parts)
+
+
+def _learn(session: Session, op: Eval, use: KeyUse) -> None:
+    if (source := session.backend.service.scripts.available(op.sha)) is not None:
+        known = source.key_use.get(op.function, KeyUse.UNKNOWN)
+        # A script that has once used an undeclared key may do so again.
+        source.key_use[op.function] = max(use, min(known, KeyUse.UNDECLARED))
+
+
+def _record(session: Session, op: Eval, result: Result) -> None:
+    if result.number:
+        _learn(session, op, KeyUse(result.number))
+    if not result.parts:
+        return
+    outcome = _decode(result.parts[0].value or b"")
+    for denial in outcome.denials:
+        permissions.log_denial(session, denial, "lua")
+    for database in outcome.flushed:
+        permissions.log_change(session, "flushall" if database < 0 else "flushdb")
+    if outcome.messages or outcome.flushed:
+        session.script_outcomes.append((op, outcome))
+
+
+def complete_outcomes(session: Session, count: int | None = None) -> Waiting[None]:
+    """Publish the messages of the client's committed scripts, and complete their flushes.
+
+    Args:
+        count: The number of leading items of ``session.script_outcomes`` to process, or None for
+            all.
+    """
+    backend, outcomes = session.backend, [each for _, each in session.script_outcomes[:count]]
+    del session.script_outcomes[:count]
+    # Only the keys of database 0 can have a refresh lease.
+    if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
+        groups = range(backend.groups)
+        yield DeferredPlan(partial(backend.submit_to_groups, RevokeRefreshLeases(b""), groups))
+    yield from publish_messages(session, [x for outcome in outcomes for x in outcome.messages])
