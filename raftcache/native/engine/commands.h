@@ -512,9 +512,65 @@ static int call_zrem(Call *call)
     return reply_sum(call, 1, remove_scored);
 }
 
+/* Decode the score at the start of a key of ``ORDER_PART``, like ``unpack_score`` in Python. */
+static double unpack_score(Span key)
+{
+    uint64_t bits = prefix_of(key);
+    double score;
+    bits = bits & SIGN_BIT ? bits ^ SIGN_BIT : ~bits;
+    return memcpy(&score, &bits, sizeof score), score;
+}
+
+/* Return whether ``reply_score`` can format ``score``. Other scores may need an exponent. */
+static int is_ordinary_score(double score)
+{
+    double magnitude = score < 0 ? -score : score;
+    return magnitude == 0 || (magnitude >= 1e-3 && magnitude < 1e15);
+}
+
+/* Append a score that satisfies ``is_ordinary_score``, like ``format_double`` in Python. */
+static int reply_score(Call *call, double score)
+{
+    Buffer *text = &call->scratch;
+    text->used = 0;
+    int ok;
+    if (score == (double)(int64_t)score)
+        ok = put_signed_decimal(text, (int64_t)score);
+    else {
+        PyObject *number = PyFloat_FromDouble(score), *repr = number == NULL ? NULL : PyObject_Repr(number);
+        const char *digits = repr == NULL ? NULL : PyUnicode_AsUTF8(repr);
+        ok = digits != NULL && put_text(text, digits);
+        Py_XDECREF(number);
+        Py_XDECREF(repr);
+    }
+    if (!ok || call->resp2)
+        return ok && reply_bulk(call, span_of(text));
+    return put_text(&call->reply, ",") && put_bytes(&call->reply, text->bytes, text->used)
+        && put_text(&call->reply, "\r\n");
+}
+
+static int is_short_zrange(const Call *call)
+{
+    size_t rank, stop;
+    int ok = is_short_range(call) && parse_ranks(call, &rank, &stop);
+    for (; ok && call->count > 2 && rank < stop; rank++)
+        ok = is_ordinary_score(unpack_score(element_at(call->parts[ORDER_PART], rank).key));
+    return ok;
+}
+
+/* Execute ``ZRANGE key start stop [WITHSCORES]``. */
 static int call_zrange(Call *call)
 {
-    return reply_range(call, SCORE_BYTES);
+    if (call->count == 2)
+        return reply_range(call, SCORE_BYTES);
+    size_t rank, stop;
+    int ok = parse_ranks(call, &rank, &stop) && reply_header(call, "*", (stop - rank) * (call->resp2 ? 2 : 1));
+    for (; ok && rank < stop; rank++) {
+        Span key = element_at(call->parts[ORDER_PART], rank).key;
+        ok = (call->resp2 || reply_header(call, "*", 2)) && reply_bulk(call, without_prefix(key, SCORE_BYTES))
+            && reply_score(call, unpack_score(key));
+    }
+    return ok;
 }
 
 /* -- streams (``Stream``) */
@@ -612,6 +668,13 @@ static int has_two_args(const Call *call)
     return call->count == 2;
 }
 
+static int has_ranks(const Call *call)
+{
+    return call->count == 2
+        || (call->count == 3 && call->args[2].length == 10
+            && PyOS_strnicmp((const char *)call->args[2].data, "withscores", 10) == 0);
+}
+
 static int has_args(const Call *call)
 {
     return call->count > 0;
@@ -672,7 +735,7 @@ static const CallSpec CALLS[] = {
     {"llen", LIST_TYPE, READS, has_no_args, call_length, NULL},
     {"lrange", LIST_TYPE, READS, has_two_args, call_lrange, is_short_range},
     {"zcard", ZSET_TYPE, READS, has_no_args, call_length, NULL},
-    {"zrange", ZSET_TYPE, READS, has_two_args, call_zrange, is_short_range},
+    {"zrange", ZSET_TYPE, READS, has_ranks, call_zrange, is_short_zrange},
     {"sadd", SET_TYPE, ADDS, has_args, call_sadd, NULL},
     {"srem", SET_TYPE, REMOVES, has_args, call_srem, NULL},
     {"lpush", LIST_TYPE, ADDS, has_args, call_lpush, NULL},

@@ -42,7 +42,7 @@ NATIVE_COMMANDS = {
     "srem": "a",
     "zadd": "-1.5 a",
     "zcard": "",
-    "zrange": "0 9",
+    "zrange": "0 9 WITHSCORES",
     "zrem": "a",
     "xadd": "MAXLEN ~ 1000 * f v",
 }
@@ -91,7 +91,7 @@ class OperationGenerator:
         if name == "xadd":
             return [*random.choice(TRIMS).split(), random.choice(IDS), b"f", self.member()]
         if name.endswith("range"):
-            return random.choices(RANKS, k=2)
+            return [*random.choices(RANKS, k=2), *random.choice(((), (b"withScores",), (b"REV",)))]
         if not COMMANDS_BY_NAME[name].writes or name.endswith("pop"):
             count = len(NATIVE_COMMANDS[name].split())
         count *= 2 if name == "hset" else 1
