@@ -62,6 +62,7 @@ from raftcache.cache.ops import (
     Delete,
     DeleteMany,
     Effects,
+    Eval,
     Execute,
     Expire,
     Export,
@@ -312,7 +313,7 @@ class ReferenceModel:
 
         def run(op: Any, actual_result: Result | None) -> None:
             version = self.version
-            results.append(self._run(op, actual_result))
+            results.append(Result(Status.INVALID) if has_call(op) else self._run(op, actual_result))
             self.changes.append(self._change(op, version))
             self._evict()
 
@@ -866,7 +867,7 @@ class ReferenceModel:
     def _store_session(self, name: bytes, session: ReferenceSession) -> None:
         self.sessions.pop(name, None)
         self.sessions[name] = session
-        if not self._keeps_sessions:
+        if not (self._keeps_sessions and self.settings.idempotency_key_ttl_ms):
             self._drop_sessions()
 
     def _apply_idempotent(self, op: Idempotent) -> Result:
@@ -1394,6 +1395,18 @@ def same_request(op: Any, earlier: Any) -> bool:
     if type(op) is Atomic and type(earlier) is Atomic:
         op = replace(op, max_reply_bytes=earlier.max_reply_bytes)
     return bool(op == earlier)
+
+
+def has_call(op: Any) -> bool:
+    """Return whether ``op`` contains a Redis command or script, which a log entry must not."""
+    match op:
+        case Prepare():
+            return has_call(op.part)
+        case Idempotent():
+            return has_call(op.op)
+        case Atomic():
+            return any(map(has_call, op.ops))
+    return isinstance(op, Call | Eval)
 
 
 def request_of(op: Prepare) -> Any:

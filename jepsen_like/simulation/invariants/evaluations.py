@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -18,8 +19,19 @@ from msgspec.structs import replace
 from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, shifted
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
-from raftcache.cache.engine.overlay import Overlay
-from raftcache.cache.ops import Atomic, Effects, Eval, Idempotent, Prepare, Result, Status
+from raftcache.cache.engine.overlay import Overlay, evaluate_prepare
+from raftcache.cache.engine.registry import needs_evaluation
+from raftcache.cache.errors import KeyLockedError
+from raftcache.cache.ops import (
+    Atomic,
+    Effects,
+    Eval,
+    Idempotent,
+    LogCommand,
+    Prepare,
+    Result,
+    Status,
+)
 
 Evaluation = list[tuple[Any, Result]]
 """The operations that one overlay has evaluated, each with its result."""
@@ -99,6 +111,26 @@ class Evaluations:
         if type(op) is Prepare:
             return [(replace(op, part=part, evaluated=None), result) for part, _ in evaluation]
         return [(each, shifted(x, effects.version, result.number)) for each, x in evaluation]
+
+
+def as_logged(machine: state_machine.Machine, command: LogCommand) -> LogCommand:
+    """Return ``command`` with its Redis commands evaluated on ``machine``, as by a leader.
+
+    Their effects become the first operation. Commands on locked keys are omitted.
+    """
+    new_overlay = partial(machine.overlay, command.now_ms, command.epoch_ms, command.min_version)
+    overlay, ops, evaluated = new_overlay(), list[Any](), False
+    overlay.deferred = None
+    for op in command.ops:
+        with contextlib.suppress(KeyLockedError):
+            if not needs_evaluation(op):
+                ops.append(op)
+            elif type(op) is Prepare:
+                ops.append(evaluate_prepare(new_overlay(), op))
+            else:
+                overlay.evaluate(op)
+                evaluated = True
+    return replace(command, ops=(overlay.effects(), *ops) if evaluated else tuple(ops))
 
 
 def _identity(effects: Effects) -> Any:

@@ -27,14 +27,14 @@ import msgspec
 from msgspec.structs import replace
 
 from jepsen_like.reference import EvictionError, ReferenceEntry, ReferenceModel
-from jepsen_like.reference.calls import time_independent_reply, with_long_replies
+from jepsen_like.reference.calls import time_independent_reply
 from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.reference.model import effects_in, keys_of, read_result
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
 from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.commits import CommitTracker
-from jepsen_like.simulation.invariants.evaluations import Evaluations
+from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
@@ -282,7 +282,7 @@ class _GroupChecker:
         self._commits = commits
         self._group = group
         self._model = ReferenceModel()
-        self._model.on_valid_effects = self._replay
+        self._model.on_valid_effects = partial(self._replay, self._model)
         self.index = 0
         """Index of the last entry that the model applied."""
         self._effects: dict[int, EntryEffects] = {}
@@ -417,8 +417,8 @@ class _GroupChecker:
                 counts["messages for expired transactions"] += 1
         return results
 
-    def _replay(self, effects: Effects) -> None:
-        self._replayed = self._replayed or self._evaluations.difference(self._model, effects)
+    def _replay(self, model: ReferenceModel, effects: Effects) -> None:
+        self._replayed = self._replayed or self._evaluations.difference(model, effects)
 
     def _settings_difference(self, node: SimNode, command: LogCommand, before: Configure) -> str:
         """Check the group settings after ``node`` has applied ``command``.
@@ -515,7 +515,7 @@ class _GroupChecker:
         model.
         """
         model = self._model.copy()
-        model.on_valid_effects = None
+        model.on_valid_effects = partial(self._replay, model)
         if len(model.entries) + len(model.sessions) > MAX_KEYS:
             return ""
         if self._group in self._cluster.corrupted:
@@ -528,13 +528,16 @@ class _GroupChecker:
         )
         command = LogCommand(model.time_ms, (), retries)
         for _ in range(RANDOM_ENTRIES):
-            machine.cache.table.evicted = []
+            machine.cache.table.evicted, command = [], as_logged(machine, command)
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
-            if problem := effects_difference(found, expected):
+            for op, result in zip(command.ops, found.results, strict=True):
+                self._evaluations.take(op, result)
+            if problem := self._replayed or effects_difference(found, expected):
                 return f"a state machine restored from a snapshot applied {command.ops}: {problem}"
             command = generator.command()
+        model.on_valid_effects = None  # a reference cycle
         return eviction_difference(machine)
 
     # -- client replies
@@ -703,18 +706,15 @@ def flatten_op(op: Any, result: Result) -> Iterator[tuple[Any, Result]]:
 
 
 def apply_entry(machine: Machine, command: LogCommand, encoded: bool = False) -> list[Result]:
-    """Apply a log entry to ``machine`` and return its complete results.
-
-    The state machine defers the encoding of long replies and returns placeholders for them. This
-    function replaces the placeholders with the encoded replies.
+    """Apply a log entry to ``machine`` and return its results.
 
     Args:
         encoded: Whether to apply the entry in its encoded form, which uses the fast path.
     """
     if encoded:
         (batch,) = machine.apply_payload(encode_command(command), [CommandBatch(command.ops)])
-        return with_long_replies([*batch], machine.long_replies.take())
-    return with_long_replies(machine.apply(command), machine.long_replies.take())
+        return [*batch]
+    return machine.apply(command)
 
 
 def effects_of(machine: Machine, results: Sequence[Result]) -> EntryEffects:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import OPERATIONS, copies
-from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare, Query
+from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare
 
 ENTRY_WORK: Final = 4096
 """Estimated cost of changing one cache entry.
@@ -20,13 +20,6 @@ ENTRY_WORK: Final = 4096
 Costs are expressed as the number of bytes that can be copied in the same time. A change was
 measured at 4 to 7 us, which is the time to copy 2 to 16 KiB, depending on the length of the copied
 value.
-"""
-_REPLY_DIVISOR: Final = 4
-"""Divisor for the estimated cost of a reply: reading a collection costs an extra amount equal to
-its average element size divided by this number.
-
-The extra cost limits how many reads of large elements share one log entry, so that their replies
-rarely exceed the entry's total reply size limit (see ``cluster.replica.large_replies``).
 """
 
 
@@ -36,16 +29,13 @@ class WorkEstimator:
     Args:
         size: Returns the length of a key's value before the first operation.
         entries: Returns the number of entries that a prepared cross-group transaction will change.
-        element_size: Returns the average size in bytes of an element of a key's value.
     """
 
     def __init__(
         self,
         size: Callable[[bytes], int],
         entries: Callable[[bytes], int] = lambda txn: 0,
-        element_size: Callable[[bytes], int] = lambda key: 0,
     ) -> None:
-        self._element_size = element_size
         self._size = size
         self._entries = entries
         self.copied = 0
@@ -74,13 +64,13 @@ class WorkEstimator:
             return self._estimate_compound(op)
         if spec.edits:
             work = self._edit(op)
-        elif spec.work is None:
+        elif spec.work is None and not spec.multi_key and not copies(op):
             if self._unshared:
                 self._unshared.discard(op.key)
             return ENTRY_WORK
         else:
             self._unshared.clear()
-            work = self._element_size(op.key) // _REPLY_DIVISOR if type(op) is Query else 0
+            work = 0
             if copies(op):
                 self.copied += self._length(op.key)
         if type(op) is Move:

@@ -67,14 +67,6 @@ This is the highest value that the ``max_value_bytes`` setting accepts.
 IMMEDIATE_STEPS = 16 * 1024
 IMMEDIATE_BYTES: Final = 16 * 1024 * 1024
 """CPU cost up to which a read is evaluated without yielding to the event loop, about 10 ms."""
-_ESTIMATED_ELEMENTS: Final = 20_000
-"""Maximum number of stored elements that the cost estimate of one command includes."""
-ELEMENT_WORK: Final = 512
-"""Estimated cost of processing one collection element.
-
-Costs are expressed as the number of bytes that can be copied in the same time. An element of about
-20 bytes was measured at 0.4 us.
-"""
 HANDLER_BUGS: Final = (
     *(ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError),
     struct.error,
@@ -84,13 +76,6 @@ crash every replica.
 """
 _ARGUMENTS_PER_STEP: Final = 4
 _KEY_STEPS: Final = 3
-_READ_DIVISOR: Final = 8
-"""Factor by which a read's cost estimate is discounted relative to a write of the same size.
-
-A write occupies every replica while its log entry is applied. A read in a log entry is skipped by
-followers, and the leader spreads it over several event-loop iterations, so it delays only the
-replies of that entry.
-"""
 
 EntryLookup = Callable[[bytes], Entry | None]
 """A function that returns the cache entry of a key, or None if the key is missing or expired."""
@@ -137,20 +122,6 @@ def _needs_memory(op: Call) -> bool:
 def _copies(op: Call) -> bool:
     declaration = COMMANDS_BY_NAME.get(op.name)
     return declaration is None or (declaration.kind is bytes and not declaration.edits)
-
-
-def _work(op: Call, length: Callable[[bytes], int]) -> int:
-    declaration = COMMANDS_BY_NAME.get(op.name)
-    if declaration is None or declaration.kind is bytes:
-        return ENTRY_WORK + (length(op.key) if _copies(op) else ELEMENT_WORK * len(op.args))
-    elements = len(op.args)
-    if "fast" not in declaration.flags:
-        stored = sum(map(length, _keys(op))) // 20
-        if declaration.writes:
-            elements += min(_ESTIMATED_ELEMENTS, stored)
-        else:
-            elements += min(_ESTIMATED_ELEMENTS, stored * max(1, elements)) // _READ_DIVISOR
-    return 2 * ENTRY_WORK + ELEMENT_WORK * elements
 
 
 # -- invocation
@@ -244,7 +215,7 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 # -- operation handlers
 
 
-@operation(Execute, needs_memory=_needs_memory, copies=_copies, work=_work)
+@operation(Execute, needs_memory=_needs_memory, copies=_copies)
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
     try:
         declaration, args = _arguments(op, entry is not None, cache.time_ms + cache.epoch_ms)
@@ -294,7 +265,7 @@ def _change_string(
     return replace(result, status=Status.OK, value=reply), effect
 
 
-@operation(ExecuteMany, multi_key=True, keys=_keys, needs_memory=_needs_memory, work=_work)
+@operation(ExecuteMany, multi_key=True, keys=_keys, needs_memory=_needs_memory)
 def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     cache, live = transaction.cache, transaction.live
     try:
@@ -328,7 +299,7 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     return Result(Status.OK, transaction.version(op.key), text)
 
 
-@operation(Query, multi_key=True, reads=True, keys=_keys, work=_work)
+@operation(Query, multi_key=True, reads=True, keys=_keys)
 def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
     cache = transaction.cache
     transaction.record_reads(_keys(op))

@@ -5,6 +5,9 @@ and results. An invalid operation gets an error result. Any exception from ``app
 ``MemoryError``, may leave the state partly modified, and stops the replica (see
 ``raft.fail_stop``).
 
+Redis commands and scripts are never logged. The leader evaluates them on an ``Overlay``, and the
+log contains their ``Effects``.
+
 The ``cache.types.meter`` module counts the work (CPU cost) of operations, so that no log entry or
 read batch blocks the event loop for long. Once a log entry or read batch has used up its work
 budget, its remaining operations are not applied. They get the result ``POSTPONED``, and the router
@@ -25,7 +28,13 @@ from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of
 from raftcache.cache.engine.effects import install
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import Participant
-from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory, spec_of
+from raftcache.cache.engine.registry import (
+    OPERATIONS,
+    keys_used,
+    needs_evaluation,
+    needs_memory,
+    spec_of,
+)
 from raftcache.cache.engine.reply_limit import (
     ENTRY_REPLIES_TOO_LARGE,
     charge_entry,
@@ -115,11 +124,9 @@ The operation that exceeds the budget still completes, and the remaining operati
 because that could split a command that consists of several such operations.
 """
 MAX_READ_WORK: Final = 4 * 1024 * 1024
-"""Budget for the CPU cost of the reads in one read batch or log entry, expressed in bytes copied
-(``Meter.work``).
+"""Budget for the CPU cost of one read batch, expressed in bytes copied (``Meter.work``).
 
-Once the budget is used up, further reads in a log entry are evaluated later, when their replies are
-encoded. Further reads in a read batch get the result ``POSTPONED`` and must be resubmitted.
+Once the budget is used up, further reads get the result ``POSTPONED`` and must be resubmitted.
 """
 MIN_EDIT_BYTES: Final = 16 * 1024
 """Minimum string length at which a partial write, such as ``APPEND``, is charged for copying the
@@ -210,7 +217,7 @@ class Machine:
         self.sessions.configure(self.settings)
         self.cache.changes_known_from = self.cache.table.version
         self.long_replies = LongReplies()
-        """Large read replies that the last log entry or read batch left unencoded.
+        """Large read replies that the last read batch left unencoded.
 
         The caller must collect them with ``LongReplies.take`` and encode them.
         """
@@ -220,12 +227,7 @@ class Machine:
         They were not applied, because earlier operations had used up the log entry's CPU budget.
         """
         self.read_meter = Meter()
-        """Counter of the CPU cost of the reads in the last log entry or read batch, except those in
-        transactions.
-
-        Followers skip these reads, so the count differs between replicas and must never affect the
-        replicated state.
-        """
+        """Counter of the CPU cost of the last read batch."""
         self._edited: set[bytes] = set()
         """Keys of long strings that the current log entry has partially overwritten (as ``APPEND``
         does) and has not read since.
@@ -401,10 +403,8 @@ class Machine:
         expired, so effects on such a hash might otherwise never pass validation.
         """
         cache = self.cache
-        cache.meter, self.read_meter, self.postponed = Meter(), Meter(), 0
+        cache.meter, self.postponed = Meter(), 0
         self._edited.clear()
-        if self.long_replies.elements:
-            self.long_replies.take()
         if min_version:
             cache.raise_version(min_version)
         cache.reply_bytes = 0
@@ -482,11 +482,12 @@ class Machine:
         Eviction may have become possible because the operation made a non-evictable entry
         evictable. ``needed`` is False if the caller ignores the result.
         """
+        if type(op) not in LIGHT and needs_evaluation(op):
+            return Result(Status.INVALID)
         if not isinstance(op, TwoPhaseCommit) and self.participant.blocks(op):
             # Happens only if the leader was unaware of the lock (see ``cluster.replica.replica``).
             return Result(Status.LOCKED)
-        is_read = type(op) is Query or type(op) is Export
-        result = self._read_in_entry(op, needed) if is_read else self._execute(op)
+        result = self._export(op, needed) if type(op) is Export else self._execute(op)
         table = self.cache.table
         if self.cache.has_pinned and (table.unclassified_bytes or self.cache.next_rule):
             self.cache.classify(RECLASSIFIED_PER_OPERATION)
@@ -494,25 +495,19 @@ class Machine:
             table.evict(EVICTIONS_PER_OPERATION)
         return result
 
-    def _read_in_entry(self, op: Query | Export, needed: bool) -> Result:
-        """Apply a read operation that is part of a log entry.
+    def _export(self, op: Export, needed: bool) -> Result:
+        """Apply an ``Export`` that is part of a log entry.
 
-        Every replica updates the eviction order for its keys. The read itself is evaluated only if
+        Every replica updates the eviction order for its key. The value is serialized only if
         ``needed``, that is, if this node must return the result.
         """
-        cache, meter, table = self.cache, self.read_meter, self.cache.table
+        cache, table = self.cache, self.cache.table
         entry = table.get(op.key)
-        cache.touch(keys_used(op))
+        cache.touch((op.key,))
         table.hits += entry is not None
         table.misses += entry is None
-        if not needed:
-            return Result(_OK)
-        if isinstance(op, Export):
-            evaluated: Evaluated = spec_of(op).function(cache, op, entry, 0)
-            return evaluated[0]
-        if meter.work >= MAX_READ_WORK:
-            return execute.deferred_query(cache, op, table.get, cache.time_ms, self.long_replies)
-        return execute.serve_query(cache, op, table.get, cache.time_ms, self.long_replies, meter)
+        result: Result = spec_of(op).function(cache, op, entry, 0)[0] if needed else Result(_OK)
+        return result
 
     def _execute(self, op: Any) -> Result:
         """Apply one operation."""
@@ -576,7 +571,7 @@ class Machine:
             case Effects():
                 return install(self.cache, self.sessions, op)
             case Atomic():
-                return self._atomic(op, self.long_replies)
+                return self._atomic(op)
             case Idempotent():
                 return self._execute_idempotent(op)
             case TakeRefreshLease():
@@ -628,8 +623,8 @@ class Machine:
         else:
             self.cache.table.misses += 1
 
-    def _atomic(self, op: Atomic, long_replies: LongReplies | None) -> Result:
-        result = run_atomic(self.cache, op, long_replies)
+    def _atomic(self, op: Atomic) -> Result:
+        result = run_atomic(self.cache, op)
         if result.status is Status.OK:
             for part, part_result in zip(op.ops, result.parts, strict=True):
                 if spec_of(part).reads:
@@ -643,7 +638,7 @@ class Machine:
         cached = sessions.check_retry(self.cache, op.session, op.seq, digest)
         if cached is not None:
             return cached
-        result = self._atomic(op.op, None) if type(op.op) is Atomic else self._execute(op.op)
+        result = self._execute(op.op)
         # Do not cache an out-of-memory error, because a retry may succeed.
         if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
             sessions.remember(self.cache, op.session, op.seq, digest, result)

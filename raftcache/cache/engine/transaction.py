@@ -3,8 +3,8 @@
 A transaction buffers its writes, and reads the keys that it has not written from the cache. Nothing
 takes effect until ``commit``.
 
-The state machine runs an ``Atomic`` as a transaction on the group's cache. A Lua script runs as a
-transaction on one node, on copies of the entries (see ``draft.Workspace``).
+The state machine runs an ``Atomic`` as a transaction on the group's cache. One that contains Redis
+commands or scripts runs on the leader instead (see ``overlay.Overlay``).
 """
 
 from __future__ import annotations
@@ -370,16 +370,13 @@ def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) ->
     cache.store_all({key: entry for key, entry in changed.items() if entry is not None})
 
 
-def run_atomic(cache: Cache, op: Atomic, long_replies: LongReplies | None = None) -> Result:
+def run_atomic(cache: Cache, op: Atomic) -> Result:
     """Evaluate an ``Atomic`` and commit it to the group's cache."""
     transaction = Transaction(cache)
-    deferred = 0 if long_replies is None else len(long_replies.deferred)
-    result = evaluate(transaction, op, long_replies)
+    result = evaluate(transaction, op)
     if result.status is Status.OK and not transaction.commit():
         rejected = Result(Status.OUT_OF_MEMORY)
-        result = Result(Status.OUT_OF_MEMORY, parts=(rejected,) * len(result.parts))
-    if result.status is not Status.OK and long_replies is not None:
-        del long_replies.deferred[deferred:]
+        return Result(Status.OUT_OF_MEMORY, parts=(rejected,) * len(result.parts))
     return result
 
 

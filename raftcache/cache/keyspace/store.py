@@ -223,15 +223,6 @@ class Cache:
         entry = self.table.get(key)
         return 0 if entry is None else length_of(entry.value)
 
-    def element_size(self, key: bytes) -> int:
-        """Return the average element size in bytes of the collection at ``key``, or 0 if the key is
-        missing or holds a string.
-        """
-        entry = self.table.get(key)
-        if entry is None or type(entry.value) is bytes:
-            return 0
-        return length_of(entry.value) // max(1, len(entry.value))
-
     def fits(self, key: bytes, cost: int) -> bool:
         """Return whether an entry for ``key`` that uses ``cost`` bytes could ever be stored."""
         return len(key) <= MAX_KEY_BYTES and (not self.table.budget or cost <= self.table.budget)

@@ -581,9 +581,7 @@ class Replica:
         if len(waiting) == 1 and not first.heavy and ENTRY_WORK * first.changes <= MAX_ENTRY_WORK:
             return [waiting.pop()]
         machine = self.machine
-        work = WorkEstimator(
-            machine.cache.size, machine.participant.count_changes, machine.cache.element_size
-        )
+        work = WorkEstimator(machine.cache.size, machine.participant.count_changes)
         remaining_work, size, count = MAX_ENTRY_WORK, 0, 0
         for batch in waiting:
             size += batch.size

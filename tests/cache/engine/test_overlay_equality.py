@@ -24,7 +24,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
-from tests.support.cache.overlay import evaluate
+from tests.support.cache.overlay import apply, evaluate
 
 
 def contents(machine: Machine) -> Any:
@@ -56,7 +56,7 @@ def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget:
         command = replace(commands[0], ops=tuple(ops))
         for machine in (direct, leader, follower):  # remove expired data first
             machine.apply(replace(command, ops=()))
-        expected = direct.apply(command)
+        expected = [apply(direct, replace(command, ops=(op,)))[0] for op in ops]
         entry, results = evaluate(leader, command)
         assert results == expected
         assert leader.apply(entry) == [Result(Status.OK)]

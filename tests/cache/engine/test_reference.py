@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from jepsen_like.reference import ReferenceModel
 from jepsen_like.reference.generator import EntryGenerator
+from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
 from jepsen_like.simulation.invariants.state_checker import apply_entry, has_valid_deadline
 from raftcache.cache import Machine
 from raftcache.cache.engine.overlay import evaluate_prepare
@@ -43,9 +44,14 @@ def visible(machine: Machine) -> dict[bytes, Result]:
 
 
 def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogCommand) -> list[Result]:
+    evaluations, differences = Evaluations(), list[str]()
+    model.on_valid_effects = lambda op: differences.append(evaluations.difference(model, op))
+    with evaluations.recording():
+        command = as_logged(machine, command)
     evicted = machine.cache.table.evicted = []
     results = apply_entry(machine, command)
     assert model.apply(command, evicted, results) == results
+    assert not any(differences), differences
     assert {key: model.read(key) for key in model.entries} == visible(machine)
     assert (model.used, model.version) == (machine.stats.bytes, machine.cache.table.version)
     assert has_valid_deadline(machine, model.next_deadline_ms())

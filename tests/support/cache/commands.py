@@ -7,9 +7,10 @@ from itertools import count
 from raftcache.cache import Machine
 from raftcache.cache.commands import COMMANDS_BY_NAME, Args, CommandSpec, operation_for
 from raftcache.cache.commands.context import WRONG_TYPE
-from raftcache.cache.commands.replies import encode_reply, resolve_placeholders
+from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Get, LogCommand, Op, Result, Status
+from tests.support.cache.overlay import apply
 
 EPOCH_MS = 1_800_000_000_000
 
@@ -24,11 +25,7 @@ class Server:
 
     def apply(self, op: Op) -> Result:
         """Apply an operation in its own log entry and return the result."""
-        (result,) = self.machine.apply(LogCommand(self.time_ms, (), (op,), epoch_ms=self.epoch_ms))
-        deferred = self.machine.long_replies.deferred
-        return resolve_placeholders(
-            result, [Result(Status.OK, value=b"".join(each)) for each in deferred]
-        )
+        return apply(self.machine, LogCommand(self.time_ms, (), (op,), epoch_ms=self.epoch_ms))[0]
 
     def call(self, *argv: bytes | str | float) -> bytes:
         """Execute a declared command and return the encoded reply."""
