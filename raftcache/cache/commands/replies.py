@@ -282,10 +282,11 @@ class LongReplies:
         return Result(Status.OK, version, number=len(self.deferred), flags=PLACEHOLDER)
 
 
-PLACEHOLDER: Final = 1
+PLACEHOLDER: Final = 2**31
 """Value of ``Result.flags`` that marks a placeholder for a reply whose encoding is deferred.
 
-A placeholder also has the status ``OK`` and no value.
+A placeholder also has the status ``OK`` and no value. So does the result of an ``Inspect``, whose
+``flags`` field is the length of a string, so this value exceeds any such length.
 """
 
 
