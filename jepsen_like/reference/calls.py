@@ -9,20 +9,19 @@ any other collection. This exposes both aliasing bugs in copies and bugs in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from copy import copy
 from functools import cache
 from typing import Any, NamedTuple
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
 from raftcache.cache.commands.context import WRONG_TYPE, Args, Expiry, Keys
-from raftcache.cache.commands.replies import encode_reply, resolve_placeholders
+from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import PREFIXES, database_of, name_of
-from raftcache.cache.engine.execute import HANDLER_BUGS, result_of_error
+from raftcache.cache.engine.execute import HANDLER_BUGS
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Entry
-from raftcache.cache.ops import Call, Execute, ExecuteMany, Query, Result, Status
+from raftcache.cache.ops import Call, Execute, ExecuteMany, Query
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import Collection
 
@@ -119,47 +118,6 @@ def time_independent_reply(op: Query, value: Any) -> bytes | None:
     early, late = (call(op, lambda _: value, unix_ms).reply for unix_ms in (1, 2**62))
     reply = encode_reply(early, not op.resp2)
     return reply if reply == encode_reply(late, not op.resp2) else None
-
-
-def with_long_replies(results: list[Result], replies: Iterable[Iterable[bytes]]) -> list[Result]:
-    """Return the real state machine's ``results`` with each placeholder replaced by its reply.
-
-    The state machine defers the encoding of long replies, whereas the model encodes every reply
-    immediately. Filling in the placeholders makes their results comparable.
-
-    Args:
-        replies: The chunks of each deferred reply.
-    """
-    evaluated = [*map(_evaluate, replies)]
-    return [resolve_placeholders(result, evaluated) for result in results] if evaluated else results
-
-
-def _evaluate(chunks: Iterable[bytes]) -> Result:
-    try:
-        return Result(Status.OK, value=b"".join(chunks))
-    except (RedisError, *HANDLER_BUGS) as error:  # from a read whose evaluation was deferred
-        return result_of_error(error)
-
-
-def tee_replies(replies: Iterable[Iterator[bytes]]) -> tuple[list[Any], list[Iterator[bytes]]]:
-    """Duplicate lazily encoded replies, so that two consumers can read them.
-
-    Each reply is evaluated immediately. Return one list per consumer, with one iterator per reply.
-    An iterator yields the reply's chunks, or raises the error from its evaluation.
-    """
-
-    def replay(chunks: list[bytes], error: Exception | None) -> Iterator[bytes]:
-        yield from chunks
-        if error is not None:
-            raise copy(error)
-
-    outcomes: list[tuple[list[bytes], Exception | None]] = []
-    for reply in replies:
-        try:
-            outcomes.append(([*reply], None))
-        except (RedisError, *HANDLER_BUGS) as error:
-            outcomes.append(([], copy(error)))  # drop the traceback, which forms a reference cycle
-    return [replay(*each) for each in outcomes], [replay(*each) for each in outcomes]
 
 
 def deep_copy(value: Any) -> Any:

@@ -22,7 +22,6 @@ import msgspec
 import structlog
 
 from jepsen_like.clients.keys import KeyKind
-from jepsen_like.reference.calls import tee_replies, with_long_replies
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.process import Process
@@ -30,12 +29,12 @@ from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache import Machine
-from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
-from raftcache.cluster.replica.replica import AppliedResults, Replica, ReplicaOptions
+from raftcache.cluster.replica.replica import Replica, ReplicaOptions
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.raft import group as raft_group
@@ -255,19 +254,18 @@ class SimReplica(Replica):
 
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
-    ) -> AppliedResults:
+    ) -> list[Results]:
         self.machine.cache.table.evicted = []
         self.node.fail_if_injected(self.id, index)
         try:
-            results, long_replies = super().apply(index, data, decoded)
+            results = super().apply(index, data, decoded)
         except Exception:
             details = f"{self.node.name}: {traceback.format_exc()}"
             self.node.process.scheduler.violation("unhandled exception", details)
             raise
-        chunks, long_replies = tee_replies(long_replies)
-        found = with_long_replies([result for batch in results for result in batch], chunks)
+        found = [result for batch in results for result in batch]
         self.observer.on_applied(self.node, self.id, index, data, found)
-        return results, long_replies
+        return results
 
 
 class SimNode(Node):

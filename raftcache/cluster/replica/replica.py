@@ -93,11 +93,6 @@ _OK: Final = Result(Status.OK)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _STORAGE_FULL: Final = Result(Status.STORAGE_FULL)
 
-AppliedResults = tuple[list[Results], Sequence[Iterator[bytes]]]
-"""The results of each batch in a log entry, and a chunk iterator for each large reply that remains
-to be encoded.
-"""
-
 
 class ReplicaOptions(NamedTuple):
     """Configuration of a replica."""
@@ -293,7 +288,7 @@ class Replica:
 
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
-    ) -> AppliedResults:
+    ) -> list[Results]:
         """Apply the log entry at ``index``.
 
         Args:
@@ -303,10 +298,9 @@ class Replica:
         machine = self.machine
         if machine.settings.cluster_version > CLUSTER_VERSION:
             self._reject_cluster_version()
-            return [], ()
+            return []
         table = machine.cache.table
-        deferred = machine.long_replies
-        results = machine.apply_payload(data, decoded), deferred.take() if deferred.elements else ()
+        results = machine.apply_payload(data, decoded)
         self.clock.advance_to(machine.time_ms)
         if self._listeners:
             self._notify_listeners(index, cleared=machine.cache.table is not table)
@@ -666,7 +660,7 @@ class Replica:
         started: float,
         raised_term: int,
         outcome: ProposalOutcome,
-        results: AppliedResults | None,
+        results: list[Results] | None,
     ) -> None:
         """Complete ``batches`` when the proposal of their log entry ends: applied, not applied, or
         with an unknown outcome.
@@ -687,11 +681,11 @@ class Replica:
         if results is None:
             for_each(batches, lambda batch: batch.end_attempt(outcome))
             return
-        completed = [*zip(batches, results[0], strict=True)]
+        completed = [*zip(batches, results, strict=True)]
         if self.machine.postponed:
             mark("log entry hit work limit, operations postponed")
             self._requeue_postponed(completed)
-        self._end_applied(completed, results[1])
+        self._end_applied(completed)
 
     def _requeue_postponed(self, completed: list[tuple[Batch, Results]]) -> None:
         """Requeue the batches of a log entry that the state machine did not start to execute.
@@ -711,12 +705,14 @@ class Replica:
         self._schedule()
 
     def _end_applied(
-        self, completed: Sequence[tuple[Batch, Results]], long_replies: Sequence[Iterator[bytes]]
+        self,
+        completed: Sequence[tuple[Batch, Results]],
+        long_replies: Sequence[Iterator[bytes]] = (),
     ) -> None:
         """Deliver the results of applied batches.
 
-        ``long_replies`` are large replies whose encoding was deferred until after the commit. They
-        are encoded first, which may take several event-loop iterations.
+        ``long_replies`` are large replies to reads, whose encoding was deferred. They are
+        encoded first, which may take several event-loop iterations.
         """
         if not long_replies:
             for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
@@ -726,7 +722,7 @@ class Replica:
             resolved = (
                 (b, Results([resolve_placeholders(x, replies) for x in xs])) for b, xs in completed
             )
-            self._end_applied([*resolved], ())
+            self._end_applied([*resolved])
 
         self.build_replies(long_replies, on_built)
 

@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from tests.support.cache import overlay
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def machine() -> Machine:
 
 
 def apply_ops(machine: Machine, *ops: Op) -> list[Result]:
-    return machine.apply(LogCommand(1000, (), ops))
+    return overlay.apply(machine, LogCommand(1000, (), ops))
 
 
 def call(machine: Machine, line: str) -> str:

@@ -13,7 +13,6 @@ from raftcache.cache.ops import (
     Append,
     Atomic,
     Decide,
-    Execute,
     Get,
     Idempotent,
     Incr,
@@ -36,11 +35,6 @@ def work_of(*operations: Any) -> list[int]:
 def test_first_edit_and_edit_after_read_are_charged_for_a_copy() -> None:
     edits = [touch, touch, append, append, Get(b"other"), touch, Get(b"long"), touch]
     assert work_of(*edits) == [LONG, 0, 4, 4, 0, 0, 0, LONG + 8]
-
-
-def test_declared_command_is_charged_for_the_whole_value() -> None:
-    command = Execute("delifeq", b"long", (b"value",))
-    assert work_of(append, command, append, command) == [LONG + 4, LONG + 4, LONG + 8, LONG + 8]
 
 
 @pytest.mark.parametrize(

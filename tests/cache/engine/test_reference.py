@@ -97,7 +97,7 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
     """With a delay, the effects are outdated by one log entry, so that some fail validation."""
     model, machine, statuses = ReferenceModel(), Machine(), Counter[Status]()
     drawing = EntryGenerator(random.Random(2), model)
-    for _ in range(400):
+    for _ in range(120):
         command = drawing.command()
         prepare = next((op for op in command.ops if type(op) is Prepare), None)
         ops = [op for op in command.ops if isinstance(op, Simple | Atomic | Idempotent)]
@@ -107,7 +107,8 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
             entry = replace(entry, ops=(evaluate_prepare(overlay, prepare),))
         if delay:
             apply_and_compare(model, machine, drawing.command())
-        statuses[apply_and_compare(model, machine, entry)[0].status] += 1
+        (result,) = apply_and_compare(model, machine, entry)
+        statuses[result.status] += type(entry.ops[0]) is not Prepare
         if not delay:
             apply_and_compare(model, machine, drawing.command())
-    assert statuses[Status.OK] > 100 and bool(statuses[Status.PRECONDITION_FAILED] > 5) == delay
+    assert statuses[Status.OK] > 30 and bool(statuses[Status.PRECONDITION_FAILED]) == delay

@@ -26,6 +26,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.config.limits import Limits
+from tests.support.cache import overlay
 
 LONG: Final = b"x" * 2**17
 APPEND: Final = Append(b"k", b"y", 2**20)
@@ -61,7 +62,7 @@ def test_log_entry_expires_a_bounded_size_of_fields(monkeypatch: pytest.MonkeyPa
     ops = tuple(
         operation_for(COMMANDS_BY_NAME["hsetex"], (key, *expire)) for key in (b"a", b"b", b"c")
     )
-    machine.apply(LogCommand(1, (), ops))
+    overlay.apply(machine, LogCommand(1, (), ops))
     machine.apply(LogCommand(9, (), ()))
     assert len(machine.cache) == 2
 
@@ -112,7 +113,8 @@ def test_default_byte_limit_grows_with_stored_data(configured: int, grows: bool)
 def test_geo_command_is_charged_for_its_arithmetic(line: str, steps: int) -> None:
     machine, (name, *args) = Machine(), line.encode().split()
     members = [arg for number in range(100) for arg in (b"1", b"1", b"%d" % number)]
-    machine.apply(LogCommand(1, (), (operation_for(COMMANDS_BY_NAME["geoadd"], (b"k", *members)),)))
-    call = Atomic((operation_for(COMMANDS_BY_NAME[name.decode()], args),))
-    assert machine.apply(LogCommand(1, (), (call,)))[0].status is Status.OK
-    assert machine.cache.meter.steps >= steps
+    add = operation_for(COMMANDS_BY_NAME["geoadd"], (b"k", *members))
+    overlay.apply(machine, LogCommand(1, (), (add,)))
+    view, call = machine.overlay(1), operation_for(COMMANDS_BY_NAME[name.decode()], args)
+    assert view.evaluate(Atomic((call,))).status is Status.OK
+    assert view.cache.meter.steps >= steps

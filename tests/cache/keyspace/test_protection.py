@@ -9,7 +9,6 @@ from typing import Any, Final
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
@@ -22,10 +21,10 @@ from raftcache.cache.ops import (
     LogCommand,
     Set,
     Status,
-    encode_command,
 )
 from raftcache.config import Settings
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache import overlay
 from tests.support.cache.strategies import at_pace, contents, snapshot_of
 from tests.support.docs.pages import PAGES, blocks, read
 
@@ -90,8 +89,7 @@ both_tables = pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 
 def apply(machine: Machine, *ops: Any) -> list[Status]:
     """Apply encoded operations as a node does, so that C executes those that it supports."""
-    payload = encode_command(LogCommand(0, (), ops))
-    (results,) = machine.apply_payload(payload, [CommandBatch(ops)])
+    results = overlay.apply(machine, LogCommand(0, (), ops), encoded=True)
     return [result.status for result in results]
 
 

@@ -24,9 +24,9 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
     TakeRefreshLease,
-    encode_command,
 )
 from raftcache.cache.types.hashing import hash_of
+from tests.support.cache import overlay
 
 
 def apply_ops(machine: Machine, now_ms: int, *ops: Op) -> list[Status]:
@@ -78,7 +78,7 @@ def is_stored_after(exists: bool, *ops: Op, now_ms: int = 0) -> bool:
     apply_ops(machine, 0, Set(b"other", b"1"), Set(b"k" if exists else b"other", b"1", ttl_ms=100))
     store = take_lease(machine)
     machine = Machine.restore(b"".join(machine.snapshot()))
-    machine.apply_payload(encode_command(LogCommand(0, (), ops)))
+    overlay.apply(machine, LogCommand(0, (), ops), encoded=True)
     return apply_ops(machine, now_ms, store) != [Status.PRECONDITION_FAILED]
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Execute, LogCommand, Result
+from tests.support.cache import overlay
 
 SIZE = 2**20
 MAX_BYTES = 8 * SIZE
@@ -20,4 +21,4 @@ def set_range(key: bytes, offset: int, value: bytes) -> Execute:
 
 
 def apply_ops(machine: Machine, *ops: Any) -> list[Result]:
-    return machine.apply(LogCommand(0, (), ops))
+    return overlay.apply(machine, LogCommand(0, (), ops))

@@ -7,6 +7,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine.overlay import evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.state_machine import Machine
@@ -21,28 +22,31 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
         The log entry with their effects, and their results.
     """
     overlay = machine.overlay(command.now_ms, command.epoch_ms, command.min_version)
-    overlay.deferred = None
     results = []
     for op in command.ops:
         try:
             results.append(overlay.evaluate(op))
         except KeyLockedError:
             results.append(Result(Status.LOCKED))
+    assert overlay.deferred is not None
+    replies = [Result(Status.OK, value=b"".join(each)) for each in overlay.deferred.take()]
+    results = [resolve_placeholders(result, replies) for result in results]
     return replace(command, ops=(overlay.effects(),)), results
 
 
-def apply(machine: Machine, command: LogCommand, *followers: Machine) -> list[Result]:
+def apply(machine: Machine, command: LogCommand, *, encoded: bool = False) -> list[Result]:
     """Apply the operations of ``command`` as a leader does, and return one result for each.
 
-    Each run of Redis commands is evaluated and logged as effects, in a log entry of its own. The
-    ``followers`` apply the same entries.
+    Each run of Redis commands is evaluated and logged as effects, in a log entry of its own.
+
+    Args:
+        encoded: Whether to apply the entries in their encoded form, which uses the fast path.
     """
 
     def log(entry: LogCommand) -> list[Result]:
-        payload = encode_command(entry)
-        for follower in followers:
-            follower.apply_payload(payload)
-        return [*machine.apply_payload(payload, [CommandBatch(entry.ops)])[0]]
+        if not encoded:
+            return machine.apply(entry)
+        return [*machine.apply_payload(encode_command(entry), [CommandBatch(entry.ops)])[0]]
 
     def kind_of(op: Op) -> object:
         return needs_evaluation(op) and (id(op) if isinstance(op, Prepare) else True)
