@@ -343,6 +343,20 @@ class Batch:
             self.pipelines = (*self.pipelines, len(ops))
         self.parts.append((request, indexes, slice(start, len(self.ops))))
 
+    def pipeline_lengths(self) -> Sequence[int]:
+        """Return the length of each pipeline in ``ops``, whatever the kind of the batch.
+
+        An empty result means that every operation is a pipeline of its own.
+        """
+        if self.pipelines or not self.parts:
+            return self.pipelines
+        request = self.parts[0][0]
+        if type(request) is SharedRequest:
+            lengths = request.callers.pipeline_lengths() if not request.has_partial_results else []
+        else:
+            lengths = [len(indexes) for _, indexes, _ in self.parts]
+        return lengths if len(lengths) < len(self.ops) else ()
+
     def disconnected_flags(self) -> Sequence[bool]:
         """Return, for each operation, whether its client has disconnected."""
         return [

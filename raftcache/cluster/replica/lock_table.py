@@ -4,10 +4,10 @@ leader.
 In two-phase commit, a key is locked from the group's yes vote until the transaction ends
 (see ``cache.engine.participant``). No log entry may operate on a locked key, so the leader also
 treats the keys of proposed but unapplied votes as locked. Only operations on locked keys wait,
-along with later operations of the same batch that share a key with them. Those operations end as
-``Status.LOCKED`` when the rest of the batch completes. The router resubmits them, and they then
-wait here until the transactions end. A large batch first waits briefly as a whole, which is cheaper
-than splitting it.
+along with later operations of the same batch that share a client or a key with them. Those
+operations end as ``Status.LOCKED`` when the rest of the batch completes. The router resubmits them,
+and they then wait here until the transactions end. A large batch first waits briefly as a whole,
+which is cheaper than splitting it.
 
 A Lua script that had to be retried reserves its keys with a ``KeyHold``. Writes wait for reserved
 keys as they do for locked keys. Reads do not wait, and neither do cross-group transactions, which
@@ -16,13 +16,15 @@ may have locked keys that the script needs.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
-from raftcache.cache.ops import Atomic, Count, Prepare, RandomKey, Scan, TwoPhaseCommit
+from raftcache.cache.ops import Atomic, Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, Batch, sub_batch
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
@@ -169,6 +171,7 @@ class LockTable:
                     remaining = iter(range(index + 1, count))
         if not holders:
             return batch
+        _extend_to_pipelines(batch, blocked)
         if len(blocked) < count:
             # A step of a two-phase commit must not wait for another, which could deadlock.
             is_step = isinstance(batch.ops[0], TwoPhaseCommit)
@@ -250,3 +253,23 @@ def _bypasses_holds(op: Any, holds: Iterable[KeyHold]) -> bool:
     if type(op) is Atomic:
         return any(op.watched == hold.exempt_watch for hold in holds)
     return type(op) is Prepare
+
+
+def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:
+    """Add to ``blocked`` the indexes of the operations that must wait with a blocked one.
+
+    These are the later operations of its pipeline, which keeps their order. If the blocked
+    operation is a ``Get``, so are the ``Get`` operations directly before it, because they may
+    belong to one command such as ``MGET``.
+    """
+    bounds = [0, *accumulate(batch.pipeline_lengths())]
+    stop = 0
+    for index in sorted(blocked) if len(bounds) > 1 else ():
+        if index >= stop:
+            number = bisect_right(bounds, index)
+            start, stop = index, bounds[number]
+            while start > bounds[number - 1] and (
+                type(batch.ops[start]) is type(batch.ops[start - 1]) is Get
+            ):
+                start -= 1
+            blocked.update(range(start, stop))

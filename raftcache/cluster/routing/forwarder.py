@@ -135,7 +135,7 @@ class Forwarder:
             -1 if staleness is None else int(staleness * 1000),
             batch.target,
             max(1, int((batch.deadline - self._runtime.now()) * 1000)) if batch.deadline else 0,
-            tuple(batch.pipelines),
+            tuple(batch.pipeline_lengths()),
         )
         if not self._peers.send(node, payload(message)):
             return False
@@ -262,7 +262,7 @@ class Forwarder:
         except ValueError as error:
             raise WireError(f"invalid operations from {node!r}: {error}") from None
         batch.size, batch.pipelines = len(message.ops), message.pipelines
-        if batch.kind in PIPELINED_KINDS and (
+        if (batch.pipelines or batch.kind in PIPELINED_KINDS) and (
             sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
         ):
             raise WireError(f"invalid pipeline lengths from {node!r}")

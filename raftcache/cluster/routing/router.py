@@ -433,7 +433,9 @@ class Router:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:
                     self._note_progress(batch, result_list)
-                crossing = self._find_crossing(batch, result_list) if batch.pipelines else ()
+                crossing = (
+                    self._find_crossing(batch, result_list) if batch.kind in PIPELINED_KINDS else ()
+                )
                 retry = [x.status is _LOCKED for x in result_list]
                 self._finish_some(batch, result_list, retry, crossing)
             else:
@@ -595,7 +597,8 @@ class Router:
             if completed:
                 done.append((request, [index for index, _ in completed], [x for _, x in completed]))
         flags = iter(retry)
-        rest.pipelines = [n for length in batch.pipelines if (n := sum(islice(flags, length)))]
+        lengths = batch.pipeline_lengths()
+        rest.pipelines = [n for length in lengths if (n := sum(islice(flags, length)))]
         batch.finished = True
         del self.outstanding[batch]
         self.operations -= len(batch.ops) - len(rest.ops)

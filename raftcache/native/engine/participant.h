@@ -31,11 +31,23 @@ static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type)
     const Content *content = &change->content;
     if (change->removed)
         Py_RETURN_NONE;
-    PyObject *args = Py_BuildValue("((NKLILK))",
-                                   content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value),
-                                   (unsigned long long)content->version, (long long)content->deadline, content->flags,
-                                   (long long)content->date, (unsigned long long)content->token);
+    PyObject *items[] = {
+        content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value),
+        PyLong_FromUnsignedLongLong(content->version),
+        PyLong_FromLongLong(content->deadline),
+        PyLong_FromUnsignedLong(content->flags),
+        PyLong_FromLongLong(content->date),
+        PyLong_FromUnsignedLongLong(content->token),
+    };
+    PyObject *fields = PyErr_Occurred() ? NULL
+                                        : PyTuple_Pack(6, items[0], items[1], items[2], items[3], items[4], items[5]);
+    PyObject *args = fields == NULL ? NULL : PyTuple_Pack(1, fields);
     PyObject *entry = args == NULL ? NULL : PyTuple_Type.tp_new(entry_type, args, NULL);
+    if (entry != NULL)
+        PyObject_GC_UnTrack(entry); /* bytes and integers cannot form a reference cycle */
+    for (size_t i = 0; i < 6; i++)
+        Py_XDECREF(items[i]);
+    Py_XDECREF(fields);
     Py_XDECREF(args);
     return entry;
 }

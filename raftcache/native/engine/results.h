@@ -150,6 +150,13 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
 {
     if (res->py_result != NULL)
         return res->py_result;
+    if (!res->has_value && !res->has_parts && res->ttl_ms == -1 && !(res->flags || res->number || res->token)) {
+        /* The usual result of a write. */
+        PyObject *args[] = {PyTuple_GET_ITEM(statuses, res->status), PyLong_FromUnsignedLongLong(res->version)};
+        res->py_result = args[1] == NULL ? NULL : PyObject_Vectorcall(result_type, args, 2, NULL);
+        Py_XDECREF(args[1]);
+        return res->py_result;
+    }
     PyObject *value = !res->has_value ? Py_NewRef(Py_None)
         : res->object != NULL         ? Py_NewRef(res->object)
                                       : as_bytes(result_value(results, res));

@@ -10,7 +10,7 @@ from raftcache.cluster.txn.coordinator import cause_of
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import SequencerCounters
 from tests.support.cluster.stage import Stage
-from tests.support.cluster.transactions import run_transaction, start_transaction
+from tests.support.cluster.transactions import leave_prepared, run_transaction, start_transaction
 from tests.support.resp.simulated_client import Client, front_end
 
 both_paths = pytest.mark.parametrize("native", sorted({False, ENABLED}))
@@ -203,3 +203,23 @@ def test_del_across_groups_is_atomic(native: bool, count: int) -> None:
     stage.wait(3.0)
     assert client.pipeline(("DEL", one, *missing, lost))[0].startswith(b"-CLUSTERDOWN")
     assert client.pipeline(("GET", one)) == [b"$1\r\n1\r\n"]
+
+
+@both_paths
+@pytest.mark.parametrize("via", ["n1", "n2"])
+@pytest.mark.parametrize("writes", [False, True])
+def test_mget_in_one_group_waits_as_a_whole_for_a_locked_key(
+    native: bool, via: str, writes: bool
+) -> None:
+    stage = Stage(native=native)
+    client, free = Client(stage, via, front_end(stage, via, native)), stage.key_of(0, 1)
+    client.pipeline(("SET", free, "old"))
+    locked = leave_prepared(stage)
+    stage.wait(0.05)
+    client.send(("MGET", free, locked), *[("SET", stage.key_of(0, 2), "later")] * writes)
+    stage.wait(0.1)
+    stage.set(free, b"new")
+    assert stage.read(stage.key_of(0, 2)).status is Status.NOT_FOUND
+    for node in stage.cluster.nodes.values():
+        node.peers.groups[1] = node.replicas[1].raft.on_message
+    assert client.replies(1)[0].startswith(b"*2\r\n$3\r\nnew\r\n")
