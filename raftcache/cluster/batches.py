@@ -352,7 +352,7 @@ class Batch:
             return self.pipelines
         request = self.parts[0][0]
         if type(request) is SharedRequest:
-            lengths = request.callers.pipeline_lengths() if not request.has_partial_results else []
+            lengths = request.callers.pipeline_lengths()
         else:
             lengths = [len(indexes) for _, indexes, _ in self.parts]
         return lengths if len(lengths) < len(self.ops) else ()

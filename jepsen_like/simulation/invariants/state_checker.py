@@ -180,7 +180,32 @@ class StateChecker:
         """Instrument a new node so that its replies are checked."""
         node.submit = partial(self._submit, node, node.submit)  # type: ignore[method-assign]
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
+        node.sequence = partial(self._sequence, node.sequence)  # type: ignore[method-assign]
         node.atomically = partial(self._atomically, node, node.atomically)  # type: ignore[method-assign]
+
+    def _sequence(
+        self,
+        sequence: Callable[..., None],
+        ops: Sequence[Any],
+        deadline: float,
+        finish: Callable[[Sequence[Result]], None],
+    ) -> None:
+        """Instrument a request to the sequencer.
+
+        The versions in its results are not checked here, because a client receives them before the
+        groups store them, and because an epoch does not store its intermediate versions.
+        """
+        submitted = [*ops]
+        self._at_most_once.on_submitted(submitted)
+
+        def finished(results: Sequence[Result]) -> None:
+            ended = submitted
+            if type(results) is PartialResults:
+                ended = [submitted[index] for index in results.indexes]
+            self._at_most_once.on_results(ended, results)
+            finish(results)
+
+        sequence(ops, deadline, finished)
 
     def _atomically(
         self,
@@ -257,7 +282,10 @@ class StateChecker:
         ) -> None:
             submit(group, ops, callers, deadline, finish, kind)
 
-        self._submit(node, send, ops, deadline, finish)
+        if kind is BatchKind.SEQUENCE:
+            self._sequence(send, ops, deadline, finish)
+        else:
+            self._submit(node, send, ops, deadline, finish)
 
 
 class _GroupChecker:

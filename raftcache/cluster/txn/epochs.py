@@ -51,11 +51,12 @@ class Member:
     Args:
         op: The transaction. An operation other than ``Atomic`` or ``Idempotent`` is a transaction
             of its own.
+        sole: Whether the transaction is the only one of its pipeline.
     """
 
     __slots__ = ("conflicts", "evaluated", "keys", "op", "parts")
 
-    def __init__(self, op: Any, slots: SlotMap) -> None:
+    def __init__(self, op: Any, slots: SlotMap, sole: bool = False) -> None:
         self.op = op
         self.conflicts = 0
         """Number of epochs with this transaction that were aborted for a transient reason."""
@@ -76,9 +77,9 @@ class Member:
             self.keys = locks_of(op) if op.watched else [each.key for each in op.ops]
         else:
             self.keys = locks_of(op)
-            # A command with the keys of one group is here because it has used an undeclared key.
+            # A sole command with the keys of one group is here because it used an undeclared key.
             self.evaluated = needs_all_groups(op, slots) or (
-                needs_evaluation(op) and len({*slots.groups_of(all_keys(op))}) <= 1
+                sole and needs_evaluation(op) and len({*slots.groups_of(all_keys(op))}) <= 1
             )
             self.parts = None if self.evaluated else _parts_of(op, slots)
 

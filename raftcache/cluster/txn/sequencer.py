@@ -149,7 +149,7 @@ class Sequencer:
         The attempt always ends as ``APPLIED``. The results report the outcome of each operation.
         """
         now, slots = self._runtime.now(), self._slots
-        members = [Member(op, slots) for op in batch.ops]
+        members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
         submission, start = _Submission(batch, now), 0
         for length in batch.pipelines:
             self._pipelines.append(
