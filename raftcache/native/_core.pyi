@@ -16,7 +16,7 @@ from typing_extensions import disjoint_base
 
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.eviction import Ghosts
-from raftcache.cache.ops import Get, Op, Query, Read, ReadUnchanged, Result, Status, Write
+from raftcache.cache.ops import Change, Get, Op, Query, Read, ReadUnchanged, Result, Status, Write
 from raftcache.cache.types.collection import Collection
 
 MAX_GROUPS: Final[int]
@@ -41,6 +41,10 @@ def set_operations(
     /,
 ) -> None: ...
 def declare_command(name: str, arity: int, writes: bool, /) -> None: ...
+def set_change_type(kind: type[Change], /) -> None: ...
+def execute_command(
+    name: str, args: tuple[bytes, ...], resp2: bool, unix_ms: int, value: object, /
+) -> tuple[bytes, Any] | None: ...
 def declare_collection(
     kind: type[Collection], number: int, queue: bool, slots: list[MemberDescriptorType], /
 ) -> None: ...
@@ -265,7 +269,6 @@ class Table:
         refresh_leases: dict[int, Any],  # only its keys are used
         meter: Meter,
         max_work: int,
-        max_bytes: int,
         sessions: tuple[table.AnyTable, int, int, int],
         locks: Mapping[bytes | str, bytes],
         /,
@@ -280,6 +283,9 @@ class Table:
         entry_type: type[table.Entry],
         /,
     ) -> tuple[tuple[Result, ...], tuple[tuple[bytes, table.Entry | None], ...], int] | None: ...
+    def build(
+        self, changes: tuple[Change, ...], reads: tuple[tuple[bytes, int], ...], steps: int, /
+    ) -> tuple[tuple[tuple[bytes, Any], ...], int] | None: ...
     def commit(
         self,
         entries: tuple[tuple[bytes, Any], ...],

@@ -22,6 +22,10 @@ def declare_command(name: str, arity: int, writes: bool, /) -> None:
     """Do nothing, since only the C extension has a fast path."""
 
 
+def set_change_type(kind: type, /) -> None:
+    """Do nothing, since only the C extension needs the layout of ``ops.Change``."""
+
+
 def set_knob(name: str, value: int, /) -> int:
     """Return ``value`` without storing it. Tunable limits exist only in the C extension."""
     return value

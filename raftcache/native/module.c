@@ -225,6 +225,8 @@ static PyMethodDef functions[] = {
     {"find_locked", find_locked, METH_VARARGS, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
     {"declare_command", declare_command, METH_VARARGS, NULL},
+    {"set_change_type", set_change_type, METH_O, NULL},
+    {"execute_command", FAST(execute_command), NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},
     {"set_limit_error", set_limit_error, METH_O, NULL},
     {"charge", FAST(charge_function), NULL},

@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     unchanged,
 )
 from raftcache.cache.types.collection import TYPES
+from raftcache.native import core
 
 MAX_STEPS: Final = 2**32
 """Upper bound for the counters in a valid ``Effects``."""
@@ -46,24 +47,28 @@ Changes = dict[bytes, Entry | Edit | None]
 _OK: Final = Result(Status.OK)
 _OUTDATED: Final = Result(Status.PRECONDITION_FAILED)
 
+core.set_change_type(Change)
+
 
 def install(cache: Cache, sessions: Sessions, op: Effects) -> Result:
     """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks."""
-    if not is_current(cache, sessions, op):
-        return _OUTDATED
-    changes = build_changes(cache, op)
-    if changes is None:
-        return Result(Status.INVALID)
     table = cache.table
     shift = table.version - op.version
-    # The overlay checked the memory budget, but other writes have used memory since.
-    if shift and not cache.has_capacity(sizes_of(changes), renames=True):
-        return _OUTDATED
-    reserve(cache, op)
-    if changes:
-        apply_changes(cache, changes)
-        if table.used > table.budget:  # the changes alone may exceed the budget
-            table.evict(len(changes))
+    count = len(op.changes) if not shift and _install_in_c(cache, sessions, op) else None
+    if count is None:
+        if not is_current(cache, sessions, op):
+            return _OUTDATED
+        changes = build_changes(cache, op)
+        if changes is None:
+            return Result(Status.INVALID)
+        # The overlay checked the memory budget, but other writes have used memory since.
+        if shift and not cache.has_capacity(sizes_of(changes), renames=True):
+            return _OUTDATED
+        reserve(cache, op)
+        if count := len(changes):
+            apply_changes(cache, changes)
+    if count and table.used > table.budget:  # the changes alone may exceed the budget
+        table.evict(count)
     if op.events:
         cache.emit_events(op.events)
     for use in op.sessions:
@@ -73,6 +78,37 @@ def install(cache: Cache, sessions: Sessions, op: Effects) -> Result:
             result = rebase(use.result, op.version, shift)
             sessions.remember(cache, use.session, use.seq, use.digest, result)
     return Result(Status.OK, number=shift) if shift else _OK
+
+
+def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
+    """Validate ``op`` and store its changes with the C extension.
+
+    Returns:
+        False if ``op`` is outdated or not supported. Nothing has then changed.
+    """
+    table = cache.table
+    if (
+        (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.epoch_ms)
+        or cache.changing_policy
+        or not _has_valid_counters(op)
+        or not is_current(cache, sessions, replace(op, changes=(), reads=()))
+        or (built := table.build(op.changes, op.reads, op.steps)) is None
+    ):
+        return False
+    entries, splice_bytes = built
+    cache.add_work(_key_work(op) + SPLICE_WORK * splice_bytes)
+    reserve(cache, op)
+    committed = not entries or cache.commit(entries)
+    assert committed, "``build`` returns only entries that ``commit`` supports"
+    return True
+
+
+def _has_valid_counters(op: Effects) -> bool:
+    return 0 <= op.steps <= MAX_STEPS and 0 <= op.hits <= MAX_STEPS >= op.misses >= 0
+
+
+def _key_work(op: Effects) -> int:
+    return ENTRY_WORK * len(op.changes) + READ_WORK * len(op.reads)
 
 
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
@@ -116,12 +152,12 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
 
     The cost counts toward the CPU budget of the log entry. The cache is not modified.
     """
-    if not (0 <= op.steps <= MAX_STEPS and 0 <= op.hits <= MAX_STEPS >= op.misses >= 0):
+    if not _has_valid_counters(op):
         return None
     if not 0 <= op.version <= INT64_MAX or (op.time_ms or 0) < 0:
         return None
     changes: Changes = {}
-    work = ENTRY_WORK * len(op.changes) + READ_WORK * len(op.reads)
+    work = _key_work(op)
     try:
         for change in op.changes:
             if not change.step:

@@ -43,7 +43,7 @@ from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.notifications import Event, with_implicit_events
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import Edit, Entry
+from raftcache.cache.keyspace.table import Edit, Entry, new_entry
 from raftcache.cache.ops import (
     Call,
     Delete,
@@ -58,6 +58,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import Value, length_of, pack, unpack
 from raftcache.cache.types.meter import Meter, charge
+from raftcache.native import core
 
 MAX_BYTES: Final = 2**30
 """Maximum size in bytes of a value that a command may produce.
@@ -74,6 +75,7 @@ HANDLER_BUGS: Final = (
 """Exceptions that indicate a bug in a command handler. They are caught so that one command cannot
 crash every replica.
 """
+_OK: Final = Status.OK  # looking up an enum member is about 10 times slower
 _ARGUMENTS_PER_STEP: Final = 4
 _KEY_STEPS: Final = 3
 
@@ -203,8 +205,8 @@ def result_of_error(error: Exception) -> Result:
 def _entry(value: Value, version: int, old: Entry | None) -> Entry:
     """Create an entry that inherits the expiration and flags of ``old``."""
     if old is None:
-        return Entry(value, version)
-    return Entry(value, version, old.deadline, old.flags, old.date)
+        return new_entry((value, version, 0, 0, 0, 0))
+    return new_entry((value, version, old[2], old[3], old[4], 0))
 
 
 def _fits(cache: Cache, key: bytes, value: Value) -> bool:
@@ -217,10 +219,15 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 
 @operation(Execute, needs_memory=_needs_memory, copies=_copies)
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
+    old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
     try:
-        declaration, args = _arguments(op, entry is not None, cache.time_ms + cache.epoch_ms)
+        if cache.native_commands and (
+            done := core.execute_command(op.name, op.args, op.resp2, op.at_ms or unix_ms, old)
+        ):
+            return _change_collection(cache, op.key, entry, version, *done)
+        declaration, args = _arguments(op, entry is not None, unix_ms)
         args.max_value_bytes = cache.limits.value_bytes
-        outcome, value = _call(declaration, args, None if entry is None else entry.value)
+        outcome, value = _call(declaration, args, old)
         reply = _encode_now(outcome.reply if type(outcome) is StringUpdate else outcome, args)
     except (RedisError, *HANDLER_BUGS) as error:
         return result_of_error(error), Effect.NONE
@@ -230,13 +237,20 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
         return _change_string(cache, op.key, entry, version, outcome, reply)
     if declaration.kind is bytes:
         return Result(Status.OK, value=reply), Effect.NONE
-    if not value.changed or not (value.exists or entry):
-        return Result(Status.OK, 0 if entry is None else entry.version, reply), Effect.NONE
+    return _change_collection(cache, op.key, entry, version, reply, value)
+
+
+def _change_collection(
+    cache: Cache, key: bytes, entry: Entry | None, version: int, reply: bytes, value: Value
+) -> Evaluated:
+    """Return the outcome of a command that ran on ``value``, a copy of the key's collection."""
+    if not value.changed:
+        return Result(_OK, 0 if entry is None else entry[1], reply), Effect.NONE
     if not value.exists:
-        return Result(Status.OK, 0, reply), Effect.REMOVE
-    if not _fits(cache, op.key, value):
+        return Result(_OK, 0, reply), Effect.NONE if entry is None else Effect.REMOVE
+    if not _fits(cache, key, value):
         return failed(Status.TOO_LARGE)
-    return Result(Status.OK, version, reply), _entry(value, version, entry)
+    return Result(_OK, version, reply), _entry(value, version, entry)
 
 
 def _change_string(
@@ -302,6 +316,10 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
 @operation(Query, multi_key=True, reads=True, keys=_keys)
 def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
     cache = transaction.cache
+    if cache.native_commands:
+        value, version = (transaction.live(op.key) or (None, 0))[:2]
+        if done := core.execute_command(op.name, op.args, op.resp2, 0, value):
+            return Result(_OK, version, done[0])
     transaction.record_reads(_keys(op))
     return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)
 

@@ -34,7 +34,7 @@ from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
 from raftcache.cache.engine.transaction import Transaction, evaluate, limit_result
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, LimitError
 from raftcache.cache.keyspace.store import RENAME_SLACK_DIVISOR, Cache
-from raftcache.cache.keyspace.table import Chunks, Edit, Entry, overwrite, size_of
+from raftcache.cache.keyspace.table import Chunks, Edit, Entry, Table, new_entry, overwrite, size_of
 from raftcache.cache.ops import (
     Atomic,
     Change,
@@ -109,6 +109,8 @@ class _CacheView(Cache):
         self.__dict__.update(cache.__dict__)
         self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
         self.meter, self.reply_bytes = Meter(checkpoint), 0
+        # The C extension does not record keyspace notifications.
+        self.native_commands = type(cache.table) is not Table and not cache.notifies
 
 
 class _Leases:
@@ -245,7 +247,7 @@ class Overlay(Transaction):
         else:
             entry = self._fetch(key)
             if entry is not None and type(entry[0]) is not bytes:
-                entry = Entry(entry[0].tracked(key), *entry[1:])
+                entry = new_entry((entry[0].tracked(key), *entry[1:]))
             self._stored[key] = entry
             self._key_bytes += _CHANGE_BYTES + len(key)
         self._entries[key] = entry

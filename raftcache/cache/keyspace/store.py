@@ -134,6 +134,10 @@ class Cache:
 
         It is opaque to the state machine (see ``cluster.metadata.users``).
         """
+        self.native_commands = False
+        """Whether the C extension may run the Redis commands that it implements. Only an overlay
+        enables this.
+        """
         self.notifies = False
         """Whether the ``notify_keyspace_events`` setting enables keyspace notifications."""
         self.command_events: Sequence[Event] = ()
@@ -355,14 +359,13 @@ class Cache:
             self.refresh_leases.table,
             self.meter,
             max_work,
-            self.limits.size,
             sessions,
             locks,
         )
         return self.table.run(commands, start, stop, results, *context)
 
     def commit(self, entries: tuple[tuple[bytes, Entry | None], ...]) -> bool:
-        """Apply the writes of a prepared cross-group transaction in C.
+        """Apply the writes of an ``Effects`` or of a prepared cross-group transaction in C.
 
         Returns:
             False if C does not support the writes. Nothing has then changed.

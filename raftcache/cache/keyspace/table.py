@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from heapq import heapify, heappop, heappush
 from io import BytesIO
 from itertools import chain, islice, repeat
@@ -100,6 +101,10 @@ class Edit(NamedTuple):
     chunks: Chunks
     size: int
     version: int = 0
+
+
+new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, Entry)
+"""Create an ``Entry`` from a tuple of all its fields, in half the time that ``Entry`` takes."""
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -437,9 +442,17 @@ class Table:
     def commit(self, entries: Any, *_context: object) -> bool:
         """Return False, which leaves the writes of a cross-group transaction to ``participant``.
 
-        The C table stores strings itself.
+        The C table stores most values itself.
         """
         return False
+
+    def build(self, changes: Any, reads: Any, steps: int, /) -> Any:
+        """Return None, which leaves the validation and the new entries of an ``Effects`` to
+        ``engine.effects``.
+
+        The C table handles common effects itself.
+        """
+        return None
 
     def read(self, commands: Any, start: int, *_context: object) -> tuple[int, bool]:
         """Return ``(start, False)`` without serving any reads.

@@ -3,8 +3,7 @@
 A collection keeps all its state in a few ``Elements`` containers, its *parts*. Copying, size
 accounting, snapshots and transfer to other groups therefore work the same way for every type. A
 stored collection is immutable: a write modifies a copy that shares almost all its memory.
-(``native`` skips the copy when the table holds the only reference to the value and its parts, which
-is unobservable.)
+The C extension overrides the most frequently called methods in each subclass.
 """
 
 from __future__ import annotations

@@ -32,9 +32,9 @@ typedef struct {
     PyObject *prefixes, *names;
     /* ``RefreshLeases.table``: a dict whose keys are the hashes of the keys that have a refresh lease. */
     PyObject *refresh_leases;
-    /* ``Cache.meter``, the work limit per log entry, and ``Cache.limits.size``. */
+    /* ``Cache.meter``, and the work limit per log entry. */
     Meter *meter;
-    unsigned long long max_work, max_bytes;
+    unsigned long long max_work;
     Sessions sessions;
 } ApplyContext;
 
@@ -253,10 +253,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
     }
 }
 
-/* -- collection commands (see ``execute._execute`` and ``execute.query``) */
-
-/* Maximum size of a value that a command may produce. Must match ``execute.MAX_BYTES``. */
-#define MAX_VALUE_BYTES ((size_t)1 << 30)
+/* -- collection commands that read (see ``execute.query``) */
 
 /* Initialize ``call``, the execution state of a collection command.
  *
@@ -270,7 +267,7 @@ static int begin_call(Call *call, const CommandBatch *batch, const Record *recor
     Span encoded_args = span_in(batch, record->value_offset, record->value_bytes);
     unpack_args(&(Input){encoded_args.data, encoded_args.data + encoded_args.length}, call);
     call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0};
-    call->resp2 = record->resp2, call->changed = 0, call->reply = call->scratch = (Buffer){0};
+    call->resp2 = record->resp2, call->reply = call->scratch = (Buffer){0};
     for (size_t i = 0; i < MAX_SLOTS; i++)
         call->parts[i] = &empty;
     return kind->type != NULL
@@ -291,91 +288,6 @@ static int end_call(Call *call, int ok, Results *results, uint64_t version)
     free_buffer(&call->reply);
     free_buffer(&call->scratch);
     return ok;
-}
-
-/* Return whether a collection stays within the size limits and the memory budget even after the
- * command's worst-case growth. This is checked in advance because in-place changes cannot be
- * rolled back. */
-static int always_fits(Table *table, const ApplyContext *ctx, Span key, const Call *call, const CallSpec *spec)
-{
-    const CollectionType *kind = &collection_types[spec->type];
-    size_t max_size = size_of_parts(call, kind) + (spec->effect == ADDS ? max_growth(call, spec->type) : 0);
-    return max_size <= MAX_VALUE_BYTES && entry_fits(table, key, max_size)
-        && (spec->effect != ADDS || has_capacity(table, ctx, key, cost_for(table, key, max_size)));
-}
-
-/* Return whether a collection command is certain to process at most ``max_work_bytes`` bytes. If
- * not, the command falls back to Python, which enforces the limit. The constant 2 MiB covers
- * searching a small collection and converting it to the large encoding. */
-static int within_work_limit(const ApplyContext *ctx, const Call *call, const Record *record)
-{
-    const CallSpec *spec = &CALLS[record->call];
-    const Tree *items = call->parts[0];
-    uint64_t worst_case = (2 << 20) + 8 * (uint64_t)record->value_bytes;
-    if (spec->type == LIST_TYPE && spec->effect == REMOVES && items->count > 0)
-        worst_case += 2 * element_at(items, spec->execute == call_lpop ? 0 : items->count - 1).key.length;
-    return worst_case <= ctx->max_bytes;
-}
-
-/* Execute a collection command that writes, and count its CPU cost toward the budget of the log entry. */
-static int execute_metered(const ApplyContext *ctx, Call *call, const CallSpec *spec)
-{
-    int ok = spec->execute(call);
-    add_cost(&ctx->meter->used, call->cost.steps, call->cost.bytes + call->reply.used);
-    return ok;
-}
-
-/* Store a modified collection, or delete its key if it is empty. ``old`` is the current entry, or NULL. */
-static int store_collection(Table *table, const ApplyContext *ctx, Span key, Entry *old, Content *content, int queue)
-{
-    content->version = ++table->version;
-    if (content->value.length == 0) {
-        remove_entry(table, old);
-        record_change(table, ctx, key);
-        content->version = 0;
-        return 1;
-    }
-    if (old != NULL)
-        content->deadline = old->deadline, content->date = date_of(old), content->flags = old->flags;
-    int pinned = (ctx->scope == SCOPE_CACHE && queue && !content->deadline)
-        || is_pinned(table, ctx, key, content->deadline);
-    return store_content(table, key, content, pinned, 0) >= 0;
-}
-
-/* Apply a collection command. Returns 1 on success, 0 on a Python error or if out of memory, and
- * -1 to fall back to Python. */
-static int apply_call(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
-{
-    const CallSpec *spec = &CALLS[record->call];
-    const CollectionType *kind = &collection_types[spec->type];
-    Span key = span_in(batch, record->key_offset, record->key_bytes);
-    Entry *entry = find_live(table, key);
-    Content content = {.is_collection = 1, .version = entry == NULL ? 0 : entry->version};
-    Call call;
-    if ((spec->effect == READS && exceeds_copy_limit(ctx->results)) || !begin_call(&call, batch, record, entry))
-        return -1;
-    call.now_ms = (uint64_t)(table->time_ms + ctx->epoch_ms);
-    if (spec->effect == READS) {
-        table->hits += entry != NULL, table->misses += entry == NULL;
-        int ok = (ctx->results == NULL || spec->execute(&call)) && (entry == NULL || record_read(table, entry));
-        return end_call(&call, ok, ctx->results, content.version);
-    }
-    if (!within_work_limit(ctx, &call, record))
-        return -1;
-    if (entry == NULL && spec->effect == REMOVES)
-        return end_call(&call, execute_metered(ctx, &call, spec), ctx->results, 0);
-    if (!always_fits(table, ctx, key, &call, spec))
-        return -1;
-    int in_place = entry != NULL && is_unshared(kind, object_of(entry))
-        && snapshot_needing(table->snapshots, entry) == NULL;
-    content.object = in_place ? Py_NewRef(object_of(entry)) : clone_collection(&call, kind);
-    int ok = content.object != NULL && execute_metered(ctx, &call, spec);
-    if (ok && call.changed) {
-        content.value.length = size_of_parts(&call, kind);
-        ok = store_collection(table, ctx, key, entry, &content, kind->queue);
-    }
-    Py_XDECREF(content.object);
-    return end_call(&call, ok, ctx->results, content.version);
 }
 
 /* Return whether a string command must fall back to Python because its key holds a collection.
@@ -432,11 +344,11 @@ static PyObject *table_run(Table *table, PyObject *args)
     PyObject *commands, *results, *changes, *locks;
     Py_ssize_t index, stop;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!KK(O!LLL)O!", &CommandBatchType, &commands, &index, &stop, &results,
+    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!K(O!LLL)O!", &CommandBatchType, &commands, &index, &stop, &results,
                           &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type, &ctx.names,
-                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, &ctx.max_bytes,
-                          Py_TYPE(table), &ctx.sessions.table, &ctx.sessions.ttl_ms, &ctx.sessions.max_count,
-                          &ctx.sessions.max_bytes, &PyDict_Type, &locks))
+                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, Py_TYPE(table),
+                          &ctx.sessions.table, &ctx.sessions.ttl_ms, &ctx.sessions.max_count, &ctx.sessions.max_bytes,
+                          &PyDict_Type, &locks))
         return NULL;
     if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
         return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");
@@ -455,7 +367,7 @@ static PyObject *table_run(Table *table, PyObject *args)
     ctx.changes = view.buf;
     for (; ok && index < stop; index++) {
         const Record *record = &batch->records[index];
-        if (record->code == OTHER || record->code == READ_UNCHANGED || record->bytes == 0
+        if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
             || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= ctx.max_work)
             || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
             || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
@@ -463,7 +375,6 @@ static PyObject *table_run(Table *table, PyObject *args)
             break;
         int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
             : record->code <= EXPIRE     ? apply_command(table, batch, record, &ctx)
-            : is_call(record->code)      ? apply_call(table, batch, record, &ctx)
                                          : apply_multi_key(table, batch, record, &ctx);
         if (outcome < 0)
             break;

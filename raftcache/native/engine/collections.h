@@ -1,11 +1,9 @@
 /* Access to the collection values that ``engine/commands.h`` operates on. They are instances of
- * ``cache.types.collection.Collection`` whose slots hold ``Elements``. Python treats stored collections as immutable. C
- * modifies one in place if it is not shared. */
+ * ``cache.types.collection.Collection`` whose slots hold ``Elements``. Stored collections are immutable, so a command modifies a copy. */
 
 #pragma once
 
 #include "commands.h"
-#include "../types/elements.h"
 
 typedef struct {
     /* NULL until Python declares the type. */
@@ -25,8 +23,144 @@ static inline PyObject **slot_in(PyObject *collection, const CollectionType *kin
     return (PyObject **)((char *)collection + kind->offsets[index]);
 }
 
+static inline Elements *part_of(PyObject *collection, const CollectionType *kind, size_t index)
+{
+    return (Elements *)*slot_in(collection, kind, index);
+}
+
+/* Return the type of ``value`` if it is a collection whose parts are all implemented in C, and otherwise NULL. */
+static const CollectionType *kind_of(PyObject *value)
+{
+    const CollectionType *kind = collection_types + HASH_TYPE, *end = collection_types + TYPE_COUNT;
+    while (kind < end && kind->type != Py_TYPE(value))
+        kind++;
+    for (size_t i = 0; kind < end && i < kind->slots; i++)
+        if (part_of(value, kind, i) == NULL || !Py_IS_TYPE(part_of(value, kind, i), &ElementsType))
+            return NULL;
+    return kind < end ? kind : NULL;
+}
+
+/* Return a copy of the collection ``old``, or an empty collection if ``old`` is NULL. Unless ``origin`` is NULL, the
+ * copy starts to record its changes. Returns NULL on a Python error. */
+static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin)
+{
+    PyObject *copy = kind->type->tp_alloc(kind->type, 0);
+    for (size_t i = 0; copy != NULL && i < kind->slots; i++) {
+        PyObject *part = old == NULL ? ElementsType.tp_alloc(&ElementsType, 0)
+            : origin == NULL         ? elements_copy(part_of(old, kind, i), NULL)
+                                     : elements_tracked(part_of(old, kind, i), origin);
+        if ((*slot_in(copy, kind, i) = part) == NULL)
+            Py_CLEAR(copy);
+    }
+    return copy;
+}
+
+/* Return true if it is certain that the collection has content to store (``Collection.exists``). */
+static int has_members(PyObject *collection, const CollectionType *kind)
+{
+    size_t first = part_of(collection, kind, 0)->tree.count, type = (size_t)(kind - collection_types);
+    if (type == HASH_TYPE || type == SET_TYPE)
+        return first + part_of(collection, kind, LARGE_PART)->tree.count > 0
+            || (type == SET_TYPE && part_of(collection, kind, NUMBERS_PART)->tree.count > 0);
+    return first > 0 && (type != ZSET_TYPE || part_of(collection, kind, SCORES_PART)->tree.count > 0);
+}
+
+/* -- C versions of the methods of ``Collection``. Each calls the Python method if a part is implemented in Python. */
+
+/* Return the attribute ``name`` of ``super()`` for a collection, or NULL on a Python error. */
+static PyObject *inherited(PyObject *self, const char *name)
+{
+    PyObject *base = PyObject_CallFunctionObjArgs((PyObject *)&PySuper_Type, Py_TYPE(self), self, NULL);
+    PyObject *attribute = base == NULL ? NULL : PyObject_GetAttrString(base, name);
+    Py_XDECREF(base);
+    return attribute;
+}
+
+/* Call the inherited method ``name`` with ``argument``, or without arguments if that is NULL. */
+static PyObject *call_inherited(PyObject *self, const char *name, PyObject *argument)
+{
+    PyObject *method = inherited(self, name);
+    PyObject *result = method == NULL ? NULL : PyObject_CallFunctionObjArgs(method, argument, NULL);
+    Py_XDECREF(method);
+    return result;
+}
+
+static PyObject *collection_copy(PyObject *self, PyObject *unused)
+{
+    const CollectionType *kind = kind_of(self);
+    return kind == NULL ? call_inherited(self, "copy", NULL) : copy_parts(kind, self, NULL);
+}
+
+static PyObject *collection_tracked(PyObject *self, PyObject *key)
+{
+    const CollectionType *kind = kind_of(self);
+    return kind == NULL ? call_inherited(self, "tracked", key) : copy_parts(kind, self, key);
+}
+
+static PyObject *collection_splices(PyObject *self, PyObject *origin)
+{
+    const CollectionType *kind = kind_of(self);
+    if (kind == NULL)
+        return call_inherited(self, "splices", origin);
+    PyObject *all = PyTuple_New((Py_ssize_t)kind->slots);
+    for (size_t i = 0; all != NULL && i < kind->slots; i++) {
+        PyObject *splices = elements_splices(part_of(self, kind, i), origin);
+        PyTuple_SET_ITEM(all, (Py_ssize_t)i, splices);
+        if (splices == NULL)
+            Py_CLEAR(all);
+    }
+    return all;
+}
+
+static PyObject *collection_size(PyObject *self, void *unused)
+{
+    const CollectionType *kind = kind_of(self);
+    size_t size = 0;
+    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
+        size += part_of(self, kind, i)->tree.bytes + ELEMENT_BYTES * part_of(self, kind, i)->tree.count;
+    return kind == NULL ? inherited(self, "size") : PyLong_FromSize_t(size);
+}
+
+static PyObject *collection_changed(PyObject *self, void *unused)
+{
+    const CollectionType *kind = kind_of(self);
+    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
+        if (part_of(self, kind, i)->changed)
+            Py_RETURN_TRUE;
+    return kind == NULL ? inherited(self, "changed") : Py_NewRef(Py_False);
+}
+
+static PyObject *collection_origin(PyObject *self, void *unused)
+{
+    const CollectionType *kind = kind_of(self);
+    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
+        if (part_of(self, kind, i)->origin != NULL)
+            return Py_NewRef(part_of(self, kind, i)->origin);
+    return kind == NULL ? inherited(self, "origin") : Py_NewRef(Py_None);
+}
+
+static PyMethodDef collection_methods[] = {
+    {"copy", collection_copy, METH_NOARGS, NULL},
+    {"tracked", collection_tracked, METH_O, NULL},
+    {"splices", collection_splices, METH_O, NULL},
+};
+
+static PyGetSetDef collection_properties[] = {
+    {"size", collection_size, NULL, NULL, NULL},
+    {"changed", collection_changed, NULL, NULL, NULL},
+    {"origin", collection_origin, NULL, NULL, NULL},
+};
+
+/* Set an attribute of a class, stealing the reference to ``descriptor``. Returns false on a Python error. */
+static int override(PyTypeObject *type, const char *name, PyObject *descriptor)
+{
+    int ok = descriptor != NULL && PyObject_SetAttrString((PyObject *)type, name, descriptor) == 0;
+    Py_XDECREF(descriptor);
+    return ok;
+}
+
 /* ``declare_collection(type, number, queue, slots)``: register a collection class with the C
- * extension.
+ * extension, which overrides the class's most frequently called methods.
  *
  * ``number`` is the type's numeric ID. ``queue`` is true if the type commonly holds job queues,
  * in which case the ``cache-*`` eviction policies evict its keys only if they have a TTL.
@@ -46,6 +180,13 @@ static PyObject *declare_collection(PyObject *module, PyObject *args)
             return PyErr_Format(PyExc_ValueError, "a collection must have at most %d slots", MAX_SLOTS);
         kind.offsets[kind.slots] = ((PyMemberDescrObject *)slot)->d_member->offset;
     }
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(collection_methods); i++)
+        if (!override(kind.type, collection_methods[i].ml_name, PyDescr_NewMethod(kind.type, &collection_methods[i])))
+            return NULL;
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(collection_properties); i++)
+        if (!override(kind.type, collection_properties[i].name,
+                      PyDescr_NewGetSet(kind.type, &collection_properties[i])))
+            return NULL;
     Py_INCREF(kind.type);
     collection_types[number] = kind;
     Py_RETURN_NONE;
@@ -75,52 +216,45 @@ static int has_no_member_ttls(PyObject *collection)
         || (bind_parts(&call, hash, collection) && is_supported_value(&call, HASH_TYPE));
 }
 
-/* Return whether the collection and each of its ``Elements`` containers have exactly one
- * reference, so that they can be modified in place. */
-static int is_unshared(const CollectionType *kind, PyObject *collection)
+/* ``execute_command(name, args, resp2, unix_ms, value)``: run a command on a copy of ``value``, which is the
+ * key's value or None. The CPU cost is charged to the running meter.
+ *
+ * Returns the encoded reply and the copy, or None if the command requires Python. */
+static PyObject *execute_command(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
-    int unshared = Py_REFCNT(collection) == 1;
-    for (size_t i = 0; unshared && i < kind->slots; i++)
-        unshared = Py_REFCNT(*slot_in(collection, kind, i)) == 1;
-    return unshared;
-}
-
-/* Create a copy-on-write clone of the collection that ``call`` operates on, and make ``call``
- * operate on the clone. Returns NULL on a Python error. */
-static PyObject *clone_collection(Call *call, const CollectionType *kind)
-{
-    PyObject *collection = kind->type->tp_alloc(kind->type, 0);
-    for (size_t i = 0; collection != NULL && i < kind->slots; i++) {
-        Elements *part = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
-        if (part == NULL) {
-            Py_DECREF(collection);
+    if (!check_arg_count(5, count))
+        return NULL;
+    const char *name = PyUnicode_AsUTF8(args[0]);
+    PyObject *old = args[4] == Py_None ? NULL : args[4];
+    const CallSpec *spec = CALLS;
+    Call call;
+    if (name == NULL)
+        return NULL;
+    while (spec < CALLS + CALL_COUNT && (spec->name[0] != name[0] || strcmp(spec->name, name) != 0))
+        spec++;
+    if (spec == CALLS + CALL_COUNT || !PyTuple_Check(args[1]) || PyTuple_GET_SIZE(args[1]) > MAX_ARGS)
+        Py_RETURN_NONE;
+    for (call.count = 0; call.count < (size_t)PyTuple_GET_SIZE(args[1]); call.count++)
+        if (!as_key(PyTuple_GET_ITEM(args[1], call.count), &call.args[call.count]))
             return NULL;
-        }
-        part->tree = share_tree(call->parts[i]);
-        call->parts[i] = &part->tree, *slot_in(collection, kind, i) = (PyObject *)part;
-    }
-    return collection;
-}
-
-/* Return the size in bytes of the collection that ``call`` operates on, like
- * ``Collection.size``. The size is 0 if and only if the collection is empty. */
-static size_t size_of_parts(const Call *call, const CollectionType *kind)
-{
-    size_t size = 0;
-    for (size_t i = 0; i < kind->slots; i++)
-        size += call->parts[i]->bytes + ELEMENT_BYTES * call->parts[i]->count;
-    return size;
-}
-
-/* Return an upper bound on the number of bytes that a command can add to its collection. The
- * bound allows for sorted sets, which store each member twice, and for integer sets, which
- * convert all members to text when a non-integer is added. */
-static size_t max_growth(const Call *call, int type)
-{
-    size_t growth = 128;
-    for (size_t i = 0; i < call->count; i++)
-        growth += 2 * call->args[i].length + 32;
-    if (type == HASH_TYPE || type == SET_TYPE)
-        growth += 4 * call->parts[SMALL_PART]->count + 16 * call->parts[NUMBERS_PART]->count;
-    return growth;
+    const CollectionType *kind = &collection_types[spec->type];
+    if (kind->type == NULL || !spec->is_supported(&call) || (old != NULL && kind_of(old) != kind))
+        Py_RETURN_NONE;
+    call.now_ms = PyLong_AsUnsignedLongLong(args[3]), call.resp2 = args[2] == Py_True;
+    call.cost = (Cost){call.count / ARGUMENTS_PER_STEP, 0}, call.reply = call.scratch = (Buffer){0};
+    PyObject *value = PyErr_Occurred() ? NULL : copy_parts(kind, old, NULL), *result = NULL;
+    if (value == NULL)
+        return NULL;
+    call.declined = !bind_parts(&call, kind, value) || !is_supported_value(&call, spec->type)
+        || (spec->is_short != NULL && !spec->is_short(&call));
+    if (!call.declined && !spec->execute(&call) && !PyErr_Occurred())
+        PyErr_NoMemory();
+    if (!PyErr_Occurred() && call.declined)
+        result = Py_NewRef(Py_None);
+    else if (!PyErr_Occurred() && charge(call.cost.steps, call.cost.bytes + call.reply.used))
+        result = Py_BuildValue("NO", as_bytes(span_of(&call.reply)), value);
+    Py_DECREF(value);
+    free_buffer(&call.reply);
+    free_buffer(&call.scratch);
+    return result;
 }

@@ -12,7 +12,7 @@
  * - ``Atomic`` and ``SetMany``, if they consist of the operations above.
  * - ``Idempotent``, if it wraps one of the single-key writes above.
  * - ``ReadUnchanged`` of a single key.
- * - ``Execute`` and ``Query`` (a "call") of a collection command in ``engine/commands.h``.
+ * - ``Query`` (a "call") of a collection command in ``engine/commands.h``.
  *
  * Python applies all other operations, in batch order (see ``engine/apply.h``). */
 
@@ -590,15 +590,14 @@ static int unpack_call(Input *input, Record *record, const uint8_t *begin)
     uint64_t fields, code;
     Span name, key;
     Call call;
-    if (!unpack_array(&rest, &fields) || fields < 4 || fields > 7 || !unpack_uint(&rest, &code) || !is_call(code)
+    if (!unpack_array(&rest, &fields) || fields < 4 || fields > 7 || !unpack_uint(&rest, &code) || code != QUERY
         || !unpack_short_str(&rest, &name) || !unpack_bin(&rest, &key))
         return 0;
     const CallSpec *spec = CALLS;
     while (spec < CALLS + CALL_COUNT && !same_spans(name, (Span){(const uint8_t *)spec->name, strlen(spec->name)}))
         spec++;
     Span encoded_args = {rest.pos, 0};
-    if (spec == CALLS + CALL_COUNT || (spec->effect == READS) != (code == QUERY) || !unpack_args(&rest, &call)
-        || !spec->is_supported(&call))
+    if (spec == CALLS + CALL_COUNT || spec->effect != READS || !unpack_args(&rest, &call) || !spec->is_supported(&call))
         return 0;
     encoded_args.length = (size_t)(rest.pos - encoded_args.data);
     int resp2 = fields > 4 && !consume_byte(&rest, FALSE_);

@@ -2,19 +2,16 @@
  * session stores use most.
  *
  * A collection consists of several B+ trees, its "parts". ``cache.commands`` defines the
- * commands' behavior and what each tree holds. The functions here modify the trees, and
- * ``engine/apply.h`` looks up and stores the collection.
+ * commands' behavior and what each tree holds. The functions here modify the trees of a private copy, which
+ * ``engine/collections.h`` provides.
  *
- * Each function adds to ``Call.cost`` exactly the CPU cost that ``Elements`` counts when Python runs
- * the same command. The total determines where a log entry uses up its CPU budget, so any
- * difference would make replicas diverge. */
+ * Each function adds to ``Call.cost`` about the CPU cost that ``Elements`` counts when Python runs the same command. */
 
 #pragma once
 
 #include "../base/hashing.h"
 #include "../base/msgpack.h"
-#include "../types/btree.h"
-#include "../types/meter.h"
+#include "../types/elements.h"
 
 /* Maximum number of arguments after the key. Longer calls fall back to Python. */
 #define MAX_ARGS 256
@@ -42,7 +39,9 @@ typedef struct {
     /* The B+ trees of the key's collection, in the order of its type's ``__slots__``. */
     Tree *parts[MAX_SLOTS];
     uint64_t now_ms;
-    int resp2, changed;
+    int resp2;
+    /* Whether the command must run in Python after all, for example to report an error. */
+    int declined;
     Buffer reply, scratch;
     Cost cost;
 } Call;
@@ -86,10 +85,11 @@ static Span hashed_key(Call *call, Span member)
     return prefixed_key(call, hash, sizeof hash, member);
 }
 
-static int splice_part(Call *call, Tree *part, size_t start, size_t stop, const Element *new)
+/* Like ``splice_elements``, for the ``Elements`` that contains the tree ``part``. */
+static int splice_part(Tree *part, size_t start, size_t stop, const Element *new)
 {
-    call->changed = 1;
-    return splice_tree(part, start, stop, new);
+    Elements *owner = (Elements *)((char *)part - offsetof(Elements, tree));
+    return (start == stop && new == NULL) || splice_elements(owner, start, stop, new);
 }
 
 /* Insert or replace the element at ``rank`` in the tree ``part``, unless its value is unchanged.
@@ -100,7 +100,7 @@ static int put_at(Call *call, Tree *part, size_t rank, Span old, Element new)
     add_cost(&call->cost, 1, element_bytes(&new));
     if (old.data != NULL && same_spans(old, new.value))
         return 0;
-    return splice_part(call, part, rank, rank + (old.data != NULL), &new) ? old.data == NULL : FAILED;
+    return splice_part(part, rank, rank + (old.data != NULL), &new) ? old.data == NULL : FAILED;
 }
 
 /* Set the value of a key in the sorted tree ``part``, like ``Elements.assign``. Returns whether
@@ -124,7 +124,7 @@ static int remove_key(Call *call, Tree *part, Span key)
     add_cost(&call->cost, 1, key.length);
     if (search_tree(part, key, &rank).data == NULL)
         return 0;
-    return splice_part(call, part, rank, rank + 1, NULL) ? 1 : FAILED;
+    return splice_part(part, rank, rank + 1, NULL) ? 1 : FAILED;
 }
 
 /* Append an integer, or the header of an aggregate, whose RESP type is ``marker``. */
@@ -206,7 +206,8 @@ static int put_member(Call *call, Span member, Span value, size_t max_small)
         if (put_key(call, large, hashed_key(call, moved.key), moved.value) == FAILED)
             return FAILED;
     }
-    drop_tree(small);
+    if (!splice_part(small, 0, small->count, NULL))
+        return FAILED;
     return put_key(call, large, hashed_key(call, member), value);
 }
 
@@ -219,7 +220,7 @@ static int remove_member(Call *call, const Span *member)
         return remove_key(call, large, hashed_key(call, *member));
     if (search_small(call, *member, &rank).data == NULL)
         return 0;
-    return splice_part(call, small, rank, rank + 1, NULL) ? 1 : FAILED;
+    return splice_part(small, rank, rank + 1, NULL) ? 1 : FAILED;
 }
 
 static int put_hash_field(Call *call, const Span *pair)
@@ -251,6 +252,29 @@ static int call_hget(Call *call)
 {
     Span value;
     return find_member(call, call->args[0], &value) && reply_bulk(call, value);
+}
+
+static int call_hmset(Call *call)
+{
+    if (!call_hset(call))
+        return 0;
+    call->reply.used = 0;
+    return put_text(&call->reply, "+OK\r\n");
+}
+
+static int call_hincrby(Call *call)
+{
+    Span old;
+    int64_t by, total = 0;
+    char text[24];
+    if (!find_member(call, call->args[0], &old))
+        return 0;
+    if (!parse_int64(call->args[1], &by) || (old.data != NULL && !parse_int64(old, &total))
+        || __builtin_add_overflow(total, by, &total))
+        return call->declined = 1;
+    Span new = {(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)total)};
+    return put_member(call, call->args[0], new, MAX_SMALL_FIELDS) != FAILED && put_text(&call->reply, ":")
+        && put_bytes(&call->reply, new.data, new.length) && put_text(&call->reply, "\r\n");
 }
 
 static int call_hexists(Call *call)
@@ -313,7 +337,8 @@ static int add_to_set(Call *call, const Span *member)
     call->cost = saved_cost;
     add_cost(&call->cost, 2 * numbers->count,
              numbers->bytes + call->parts[SMALL_PART]->bytes + call->parts[LARGE_PART]->bytes);
-    drop_tree(numbers);
+    if (!splice_part(numbers, 0, numbers->count, NULL))
+        return FAILED;
     return put_member(call, *member, NO_BYTES, MAX_SMALL_MEMBERS);
 }
 
@@ -400,7 +425,7 @@ static int push_args(Call *call, int left)
     for (size_t i = 0; i < call->count; i++) {
         size_t rank = left ? 0 : items->count;
         add_cost(&call->cost, 1, call->args[i].length);
-        if (!splice_part(call, items, rank, rank, &(Element){call->args[i], NO_BYTES}))
+        if (!splice_part(items, rank, rank, &(Element){call->args[i], NO_BYTES}))
             return 0;
     }
     return reply_count(call, items->count);
@@ -414,7 +439,7 @@ static int pop_one(Call *call, int left)
     size_t rank = left ? 0 : items->count - 1;
     Span element = element_at(items, rank).key;
     add_cost(&call->cost, ELEMENT_STEPS + 1, element.length);
-    return reply_bulk(call, element) && splice_part(call, items, rank, rank + 1, NULL);
+    return reply_bulk(call, element) && splice_part(items, rank, rank + 1, NULL);
 }
 
 static int call_lpush(Call *call)
@@ -465,9 +490,32 @@ static int pack_score(Span arg, uint8_t packed[SCORE_BYTES])
     return score != -1.0 || !PyErr_Occurred();
 }
 
+/* The options of ``ZADD`` that C supports, one at a time. */
+enum { ZADD_ALWAYS, ZADD_NX, ZADD_XX, ZADD_GT, ZADD_LT };
+
+/* Return the ``ZADD_*`` value for the first argument of ``ZADD``. */
+static int zadd_option(const Call *call)
+{
+    static const char *const names[] = {"nx", "xx", "gt", "lt"};
+    for (int i = 0; i < 4 && call->count > 0 && call->args[0].length == 2; i++)
+        if (PyOS_strnicmp((const char *)call->args[0].data, names[i], 2) == 0)
+            return ZADD_NX + i;
+    return ZADD_ALWAYS;
+}
+
+/* Return whether a ``ZADD`` option prevents the change from the encoded score ``old`` to ``new``. The ``data`` of
+ * ``old`` is NULL for a new member. */
+static int is_prevented(int option, Span old, Span new)
+{
+    if (old.data == NULL)
+        return option == ZADD_XX;
+    return option == ZADD_NX || (option == ZADD_GT && compare_spans(new, old) <= 0)
+        || (option == ZADD_LT && compare_spans(new, old) >= 0);
+}
+
 /* Set the score of a sorted set member, or remove the member if ``packed`` (the encoded score)
  * is NULL. Returns whether the member was added or removed. */
-static int set_score(Call *call, Span member, const uint8_t *packed)
+static int set_score(Call *call, Span member, const uint8_t *packed, int option)
 {
     Tree *order = call->parts[ORDER_PART], *scores = call->parts[SCORES_PART];
     uint8_t old_score[SCORE_BYTES];
@@ -478,12 +526,12 @@ static int set_score(Call *call, Span member, const uint8_t *packed)
     Span old = search_tree(scores, new.key, &rank);
     int existed = old.data != NULL;
     add_cost(&call->cost, 1, new.key.length + old.length);
-    if (packed == NULL ? !existed : existed && same_spans(old, new.value))
+    if (packed == NULL ? !existed : (existed && same_spans(old, new.value)) || is_prevented(option, old, new.value))
         return 0;
     if (packed != NULL)
         add_cost(&call->cost, 1, element_bytes(&new) + old.length);
     write_big_endian((char *)old_score, prefix_of(old), SCORE_BYTES);
-    if (!splice_part(call, scores, rank, rank + (size_t)existed, packed == NULL ? NULL : &new)
+    if (!splice_part(scores, rank, rank + (size_t)existed, packed == NULL ? NULL : &new)
         || (existed && remove_key(call, order, prefixed_key(call, old_score, SCORE_BYTES, member)) == FAILED)
         || (packed != NULL
             && put_key(call, order, prefixed_key(call, packed, SCORE_BYTES, member), NO_BYTES) == FAILED))
@@ -491,20 +539,23 @@ static int set_score(Call *call, Span member, const uint8_t *packed)
     return packed == NULL || !existed;
 }
 
-static int add_scored(Call *call, const Span *pair)
-{
-    uint8_t packed[SCORE_BYTES];
-    return pack_score(pair[0], packed) ? set_score(call, pair[1], packed) : FAILED;
-}
-
 static int remove_scored(Call *call, const Span *member)
 {
-    return set_score(call, *member, NULL);
+    return set_score(call, *member, NULL, ZADD_ALWAYS);
 }
 
 static int call_zadd(Call *call)
 {
-    return reply_sum(call, 2, add_scored);
+    int option = zadd_option(call);
+    size_t added = 0;
+    for (size_t i = option != ZADD_ALWAYS; i < call->count; i += 2) {
+        uint8_t packed[SCORE_BYTES];
+        int is_new = pack_score(call->args[i], packed) ? set_score(call, call->args[i + 1], packed, option) : FAILED;
+        if (is_new == FAILED)
+            return 0;
+        added += (size_t)is_new;
+    }
+    return reply_count(call, added);
 }
 
 static int call_zrem(Call *call)
@@ -621,7 +672,7 @@ static int trim_stream(Call *call, XaddOptions options)
         size_t node = NODE_BYTES * entries->count / entries->bytes;
         count -= count % (node < 1 ? 1 : node < NODE_ENTRIES ? node : NODE_ENTRIES);
     }
-    return splice_part(call, entries, 0, count, NULL);
+    return splice_part(entries, 0, count, NULL);
 }
 
 static int call_xadd(Call *call)
@@ -642,8 +693,7 @@ static int call_xadd(Call *call)
         ok = pack_bin(buffer, call->args[i]);
     /* Count the same work as Python, which reads the header twice and inserts the entry. */
     add_cost(&call->cost, 3, 2 * call->parts[HEADER_PART]->bytes + ID_BYTES + buffer->used);
-    ok = ok
-        && splice_part(call, entries, entries->count, entries->count, &(Element){{header, ID_BYTES}, span_of(buffer)})
+    ok = ok && splice_part(entries, entries->count, entries->count, &(Element){{header, ID_BYTES}, span_of(buffer)})
         && put_key(call, call->parts[HEADER_PART], NO_BYTES, (Span){header, sizeof header}) != FAILED
         && trim_stream(call, options);
     buffer->used = 0;
@@ -687,8 +737,9 @@ static int has_pairs(const Call *call)
 
 static int has_scored_members(const Call *call)
 {
-    int supported = has_pairs(call);
-    for (size_t i = 0; supported && i < call->count; i += 2)
+    size_t first = zadd_option(call) != ZADD_ALWAYS;
+    int supported = call->count > first && (call->count - first) % 2 == 0;
+    for (size_t i = first; supported && i < call->count; i += 2)
         supported = is_plain_score(call->args[i]);
     return supported;
 }
@@ -712,7 +763,7 @@ static int is_supported_value(const Call *call, int type)
         && read_big_endian(header.data + ENTRIES_ADDED_OFFSET) < INT64_MAX;
 }
 
-enum { READS, REMOVES, ADDS };
+enum { READS, WRITES };
 
 typedef struct {
     const char *name;
@@ -726,8 +777,10 @@ typedef struct {
 
 static const CallSpec CALLS[] = {
     // clang-format off
-    {"hset", HASH_TYPE, ADDS, has_pairs, call_hset, NULL},
-    {"hdel", HASH_TYPE, REMOVES, has_args, call_hdel, NULL},
+    {"hset", HASH_TYPE, WRITES, has_pairs, call_hset, NULL},
+    {"hmset", HASH_TYPE, WRITES, has_pairs, call_hmset, NULL},
+    {"hincrby", HASH_TYPE, WRITES, has_two_args, call_hincrby, NULL},
+    {"hdel", HASH_TYPE, WRITES, has_args, call_hdel, NULL},
     {"hget", HASH_TYPE, READS, has_one_arg, call_hget, NULL},
     {"hexists", HASH_TYPE, READS, has_one_arg, call_hexists, NULL},
     {"hgetall", HASH_TYPE, READS, has_no_args, call_hgetall, is_short_hash},
@@ -736,15 +789,15 @@ static const CallSpec CALLS[] = {
     {"lrange", LIST_TYPE, READS, has_two_args, call_lrange, is_short_range},
     {"zcard", ZSET_TYPE, READS, has_no_args, call_length, NULL},
     {"zrange", ZSET_TYPE, READS, has_ranks, call_zrange, is_short_zrange},
-    {"sadd", SET_TYPE, ADDS, has_args, call_sadd, NULL},
-    {"srem", SET_TYPE, REMOVES, has_args, call_srem, NULL},
-    {"lpush", LIST_TYPE, ADDS, has_args, call_lpush, NULL},
-    {"rpush", LIST_TYPE, ADDS, has_args, call_rpush, NULL},
-    {"lpop", LIST_TYPE, REMOVES, has_no_args, call_lpop, NULL},
-    {"rpop", LIST_TYPE, REMOVES, has_no_args, call_rpop, NULL},
-    {"zadd", ZSET_TYPE, ADDS, has_scored_members, call_zadd, NULL},
-    {"zrem", ZSET_TYPE, REMOVES, has_args, call_zrem, NULL},
-    {"xadd", STREAM_TYPE, ADDS, has_stream_entry, call_xadd, NULL},
+    {"sadd", SET_TYPE, WRITES, has_args, call_sadd, NULL},
+    {"srem", SET_TYPE, WRITES, has_args, call_srem, NULL},
+    {"lpush", LIST_TYPE, WRITES, has_args, call_lpush, NULL},
+    {"rpush", LIST_TYPE, WRITES, has_args, call_rpush, NULL},
+    {"lpop", LIST_TYPE, WRITES, has_no_args, call_lpop, NULL},
+    {"rpop", LIST_TYPE, WRITES, has_no_args, call_rpop, NULL},
+    {"zadd", ZSET_TYPE, WRITES, has_scored_members, call_zadd, NULL},
+    {"zrem", ZSET_TYPE, WRITES, has_args, call_zrem, NULL},
+    {"xadd", STREAM_TYPE, WRITES, has_stream_entry, call_xadd, NULL},
     // clang-format on
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)

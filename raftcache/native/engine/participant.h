@@ -122,7 +122,7 @@ end:
 }
 
 /* Buffer a (key, entry) pair of ``PreparedTransaction.changes``. An entry that has expired since the vote is deleted.
- * Returns false if the pair does not hold a string or a deletion, and on a Python error. */
+ * Returns false if the pair holds a collection that C does not support, and on a Python error. */
 static int stage_prepared(Transaction *transaction, PyObject *pair)
 {
     Change *change = &transaction->changes[transaction->changed.count];
@@ -130,10 +130,17 @@ static int stage_prepared(Transaction *transaction, PyObject *pair)
         || !as_key(PyTuple_GET_ITEM(pair, 0), &transaction->changed.keys[transaction->changed.count++]))
         return 0;
     PyObject *entry = PyTuple_GET_ITEM(pair, 1);
-    if (entry != Py_None
-        && !(PyTuple_Check(entry) && PyTuple_GET_SIZE(entry) == 6 && PyBytes_Check(PyTuple_GET_ITEM(entry, 0))
-             && PyBytes_GET_SIZE(PyTuple_GET_ITEM(pair, 0)) <= UINT16_MAX && as_content(entry, &change->content)))
-        return 0;
+    if (entry != Py_None) {
+        if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != 6
+            || PyBytes_GET_SIZE(PyTuple_GET_ITEM(pair, 0)) > UINT16_MAX)
+            return 0;
+        PyObject *value = PyTuple_GET_ITEM(entry, 0);
+        const CollectionType *kind = PyBytes_Check(value) ? NULL : kind_of(value);
+        if ((!PyBytes_Check(value) && (kind == NULL || !has_no_member_ttls(value)))
+            || !as_content(entry, &change->content))
+            return 0;
+        change->queue = kind != NULL && kind->queue;
+    }
     int64_t deadline = change->content.deadline;
     change->removed = entry == Py_None || (deadline > 0 && deadline <= transaction->table->time_ms);
     return 1;

@@ -184,24 +184,13 @@ static Py_ssize_t result_offsets[RESULT_FIELDS];
 /* Fill ``result_offsets`` from ``result_type``. Returns false on a Python error. */
 static int find_result_offsets(void)
 {
-    static const char *names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};
-    for (int i = 0; i < RESULT_FIELDS; i++) {
-        PyObject *member = PyObject_GetAttrString(result_type, names[i]);
-        int ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
-        if (ok)
-            result_offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
-        Py_XDECREF(member);
-        if (!ok)
-            return PyErr_Format(PyExc_TypeError, "Result.%s must be a slot", names[i]) != NULL;
-    }
-    return 1;
+    static const char *const names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};
+    return find_offsets(result_type, names, RESULT_FIELDS, result_offsets);
 }
 
-/* Return a borrowed reference to a field of a Python ``Result``. A deleted field yields None. */
 static inline PyObject *result_field(PyObject *result, int field)
 {
-    PyObject *value = *(PyObject **)((char *)result + result_offsets[field]);
-    return value == NULL ? Py_None : value;
+    return field_at(result, result_offsets[field]);
 }
 
 /* Return the low 64 bits of a field of a Python ``Result``, or 0 if the field is not an integer. */

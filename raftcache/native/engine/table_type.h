@@ -4,6 +4,7 @@
 #include "apply.h"
 #include "../keyspace/edit.h"
 #include "../keyspace/snapshots.h"
+#include "effects.h"
 #include "participant.h"
 #include "sessions.h"
 #include "transaction.h"
@@ -509,6 +510,7 @@ static PyMethodDef table_methods[] = {
     {"freeze", (PyCFunction)table_freeze, METH_NOARGS, NULL},
     {"run", (PyCFunction)table_run, METH_VARARGS, NULL},
     {"prepare", (PyCFunction)table_prepare, METH_VARARGS, NULL},
+    {"build", (PyCFunction)table_build, METH_VARARGS, NULL},
     {"commit", (PyCFunction)table_commit, METH_VARARGS, NULL},
     {"read", (PyCFunction)table_read, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

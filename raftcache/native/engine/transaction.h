@@ -19,6 +19,8 @@ typedef struct {
     Content content;
     /* ``replaced`` means that a later change to the same key supersedes this one. */
     uint8_t removed, replaced;
+    /* Whether the value is a collection with ``CollectionType.queue``. */
+    uint8_t queue;
     /* Decimal text of a counter value. */
     char number[24];
     /* Reference to a value that would otherwise be freed with its old entry, or NULL. */
@@ -320,7 +322,8 @@ static int apply_changes(Transaction *transaction)
         const Change *each = &transaction->changes[i];
         if (each->replaced || each->removed)
             continue;
-        int pinned = is_pinned(table, transaction->ctx, changed->keys[i], each->content.deadline);
+        int pinned = (each->queue && transaction->ctx->scope == SCOPE_CACHE && !each->content.deadline)
+            || is_pinned(table, transaction->ctx, changed->keys[i], each->content.deadline);
         if (store_content(table, changed->keys[i], &each->content, pinned, 1) < 0)
             return 0;
     }

@@ -56,6 +56,28 @@ static int as_key(PyObject *object, Span *key)
     return 1;
 }
 
+/* Store the offsets of ``count`` slots of a Python class in ``offsets``. Returns false on a Python error. */
+static int find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets)
+{
+    for (int i = 0; i < count; i++) {
+        PyObject *member = PyObject_GetAttrString(type, names[i]);
+        int ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
+        if (ok)
+            offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
+        Py_XDECREF(member);
+        if (!ok)
+            return PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]) != NULL;
+    }
+    return 1;
+}
+
+/* Return a borrowed reference to the slot of ``object`` at ``offset``. An empty slot yields None. */
+static inline PyObject *field_at(PyObject *object, Py_ssize_t offset)
+{
+    PyObject *value = *(PyObject **)((char *)object + offset);
+    return value == NULL ? Py_None : value;
+}
+
 /* Like ``as_key``, but also check the maximum key length. */
 static int as_storable_key(PyObject *object, Span *key)
 {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -11,16 +11,27 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
-from raftcache.cache.command_batch import CommandBatch, decode_commands, encode_entry
+from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.commands.replies import resolve_placeholders
-from raftcache.cache.engine import state_machine
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import Table
-from raftcache.cache.ops import Call, Configure, Delete, Expire, Op, Query, Result, Set, Status
+from raftcache.cache.ops import (
+    Call,
+    Configure,
+    Delete,
+    Expire,
+    LogCommand,
+    Op,
+    Query,
+    Result,
+    Set,
+    Status,
+)
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
 from raftcache.config.limits import WorkLimits
+from tests.support.cache import overlay
 from tests.support.native.memory import live_blocks
 from tests.support.repetitions import seeds
 
@@ -28,6 +39,8 @@ EPOCH_MS = 1_800_000_000_000
 NATIVE_COMMANDS = {
     "hset": "f v",
     "hget": "f",
+    "hmset": "f v",
+    "hincrby": "n 2",
     "hexists": "f",
     "hgetall": "",
     "hdel": "f",
@@ -40,7 +53,7 @@ NATIVE_COMMANDS = {
     "sadd": "a",
     "sismember": "a",
     "srem": "a",
-    "zadd": "-1.5 a",
+    "zadd": "GT -1.5 a",
     "zcard": "",
     "zrange": "0 9 WITHSCORES",
     "zrem": "a",
@@ -50,6 +63,7 @@ NATIVE_COMMANDS = {
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
 IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (EPOCH_MS + 9_000, 2**64 - 3)]
 RANKS = b"0 0 1 5 127 128 300 -1 -1 -2 -130 01 x -9223372036854775808 9223372036854775807".split()
+ZADD_OPTIONS = [b"", b"", b"NX", b"xx", b"GT", b"lt", b"XX GT", b"CH", b"GT LT"]
 TRIMS = [b""] * 6 + [b"MAXLEN 3", b"maxlen ~ 2", b"MAXLEN ~ 0", b"MAXLEN = 90", b"MAXLEN -1"]
 
 
@@ -87,14 +101,17 @@ class OperationGenerator:
         count = random.randint(1, self._max_args)
         if name == "zadd":
             scores = SCORES.split()[: random.choice((10, 10, 10, None))]
-            return [x for _ in range(count) for x in (random.choice(scores), self.member())]
+            pairs = [x for _ in range(count) for x in (random.choice(scores), self.member())]
+            return [*random.choice(ZADD_OPTIONS).split(), *pairs]
+        if name == "hincrby":
+            return [self.member(), random.choice((b"1", b"-3", b"%d" % 2**62, self.member()))]
         if name == "xadd":
             return [*random.choice(TRIMS).split(), random.choice(IDS), b"f", self.member()]
         if name.endswith("range"):
             return [*random.choices(RANKS, k=2), *random.choice(((), (b"withScores",), (b"REV",)))]
         if not COMMANDS_BY_NAME[name].writes or name.endswith("pop"):
             count = len(NATIVE_COMMANDS[name].split())
-        count *= 2 if name == "hset" else 1
+        count *= 2 if name in ("hset", "hmset") else 1
         return [self.member() for _ in range(count + (random.random() < 0.03))]
 
     def key(self, family: str) -> bytes:
@@ -119,11 +136,10 @@ def resolved(machine: Machine, results: Iterable[Result]) -> list[Result]:
     return [resolve_placeholders(result, replies) for result in results]
 
 
-def apply(machine: Machine, now_ms: int, *ops: Op, is_leader: bool = True) -> list[Result]:
-    batches = [CommandBatch(ops)]
-    entry = encode_entry(now_ms, (), batches, EPOCH_MS)
-    results = machine.apply_payload(entry, batches if is_leader else None)
-    return resolved(machine, results[0]) if is_leader else []
+def apply(
+    machine: Machine, now_ms: int, *ops: Op, followers: Sequence[Machine] = ()
+) -> list[Result]:
+    return overlay.apply(machine, LogCommand(now_ms, (), ops, EPOCH_MS), *followers)
 
 
 def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bool]:
@@ -131,16 +147,12 @@ def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bo
     return resolved(machine, results), expired
 
 
-def meter_readings(machine: Machine) -> tuple[int, int, int]:
-    """Return the steps and bytes of the last log entry, and the number of postponed operations."""
-    return machine.cache.meter.steps, machine.cache.meter.bytes, machine.postponed
-
-
 def compare(seed: int, entries: int) -> None:
-    """Apply random entries to a C leader, a C follower and a Python leader, and compare them."""
+    """Apply random entries to a C and a Python leader, each with a follower of the other kind."""
     generator = OperationGenerator(seed)
     random, now_ms = generator.random, 1
-    native, follower, python = machines = Machine(), Machine(), Machine(table_type=Table)
+    machines = Machine(), Machine(table_type=Table), Machine(table_type=Table), Machine()
+    native, python_follower, python, native_follower = machines
     held: list[tuple[Any, bytes]] = []
     snapshots: list[tuple[Iterator[bytes], bytes]] = []
     for number in range(entries):
@@ -149,9 +161,9 @@ def compare(seed: int, entries: int) -> None:
             budget, keep = random.choice((0, 0, 6_000, 60_000)), random.choice(((), (b"h",)))
             ops.append(Configure(budget, random.choice([*RULES]), 1000, 10, no_evict_prefixes=keep))
         now_ms += random.choice((0, 0, 1, 20))
-        assert apply(native, now_ms, *ops) == apply(python, now_ms, *ops), (seed, number)
-        apply(follower, now_ms, *ops, is_leader=False)
-        assert len({*map(meter_readings, machines)}) == 1, (seed, number)
+        results = apply(native, now_ms, *ops, followers=[python_follower])
+        assert results == apply(python, now_ms, *ops, followers=[native_follower]), (seed, number)
+        assert native.cache.meter.work == python_follower.cache.meter.work, (seed, number)
         reads = [op for op in ops if type(op) is Query]
         assert read(native, now_ms + 5, reads) == read(python, now_ms + 5, reads)
         assert native.stats == python.stats, (seed, number)
@@ -181,17 +193,9 @@ def test_collection_results_and_snapshots_match_python_exhaustive(seed: int) -> 
     compare(seed, 400)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_work_limit_ends_entry_at_same_operation(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 3000)
-    compare(seed, 60)
-
-
 @pytest.mark.parametrize("count", [0, 1, 127, 128, 129, 511, 512, 513])
 @pytest.mark.parametrize("last", [b"1", b"-7", b"word", b"x" * 65])
-def test_encoding_conversion_work_matches_python(count: int, last: bytes) -> None:
+def test_encoding_conversion_matches_python(count: int, last: bytes) -> None:
     numbers = [b"%d" % number for number in range(count)]
     strings = [b"m" + number for number in numbers]
     machines = Machine(), Machine(table_type=Table)
@@ -204,7 +208,7 @@ def test_encoding_conversion_work_matches_python(count: int, last: bytes) -> Non
         call("hdel", b"hash", last),
     ):
         assert apply(machines[0], 1, op) == apply(machines[1], 1, op)
-        assert meter_readings(machines[0]) == meter_readings(machines[1]), op
+        assert b"".join(machines[0].snapshot()) == b"".join(machines[1].snapshot()), op
 
 
 def test_work_limit_rejects_same_commands_as_python() -> None:
@@ -214,7 +218,6 @@ def test_work_limit_rejects_same_commands_as_python() -> None:
         apply(machine, 1, writes[0])
         machine.cache.limits = WorkLimits(size=2**21 - 1, data_factor=0)
         assert {result.status for result in apply(machine, 1, *writes)} == {Status.LIMIT_EXCEEDED}
-    assert meter_readings(machines[0]) == meter_readings(machines[1])
 
 
 @pytest.mark.parametrize(("count", "size"), [(250, 1), (250, 100), (9, 5000), (10_150, 1)])
@@ -243,27 +246,6 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
     apply(machine, 1, *ops, call("hlen", b"h"))
     read(machine, 1, [op for op in ops if isinstance(op, Call) and type(op) is Query])
     assert python_calls == {"hlen": 1}
-
-
-def test_value_is_modified_in_place_only_if_unshared() -> None:
-    machine = Machine()
-
-    def value() -> Any:
-        entry = machine.cache.table.get(b"h")
-        assert entry is not None
-        return entry.value
-
-    def is_replaced_by_a_write() -> bool:
-        before = id(value())
-        apply(machine, 1, call("hset", b"h", b"%d" % len(value()), b"v"))
-        return id(value()) != before
-
-    apply(machine, 1, call("hset", b"h", b"f", b"v"))
-    assert not is_replaced_by_a_write()
-    for holder in value, lambda: value().small, machine.snapshot:
-        held = holder()
-        assert is_replaced_by_a_write()
-        del held
 
 
 def test_python_table_stores_python_elements() -> None:
