@@ -577,12 +577,17 @@ def _run(
         metering = (
             sim_run.invariants.budgets.metering() if type(sim_run) is SimRun else nullcontext()
         )
+        recording = (
+            sim_run.invariants.state_checker.evaluations.recording()
+            if type(sim_run) is SimRun
+            else nullcontext()
+        )
         with (
             simulated(sim_run.marks),
             randomized_knobs(seed, options.buggify / 2),
             no_process_metrics,
             metering,
-            sim_run.invariants.state_checker.evaluations.recording(),
+            recording,
         ):
             sim_run.execute()
     except LivelockError:
