@@ -139,7 +139,8 @@ def resolved(machine: Machine, results: Iterable[Result]) -> list[Result]:
 def apply(
     machine: Machine, now_ms: int, *ops: Op, followers: Sequence[Machine] = ()
 ) -> list[Result]:
-    return overlay.apply(machine, LogCommand(now_ms, (), ops, EPOCH_MS), *followers)
+    command = LogCommand(now_ms, (), ops, EPOCH_MS)
+    return overlay.apply(machine, command, encoded=True, followers=followers)
 
 
 def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bool]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import groupby
 
 from msgspec.structs import replace
@@ -34,16 +35,25 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
     return replace(command, ops=(overlay.effects(),)), results
 
 
-def apply(machine: Machine, command: LogCommand, *, encoded: bool = False) -> list[Result]:
+def apply(
+    machine: Machine,
+    command: LogCommand,
+    *,
+    encoded: bool = False,
+    followers: Sequence[Machine] = (),
+) -> list[Result]:
     """Apply the operations of ``command`` as a leader does, and return one result for each.
 
     Each run of Redis commands is evaluated and logged as effects, in a log entry of its own.
 
     Args:
         encoded: Whether to apply the entries in their encoded form, which uses the fast path.
+        followers: Other state machines that apply the same entries.
     """
 
     def log(entry: LogCommand) -> list[Result]:
+        for follower in followers:
+            follower.apply_payload(encode_command(entry))
         if not encoded:
             return machine.apply(entry)
         return [*machine.apply_payload(encode_command(entry), [CommandBatch(entry.ops)])[0]]
