@@ -15,7 +15,7 @@ from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.rendering import (
     TOO_LONG,
 )
-from raftcache.cache.commands.spec import MAX_NAMES, READ, WRITE, CommandSpec
+from raftcache.cache.commands.spec import MAX_NAMES, ONE_KEY, READ, WRITE, CommandSpec
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.types.bitfield import (
@@ -36,7 +36,7 @@ MAX_BITS: Final = 2**32
 MAX_BITFIELD_ARGS: Final = 256
 """Maximum number of ``BITFIELD`` arguments. Each operation takes 2 to 6."""
 _FIELD_STEPS: Final = 8
-"""Work steps (about 1 us each) needed to modify one integer."""
+"""Work steps (about 1 us each) needed to read or modify one integer."""
 _INVALID_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _INVALID_BIT: Final = "ERR bit is not an integer or out of range"
 _INVALID_TYPE: Final = (
@@ -129,7 +129,7 @@ def _change_fields(
 # -- bit fields
 
 
-def _parse_fields(args: Args) -> tuple[BitFieldOp, ...]:
+def _parse_fields(args: Sequence[bytes]) -> tuple[BitFieldOp, ...]:
     fields: list[BitFieldOp] = []
     overflow, index = OverflowMode.WRAP, 0
     while index < len(args):
@@ -151,8 +151,6 @@ def _parse_fields(args: Args) -> tuple[BitFieldOp, ...]:
             number %= 2**64  # same conversion as in Redis
         fields.append(BitFieldOp(offset, size, signed, change, number, overflow))
         index += 3 + (change > 0)
-    if args.name == "bitfield_ro" and any(each.action for each in fields):
-        raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
     return tuple(fields)
 
 
@@ -168,20 +166,14 @@ def _bitfield_key_flags(args: Sequence[bytes]) -> str | None:
     return None if {b"SET", b"INCRBY"} & {*map(bytes.upper, args)} else "RO access"
 
 
-_field_command = partial(
-    command,
-    kind=bytes,
-    parse=_parse_fields,
-    max_args=MAX_BITFIELD_ARGS,
-    edits=True,
-    arithmetic=True,
-)
-
-
-@_field_command(
+@command(
     "bitfield",
     -2,
     WRITE,
+    bytes,
+    parse=_parse_fields,
+    max_args=MAX_BITFIELD_ARGS,
+    edits=True,
     key_flags_for=_bitfield_key_flags,
     summary="Reads and modifies integers of any width within a string.",
 )
@@ -193,9 +185,22 @@ def bitfield(value: bytes | None, args: Args, fields: Sequence[BitFieldOp]) -> R
     return numbers if edit is None else StringUpdate(numbers, edit)
 
 
-@_field_command("bitfield_ro", -2, READ, summary="Reads integers of any width within a string.")
-def bitfield_ro(value: bytes | None, args: Args, fields: Sequence[BitFieldOp]) -> Reply:
-    return [read_integer(value or b"", each) for each in fields]
+@command(
+    "bitfield_ro",
+    -2,
+    READ,
+    Keys,
+    keys_at=ONE_KEY,
+    max_args=MAX_BITFIELD_ARGS,
+    summary="Reads integers of any width within a string.",
+)
+def bitfield_ro(keys: Keys, args: Args) -> Reply:
+    fields = _parse_fields(args[1:])
+    if any(each.action for each in fields):
+        raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
+    charge(_FIELD_STEPS * len(fields), 0)
+    value = keys.string(args[0])
+    return [read_integer(value, each) for each in fields]
 
 
 # -- ranges

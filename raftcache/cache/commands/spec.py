@@ -221,10 +221,6 @@ class CommandSpec:
     """Whether the command publishes a Pub/Sub message."""
     over_http: bool = False
     """Whether the HTTP API runs the command although its group concerns a connection or a node."""
-    arithmetic: bool = False
-    """Whether the command is expensive even for short values, as ``INCRBYFLOAT`` is. A transaction
-    may contain only a limited number of such commands.
-    """
     cross_group: Literal["", "pop", "move", "smove", "streams"] = ""
     """The method by which the command runs if it blocks or its keys are in several groups.
 

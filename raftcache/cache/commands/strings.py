@@ -472,7 +472,6 @@ def decrby(caller: Caller, args: list[bytes]) -> OpsPlan:
     bytes,
     values=2,
     edits=True,
-    arithmetic=True,
     summary="Increments a floating-point number.",
 )
 def incrbyfloat(value: bytes | None, args: Args) -> StringUpdate:

@@ -42,7 +42,7 @@ the transaction.
 """
 _COPY_LIMIT_EXCEEDED: Final = Result(
     Status.LIMIT_EXCEEDED,
-    value=b"ERR commands such as APPEND and SETRANGE in this transaction operate on values that"
+    value=b"ERR commands such as APPEND in this transaction operate on values that"
     b" total more than %d bytes; nothing was changed. Split the transaction" % MAX_EDITED_BYTES,
 )
 

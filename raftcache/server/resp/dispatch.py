@@ -78,12 +78,6 @@ CLIENT_ADMIN_SUBCOMMANDS: Final = frozenset({b"LIST", b"KILL", b"PAUSE", b"UNPAU
 """``CLIENT`` subcommands that inspect or affect other clients."""
 MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
-MAX_QUEUED_ARITHMETIC: Final = 256
-"""Maximum number of ``INCRBYFLOAT``, ``BITFIELD`` and ``BITFIELD_RO`` commands in a transaction.
-
-These commands are expensive even for short values. Other commands that modify part of a value are
-instead limited by the size of the values (see ``cache.engine.transaction``).
-"""
 
 _log: Any = structlog.get_logger("raftcache.server.resp")
 
@@ -235,14 +229,11 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     session.queued_bytes += session.retain(args)
     session.queued_keys += max(1, len(command.keys(args)))
     session.queued_server_commands += not command.is_cheap
-    session.queued_arithmetic += command.arithmetic
     limit = None
     if session.queued_keys > MAX_TRANSACTION_KEYS:
         limit = f"{MAX_TRANSACTION_KEYS} keys"
     elif session.queued_server_commands > MAX_QUEUED_SERVER_COMMANDS:
         limit = f"{MAX_QUEUED_SERVER_COMMANDS} server commands"
-    elif session.queued_arithmetic > MAX_QUEUED_ARITHMETIC:
-        limit = f"{MAX_QUEUED_ARITHMETIC} INCRBYFLOAT and BITFIELD commands"
     elif session.queued_bytes > session.backend.limits.max_payload_bytes:
         limit = describe_size_limit(session.backend)
     if limit is not None:

@@ -40,7 +40,7 @@ def _is_plain_call(command: CommandSpec) -> bool:
         and command.values == 2
         and (command.arity > 0 or command.max_args > core.MAX_CALL_ARGS)
         and not (command.random or command.subcommands or command.any_key)
-        and not (command.cluster_version or command.cross_group or command.arithmetic)
+        and not (command.cluster_version or command.cross_group)
     )
 
 

@@ -51,7 +51,6 @@ class Session:
         "limits",
         "name",
         "queue",
-        "queued_arithmetic",
         "queued_bytes",
         "queued_database",
         "queued_keys",
@@ -114,9 +113,7 @@ class Session:
         self.resp3 = False
         self.queue: list[tuple[CommandSpec, list[bytes]]] | None = None
         """The commands queued since ``MULTI``, or None outside a transaction."""
-        self.queued_bytes = self.queued_keys = self.queued_arithmetic = (
-            self.queued_server_commands
-        ) = 0
+        self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
         """Running totals for the commands queued since ``MULTI``, which ``dispatch`` checks against
         the transaction limits.
         """
@@ -258,9 +255,7 @@ class Session:
     def end_transaction(self) -> None:
         """Clear the transaction state after ``EXEC`` or ``DISCARD``."""
         self.queue, self.dirty = None, False
-        self.queued_bytes = self.queued_keys = self.queued_arithmetic = (
-            self.queued_server_commands
-        ) = 0
+        self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
         self.unwatch_all()
 
     @property

@@ -188,16 +188,10 @@ async def test_internal_error_in_script_does_not_affect_next(
     assert await served.call("EVAL", "return redis.call('INCR', KEYS[1])", 1, "k") == b":1\r\n"
 
 
-async def test_transaction_limits_arithmetic_commands(served: Served) -> None:
+async def test_transaction_accepts_many_float_increments(served: Served) -> None:
     wire = await served.connect()
-    output = await wire.pipeline(("MULTI",), *[("INCRBYFLOAT", "k", "1")] * 257, ("EXEC",))
-    assert output[-2] == (
-        b"-ERR transaction exceeds the limit of 256 INCRBYFLOAT and BITFIELD commands; split it"
-        b" into smaller transactions\r\n"
-    )
-    assert output[-1].startswith(b"-EXECABORT")
-    output = await wire.pipeline(*[("INCRBYFLOAT", "k", "1")] * 300)
-    assert output[-1] == b"$3\r\n300\r\n", "pipelines have no such limit"
+    output = await wire.pipeline(("MULTI",), *[("INCRBYFLOAT", "k", "1")] * 300, ("EXEC",))
+    assert output[-1].endswith(b"$3\r\n300\r\n")
 
 
 async def test_transaction_accepts_thousands_of_setbit(served: Served) -> None:

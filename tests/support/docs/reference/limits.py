@@ -42,8 +42,6 @@ _CONSTANTS: Final = {
         "config.limits:MAX_TRANSACTION_KEYS": "Keys in a `MULTI`/`EXEC` transaction",
         "server.resp.dispatch:MAX_QUEUED_SERVER_COMMANDS": "Server commands, such as `INFO`, in a"
         " transaction",
-        "server.resp.dispatch:MAX_QUEUED_ARITHMETIC": "`INCRBYFLOAT`, `BITFIELD` and `BITFIELD_RO`"
-        " commands in a transaction",
         "cache.engine.participant:MAX_PREPARED": "Prepared cross-group transactions per group",
         "cache.engine.participant:MAX_PREPARED_BYTES": "Pending writes of prepared transactions per"
         " group",
