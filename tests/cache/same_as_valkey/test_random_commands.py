@@ -22,9 +22,11 @@ def valkey() -> Iterator[Valkey]:
 
 
 def test_every_declared_command_has_a_generator() -> None:
-    """String commands are compared through a node instead, in ``tests/server/resp``."""
-    declared = {each.name for each in TABLE.values() if each.kind not in (None, bytes)}
-    assert declared - set(GENERATORS) == set()
+    """String commands and dumps are compared through a node instead, in ``tests/server/resp``."""
+    declared = {
+        each.name for each in TABLE.values() if each.kind and each.group not in ("string", "bitmap")
+    }
+    assert declared - set(GENERATORS) == {"dump", "restore"}
 
 
 @pytest.mark.parametrize("family", FAMILIES)

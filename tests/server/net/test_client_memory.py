@@ -187,9 +187,7 @@ def small_budget(**overrides: Any) -> Stage:
 
 
 @pytest.mark.parametrize("native", [True, False], ids=["C", "Python"])
-@pytest.mark.parametrize(
-    "line", ["GETRANGE long 0 -2", "DUMP long", "GET long", "MULTI|GET long|GET hash|EXEC"]
-)
+@pytest.mark.parametrize("line", ["GETRANGE long 0 -2", "GET long", "MULTI|GET long|GET hash|EXEC"])
 def test_pipelined_replies_are_rendered_as_the_client_reads(line: str, native: bool) -> None:
     stage = small_budget(size=1, native=native)
     client = Reader(stage)
@@ -199,7 +197,7 @@ def test_pipelined_replies_are_rendered_as_the_client_reads(line: str, native: b
         assert tracemalloc.get_traced_memory()[1] < LIMIT
 
 
-@pytest.mark.parametrize("line", ["SRANDMEMBER set -400", "HGET hash field"])
+@pytest.mark.parametrize("line", ["SRANDMEMBER set -400", "HGET hash field", "DUMP long"])
 @pytest.mark.parametrize("size", [1, 3], ids=["local", "forwarded"])
 def test_large_reads_wait_while_unread_copies_fill_the_budget(line: str, size: int) -> None:
     stage = small_budget(size=size, replication=1)

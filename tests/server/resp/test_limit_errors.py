@@ -135,7 +135,7 @@ def test_calls_cover_every_multi_key_command() -> None:
         if each.find_keys or (each.keys_at[0] and each.keys_at[:2] != (each.keys_at[0],) * 2)
     }
     assert len(multi_key) > 40
-    multi_key -= {"dump", "restore", "pfadd", "xgroup", "xinfo"}  # these have only one key
+    multi_key -= {"bitfield_ro", "dump", "restore", "pfadd", "xgroup", "xinfo"}  # only one key
     assert multi_key - {argv[0].lower() for _, argv in LINES} == {"watch"}
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from itertools import count
+from types import SimpleNamespace
+from typing import Any
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, Args, CommandSpec, operation_for
-from raftcache.cache.commands.context import WRONG_TYPE
-from raftcache.cache.commands.replies import encode_reply
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
+from raftcache.cache.commands.plans import OpsPlan
 from raftcache.cache.errors import RedisError
-from raftcache.cache.ops import Get, LogCommand, Op, Result, Status
+from raftcache.cache.ops import LogCommand, Op, Result, Status
 from tests.support.cache.overlay import apply
 
 EPOCH_MS = 1_800_000_000_000
@@ -34,8 +35,8 @@ class Server:
         if not declaration.accepts(len(argv)):
             return b"-ERR wrong number of arguments for '%b' command\r\n" % name.lower()
         try:
-            if declaration.kind is bytes and not declaration.writes:
-                return self._read_string(declaration, args)
+            if declaration.kind in (None, bytes) and not declaration.writes:
+                return self._plan_and_apply(declaration, [name, *args])
             result = self.apply(operation_for(declaration, args, 0, self.resp3, next(self._seeds)))
         except RedisError as error:
             return b"-%b\r\n" % str(error).encode()
@@ -44,11 +45,8 @@ class Server:
         assert result.value is not None, f"{result.status.name}: {argv}"
         return result.value
 
-    def _read_string(self, declaration: CommandSpec, args: list[bytes]) -> bytes:
-        """Evaluate a string read on the fetched value, as the receiving node does."""
-        result = self.apply(Get(args[0]))
-        if result.status is Status.WRONG_TYPE:
-            raise RedisError(WRONG_TYPE)
-        rest = Args(args[1:])
-        parsed = () if declaration.parse is None else (declaration.parse(rest),)
-        return encode_reply(declaration.handler(result.value, rest, *parsed), self.resp3) or b""
+    def _plan_and_apply(self, declaration: CommandSpec, args: list[bytes]) -> bytes:
+        """Apply the operations that a command submits, and render its reply as a node does."""
+        caller: Any = SimpleNamespace(database=0, resp3=self.resp3, in_transaction=False)
+        plan: OpsPlan = declaration.plan(caller, args)
+        return plan.reply([*map(self.apply, plan.ops)])

@@ -3,6 +3,7 @@
 All other commands are in ``cache.commands``.
 
 - ``transactions``: ``MULTI``, ``EXEC`` and ``WATCH``.
+- ``after_commit``: work that follows the commit of a script or transaction.
 - ``pubsub``: Pub/Sub.
 - ``tracking``: client-side caching (``CLIENT TRACKING``).
 - ``connection``: connection settings and ``CLIENT``.
