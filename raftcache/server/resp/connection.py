@@ -46,6 +46,7 @@ from raftcache.server.resp import permissions as permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.pause import Pause
 from raftcache.server.resp.commands.admin.slowlog import SlowLog
+from raftcache.server.resp.commands.after_commit import PublishingPlan
 from raftcache.server.resp.commands.pubsub import (
     publish_messages,
     subscriptions_allowed,
@@ -238,6 +239,11 @@ class PendingReply:
         """
         self._results = [next(results) if x == PIPELINE_FULL else x for x in self._results]
         self.wait_for_returned(self.user)
+
+    def record_messages(self, session: Session) -> None:
+        """If the command is a transaction that publishes messages, queue them for publication."""
+        if type(self._plan) is PublishingPlan:
+            self._plan.record(session, self._results)
 
     def render(self) -> Rendered:
         """Encode the reply from the command's results.
@@ -455,7 +461,7 @@ class Connection(ClientConnection):
             if command is None or command.cluster_version > self._backend.cluster_version:
                 return None
             delimits = len(commands) > 1 and index in (0, len(commands) - 1)
-            if not (delimits or _can_plan_early(command)):
+            if not (delimits or _can_plan_early(command) or (command.publishes and index)):
                 return None
             if not session.user.unrestricted and not _is_allowed(session, command, args):
                 return None  # the Python path rejects it, so the denial is logged only once
@@ -811,6 +817,7 @@ class Connection(ClientConnection):
             rest = iter(results)
             for reply in replies:
                 reply.complete(rest)
+                reply.record_messages(self.session)
             record_outcomes(self.session, ops, results)
             self._reply_after_outcomes(())
 
@@ -855,6 +862,7 @@ class Connection(ClientConnection):
                 pending = PendingReply(reply, results[start:offset], backend, self.allowance)
                 if reply.ops and type(reply.ops[0]) in MAY_HOLD_SCRIPTS:
                     record_outcomes(self.session, reply.ops, results[start:offset])
+                    pending.record_messages(self.session)
                 if resubmits:
                     pending.wait_for_returned(self.user)
                 replies.append(pending)

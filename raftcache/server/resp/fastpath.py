@@ -108,6 +108,7 @@ class RedisFastPath(FastPath):
         pending.wait_for_returned(user)
         if ops_plan.ops and type(ops_plan.ops[0]) in MAY_HOLD_SCRIPTS:
             record_outcomes(client.session, ops_plan.ops, results)
+            pending.record_messages(client.session)
         reply: Rendered | Deferred
         if client.session.script_outcomes:
             client.hold_replies()

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcache.cache.commands.spec import CommandSpec
-from raftcache.cache.ops import Eval
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.net.connection import ClientConnection
@@ -100,7 +99,7 @@ class Session:
         """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
         self.functions: FunctionTable | None = None
         """The functions as read for the client's current batch, or None if they were not read."""
-        self.script_outcomes: list[tuple[Eval, Outcome]] = []
+        self.script_outcomes: list[tuple[object, Outcome]] = []
         """The client's committed scripts whose messages have yet to be published."""
         self.reset()
 

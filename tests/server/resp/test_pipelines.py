@@ -72,6 +72,28 @@ def test_mixed_pipeline_takes_one_log_entry(
     assert sum(evaluations) == before + 1
 
 
+@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+def test_transactions_that_publish_take_one_log_entry(stage: Stage, native: bool) -> None:
+    leader = stage.leader(0)
+    client = Client(stage, leader, front_end(stage, leader, native))
+    subscriber, log = client.another(), stage.node(leader).replicas[0].raft.log
+    subscriber.pipeline(("SUBSCRIBE", "done"))
+    client.pipeline(("DEL", "n"))
+    before, commands = log.last_index, list[tuple[str, ...]]()
+    for text in "abc":
+        publish = ("PUBLISH", "other", text), ("INCR", "n"), ("PUBLISH", "done", text)
+        commands += ("MULTI",), *publish, ("EXEC",)
+    replies = client.pipeline(*commands)
+    assert replies[4::5] == [b"*3\r\n:0\r\n:%d\r\n:1\r\n" % n for n in (1, 2, 3)]
+    assert log.last_index == before + 1
+    assert [each[-3:-2] for each in subscriber.replies(3)] == [b"a", b"b", b"c"]
+    client.pipeline(("WATCH", "n"), ("INCR", "n"))
+    assert client.pipeline(*commands[:5])[-1] == b"*-1\r\n"
+    stage.wait(0.1)
+    assert not subscriber.unread
+    subscriber.close()
+
+
 def test_client_does_not_wait_for_another_pipeline_in_its_batch(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,15 +9,58 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from itertools import groupby
+from operator import add
 from typing import Any
 
 from raftcache.cache.ops import Eval, Result
 from raftcache.cluster.messages import Publication
 from raftcache.server.resp.commands.pubsub import publish_messages
-from raftcache.server.resp.plans import Steps
-from raftcache.server.resp.replies import DelayedError, RedisError, error, integer
-from raftcache.server.resp.scripting.outcomes import complete_outcomes
+from raftcache.server.resp.plans import ChainedPlan, OpsPlan, Plan, Steps
+from raftcache.server.resp.replies import DelayedError, RedisError, Rendered, error, integer
+from raftcache.server.resp.scripting.outcomes import Outcome, complete_outcomes
 from raftcache.server.resp.session import Session
+
+
+class PublishingPlan(OpsPlan):
+    """The plan of a transaction whose only postponed commands publish messages.
+
+    Such a transaction shares a batch with the other commands of its pipeline. Its messages are
+    published with those of scripts, after the batch and before the replies.
+    """
+
+    __slots__ = ("_messages", "_placeholder", "_reply")
+
+    def __init__(self, plan: OpsPlan, messages: list[Publication], placeholder: bytes) -> None:
+        self._reply = _ExecReply(plan)
+        super().__init__(plan.ops, self._reply.render, plan.confined)
+        self._messages, self._placeholder = messages, placeholder
+
+    def record(self, session: Session, results: Sequence[Result]) -> None:
+        """Add the messages to ``session.script_outcomes`` if the transaction was applied."""
+        reply = self._reply
+        try:
+            parts = reply.plan.reply(results).split(self._placeholder)
+        except RedisError:
+            return
+        if len(parts) > 1:
+            reply.parts = parts
+            outcome = Outcome(self._messages, replies=reply.counts)
+            session.script_outcomes.append((self.ops[0], outcome))
+
+
+class _ExecReply:
+    """The reply of a ``PublishingPlan``."""
+
+    def __init__(self, plan: OpsPlan) -> None:
+        self.plan = plan
+        self.parts: list[bytes] = []
+        """The text around the placeholders, or empty unless the transaction was applied."""
+        self.counts: list[bytes] = []
+
+    def render(self, results: Sequence[Result]) -> Rendered:
+        if not self.parts:
+            return self.plan.render(results)
+        return b"".join(map(add, self.parts[:-1], self.counts)) + self.parts[-1]
 
 
 class AfterCommit:
@@ -42,6 +85,17 @@ class AfterCommit:
     def add_script(self, op: Eval) -> None:
         """Record the position of a script, so that its messages are published in order."""
         self._items.append(op)
+
+    def combine(self, plan: Plan) -> Plan:
+        """Return the plan of ``EXEC``, given the ``plan`` of the transaction's atomic operation."""
+        if not self.placeholder:
+            return plan
+        session = self._session
+        messages = [each for each in self._items if type(each) is Publication]
+        muted = session.reply_off or session.skip_next  # the reply is then never rendered
+        if type(plan) is OpsPlan and len(messages) == len(self._items) and not muted:
+            return PublishingPlan(plan, messages, self.placeholder)
+        return ChainedPlan(plan, self.run)
 
     def run(self, reply: bytes) -> Steps:
         """Run the commands, and return the ``EXEC`` reply with their replies filled in.

@@ -51,7 +51,6 @@ from raftcache.server.resp.commands.after_commit import AfterCommit
 from raftcache.server.resp.plans import (
     CHUNK_KEYS,
     AcrossGroups,
-    ChainedPlan,
     OpsPlan,
     PendingPlan,
     Plan,
@@ -281,7 +280,7 @@ def _plan_queue(
         combined = _as_steps(session, combined)
     else:
         combined = across_groups(session, combined)
-    return ChainedPlan(combined, after.run) if after.placeholder else combined
+    return after.combine(combined)
 
 
 def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:

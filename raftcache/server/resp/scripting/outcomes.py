@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -32,6 +33,8 @@ class Outcome(msgspec.Struct, array_like=True, gc=False):
     denials: list[Denial] = []
     flushed: list[int] = []
     """The databases that the script flushed, or -1 for ``FLUSHALL``."""
+    replies: list[bytes] = []
+    """On the client's node, receives the reply to each of ``messages`` once it is published."""
 
     def to_parts(self) -> tuple[Result, ...]:
         """Return the outcome as the ``parts`` of the result of an ``Eval``."""
@@ -94,4 +97,7 @@ def complete_outcomes(session: Session, count: int | None = None) -> Waiting[Non
     if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
         groups = range(backend.groups)
         yield DeferredPlan(partial(backend.submit_to_groups, RevokeRefreshLeases(b""), groups))
-    yield from publish_messages(session, [x for outcome in outcomes for x in outcome.messages])
+    messages = [x for outcome in outcomes for x in outcome.messages]
+    replies = iter((yield from publish_messages(session, messages)))
+    for outcome in outcomes:
+        outcome.replies += islice(replies, len(outcome.messages))
