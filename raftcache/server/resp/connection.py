@@ -528,9 +528,9 @@ class Connection(ClientConnection):
         count = edits = 0
         groups: set[int] = set()
         """The groups of ``ops``, once the batch has a command that confines it to one group."""
-        evaluates = False  # whether such a write has a command on a collection
         read_only = session.read_only
         sequenced = False  # whether the batch has a cross-group write
+        evaluates = False  # whether such a write has a command on a collection
         self.has_sent_request = self.has_sent_request or not self.reserved
         tick = self._tick
         pause = backend.pause
