@@ -471,6 +471,8 @@ class Evaluator:
         elif any(each.batch.is_abandoned(now) for each in submissions):
             mark("evaluation discarded after a timeout")
             self._discard(pipelines)
+        elif evaluation.serving and buggify("evaluation with blocked clients discarded"):
+            self._discard(pipelines)
         elif evaluation.effects is None:
             self._isolate(pipelines, _INVALID)
         else:
