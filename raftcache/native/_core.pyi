@@ -423,8 +423,8 @@ class BlockWriter:
 class LuaWatchdog:
     """Limits the memory of a Lua state, and the time between calls of its hook.
 
-    The constructor defines the Lua functions ``dispatch_by_count`` and ``attach_watchdog``. The
-    main thread must call the latter once, after ``debug.sethook``.
+    The constructor defines the Lua function ``attach_watchdog``. The main thread must call it once,
+    after ``debug.sethook``.
 
     Args:
         library: Path of the loaded shared library that contains Lua 5.1.
@@ -439,6 +439,10 @@ class LuaWatchdog:
     """Whether the limits are enforced and the hook is called."""
 
     def __new__(cls, library: str, thread: int, timed: bool, /) -> LuaWatchdog: ...
+    @staticmethod
+    def define_dispatch(library: str, thread: int, /) -> None:
+        """Define the Lua function ``dispatch_by_count``, which needs no watchdog."""
+
     def arm(self, max_bytes: int, /) -> None:
         """Reset ``steps`` and ``exceeded``, and let the heap grow by at most ``max_bytes``."""
 

@@ -232,26 +232,43 @@ static int watchdog_find_functions(const char *path)
 #undef FIND
 }
 
+/* Return the Lua thread at ``address``, or raise ``OSError`` if the Lua API is not in ``path``. */
+static lua_State *watchdog_thread(const char *path, unsigned long long address)
+{
+    if (lua.setfield != NULL || watchdog_find_functions(path))
+        return (lua_State *)(uintptr_t)address;
+    PyErr_Format(PyExc_OSError, "%s does not export the Lua API for a 64-bit platform", path);
+    return NULL;
+}
+
+static PyObject *watchdog_define_dispatch(PyObject *unused, PyObject *args)
+{
+    const char *path;
+    unsigned long long address;
+    lua_State *thread;
+    if (!PyArg_ParseTuple(args, "sK", &path, &address) || (thread = watchdog_thread(path, address)) == NULL)
+        return NULL;
+    lua.pushcclosure(thread, watchdog_new_dispatch, 0);
+    lua.setfield(thread, LUA_GLOBALSINDEX, "dispatch_by_count");
+    Py_RETURN_NONE;
+}
+
 static PyObject *watchdog_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
     const char *path;
     unsigned long long address;
     int timed;
-    if (!PyArg_ParseTuple(args, "sKp", &path, &address, &timed))
+    lua_State *thread;
+    if (!PyArg_ParseTuple(args, "sKp", &path, &address, &timed) || (thread = watchdog_thread(path, address)) == NULL)
         return NULL;
-    if (lua.setfield == NULL && !watchdog_find_functions(path))
-        return PyErr_Format(PyExc_OSError, "%s does not export the Lua API for a 64-bit platform", path);
     LuaWatchdog *watchdog = (LuaWatchdog *)type->tp_alloc(type, 0);
     if (watchdog == NULL)
         return NULL;
-    lua_State *thread = (lua_State *)(uintptr_t)address;
     watchdog->timed = (char)timed;
     watchdog->allocate = lua.getallocf(thread, &watchdog->allocator_data);
     lua.setallocf(thread, watchdog_allocate, Py_NewRef(watchdog));
     lua.pushcclosure(thread, watchdog_attach, 0);
     lua.setfield(thread, LUA_GLOBALSINDEX, "attach_watchdog");
-    lua.pushcclosure(thread, watchdog_new_dispatch, 0);
-    lua.setfield(thread, LUA_GLOBALSINDEX, "dispatch_by_count");
     return (PyObject *)watchdog;
 }
 
@@ -271,6 +288,7 @@ static PyObject *watchdog_arm(LuaWatchdog *watchdog, PyObject *max_bytes)
 
 static PyMethodDef watchdog_methods[] = {
     {"arm", (PyCFunction)watchdog_arm, METH_O, NULL},
+    {"define_dispatch", watchdog_define_dispatch, METH_VARARGS | METH_STATIC, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -44,7 +44,7 @@ def measure(scripts: Iterable[tuple[str, str]], limits: lua.ScriptLimits) -> dic
         lambda level, text: None,
         lambda error: b"-ERR unknown command\r\n",
     )
-    interpreter = lua.Interpreter(limits, "7.0.0", environment, core.LuaWatchdog)
+    interpreter = lua.Interpreter(limits, "7.0.0", environment, core, in_process=True)
     outcomes, stalls = Counter[str](), []
     for name, source in scripts:
         print(name, file=sys.stderr, flush=True)

@@ -13,7 +13,7 @@ An ``Interpreter`` runs in one of two places (see ``runner``):
   everything else. This contains vulnerabilities in Lua, such as CVE-2025-49844.
 """
 
-# To minimize the attack surface, the worker imports no raftcache module except ``lua_libraries``.
+# To minimize the attack surface, the worker loads only ``lua_libraries`` and the C extension.
 
 from __future__ import annotations
 
@@ -41,12 +41,20 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 import msgspec
 from lupa import lua51
 
+
+def _load_module(name: str, path: str | Path) -> Any:
+    """Load a module from a file, without importing its package."""
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
 if TYPE_CHECKING or __package__:
     from raftcache.server.resp.scripting import lua_libraries as libraries
 else:
-    _spec = importlib.util.spec_from_file_location("", Path(__file__).with_name("lua_libraries.py"))
-    libraries = importlib.util.module_from_spec(_spec)
-    _spec.loader.exec_module(libraries)
+    libraries = _load_module("lua_libraries", Path(__file__).with_name("lua_libraries.py"))
 
 _SANDBOX: Final = Path(__file__).with_name("sandbox.lua").read_bytes()
 _GUARDS: Final = Path(__file__).with_name("guards.lua").read_bytes()
@@ -61,8 +69,7 @@ collector.
 """
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
-_IN_PROCESS_FIELDS: Final = 4096
-"""The watchdog's limits on strings and tables, which it cannot enforce while Python builds one."""
+"""The watchdog's limits on strings and arrays, which it cannot enforce while Python builds one."""
 _IN_PROCESS_SOURCE_BYTES: Final = 128 * 1024
 _IN_PROCESS_JUMPS: Final = 2000
 """Limits on a source that is compiled in the node's process. The compiler cannot be interrupted,
@@ -161,14 +168,21 @@ class Interpreter:
 
     Args:
         version: The Redis version to report.
-        watchdog: The class ``LuaWatchdog`` in the node's process, and None in a worker.
+        extension: The C extension, or None. It is required in the node's process.
+        in_process: Whether the interpreter runs in the node's process.
 
     Raises:
         OSError: The watchdog does not support this build of Lua.
     """
 
     def __init__(
-        self, limits: ScriptLimits, version: str, environment: Environment, watchdog: Any = None
+        self,
+        limits: ScriptLimits,
+        version: str,
+        environment: Environment,
+        extension: Any,
+        *,
+        in_process: bool,
     ) -> None:
         self._limits, self._environment = limits, environment
         self._clock: Callable[[], float] = environment.clock or float
@@ -178,16 +192,19 @@ class Interpreter:
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
-            max_memory=None if watchdog else 0,
+            max_memory=None if in_process else 0,
         )
         self._table = lua.table_from
         self._watchdog: Any = None
         self._max_memory = limits.memory_bytes
-        if watchdog:
+        text = lua.execute("thread = coroutine.create(function() end) return tostring(thread)")
+        state = lua51.__file__, int(text.removeprefix(b"thread: "), 16)
+        if in_process:
             self._max_memory = min(limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
-            text = lua.execute("thread = coroutine.create(function() end) return tostring(thread)")
-            address = int(text.removeprefix(b"thread: "), 16)
-            self._watchdog = watchdog(lua51.__file__, address, environment.clock is not None)
+            self._watchdog = extension.LuaWatchdog(*state, environment.clock is not None)
+        if extension is not None:
+            with contextlib.suppress(OSError):
+                extension.LuaWatchdog.define_dispatch(*state)
         self.retired = False
         """Whether this interpreter must not run another script. Set only in a worker."""
         self._compiled: dict[tuple[bytes, bool], Any] = {}
@@ -212,6 +229,7 @@ class Interpreter:
         """Bytes that Python holds for the current callback, and for the rest of the script."""
         self._reply: list[bytes] = []
         self._pushed: list[Any] = []
+        self._pushed_bytes = 0
         self._random: Drand48 | None = None
         self._registered: dict[bytes, RegisteredFunction] = {}
         """The functions of the library that is being validated, by lowercase name."""
@@ -230,11 +248,11 @@ class Interpreter:
             self._table({name.encode(): each for name, each in self._callbacks().items()}),
             self._table(constants),
             self.null,
-            lua.execute(_GUARDS) if watchdog else None,
+            lua.execute(_GUARDS) if in_process else None,
         )
         self._sandbox: dict[str, Any] = {name.decode(): each for name, each in sandbox.items()}
         self._run_inline = self._sandbox["run_inline"]
-        if watchdog:
+        if in_process:
             lua.execute("attach_watchdog()")
         lua.execute("debug = nil")  # otherwise lupa builds a traceback for each error
 
@@ -482,6 +500,9 @@ class Interpreter:
 
     def _push(self, position: int, *args: Any) -> None:
         """Collect a chunk of a long argument list, which starts at the 1-based ``position``."""
+        size = sum(len(arg) for arg in args if type(arg) is bytes)
+        self._pushed_bytes = size if position == 1 else self._pushed_bytes + size
+        self.reserve(self._pushed_bytes)
         self._pushed[position - 1 :], self._needs_reset = args, True
         self.spend(10 * len(args))
 
@@ -536,7 +557,7 @@ class Interpreter:
         if len(fields) <= _CHUNK_VALUES or self._watchdog is None:
             self.spend(10 + 20 * len(fields))
             return self._table(fields)
-        self.check_size(len(fields), _IN_PROCESS_FIELDS)
+        self.check_size(len(fields), libraries.IN_PROCESS_FIELDS)
         table, assign = self._table(()), self._sandbox["assign"]
         parts = chain.from_iterable(fields.items())
         while chunk := tuple(islice(parts, _CHUNK_VALUES)):
@@ -966,24 +987,28 @@ class Program:
     node sends the RESP reply to a query, or an empty message to abort the script.
 
     Args:
-        arguments: The three ``ScriptLimits`` and the Redis version, from the command line.
-        timed: Whether to read clocks and use timers, which the simulator must not.
+        arguments: The command line: the three ``ScriptLimits``, the Redis version, and the path of
+            the C extension, which is empty in pure Python.
+        real: Whether this is a process of its own, with clocks and timers, unlike in the simulator.
     """
 
-    def __init__(self, arguments: Sequence[str], *, timed: bool = False) -> None:
-        steps, memory, cpu_s, version = arguments
+    def __init__(self, arguments: Sequence[str], *, real: bool = False) -> None:
+        steps, memory, cpu_s, version, path = arguments
         self.limits = ScriptLimits(int(steps), int(memory), float(cpu_s))
         self._seed = 0
         self._exchange: Callable[[bytes], bytes] = bytes
         self._environment = Environment(
-            time.monotonic if timed else None,
-            time.process_time if timed else None,
-            _kill_after if timed else float,
+            time.monotonic if real else None,
+            time.process_time if real else None,
+            _kill_after if real else float,
             lambda: self._seed,
             lambda level, text: self._call_node(LOG, [b"%d" % level, text]),
             lambda error: None,
         )
-        self.interpreter = Interpreter(self.limits, version, self._environment)
+        extension = _load_module("_core", path) if path and real else None
+        self.interpreter = Interpreter(
+            self.limits, version, self._environment, extension, in_process=False
+        )
 
     def __call__(self, request: bytes, exchange: Callable[[bytes], bytes]) -> bytes:
         """Run a request, and return the message with its result.
@@ -1096,7 +1121,7 @@ def main(arguments: Sequence[str]) -> None:
     Args:
         arguments: Command-line arguments, which are passed to ``Program``.
     """
-    program, warning = Program(arguments, timed=True), ""
+    program, warning = Program(arguments, real=True), ""
     address_space = _PYTHON_BYTES + 4 * program.limits.memory_bytes
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))

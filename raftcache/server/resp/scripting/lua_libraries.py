@@ -24,6 +24,8 @@ MAX_DEPTH: Final = 60
 MAX_RESULTS: Final = 7900
 """Maximum number of return values per function. The Lua stack holds 8,000."""
 
+IN_PROCESS_FIELDS: Final = 4096
+"""Maximum number of keys in the hash part of a table in the node's process."""
 _VALUE_STEPS: Final = 50
 """Steps that one encoded or decoded value counts toward ``max_script_steps``."""
 _VALUE_BYTES: Final = 64
@@ -534,6 +536,8 @@ def _unpack_value(context: Context, data: bytes, pos: int, depth: int) -> tuple[
         return data[pos : pos + size], pos + size
     if depth == MAX_DEPTH:
         raise located_error("Found too many nested data structures")
+    if kind == _MAP:  # crafted numbers would collide in a Python dictionary, too
+        context.check_size(size, IN_PROCESS_FIELDS)
     parts = []
     for index in range(size if kind == _ARRAY else 2 * size):
         if index & 255 == 255:

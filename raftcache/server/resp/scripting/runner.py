@@ -132,7 +132,7 @@ class LuaRunner:
             partial(
                 runtime.worker,
                 lua.__file__,
-                [*map(str, self._limits), REDIS_VERSION],
+                [*map(str, self._limits), REDIS_VERSION, core.__file__ if ENABLED else ""],
                 _WORKER_TIMEOUT_FACTOR * max(limits.max_script_time, 1.0),
                 2 * limits.max_script_memory + _MESSAGE_OVERHEAD_BYTES,
             ),
@@ -211,7 +211,9 @@ class LuaRunner:
         if not self._in_process or self._interpreters == MAX_INTERPRETERS:
             return None
         try:
-            new = lua.Interpreter(self._limits, REDIS_VERSION, self._environment, core.LuaWatchdog)
+            new = lua.Interpreter(
+                self._limits, REDIS_VERSION, self._environment, core, in_process=True
+            )
         except OSError as failure:
             _log.warning("all scripts will run in worker processes", reason=str(failure))
             self._in_process = False

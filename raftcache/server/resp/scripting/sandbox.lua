@@ -34,7 +34,8 @@ end
 local node = libraries.node  -- callbacks that scripts cannot reach
 libraries.node, libraries.cjson.null = nil, null
 
-for name in pairs(guards and functions or {}) do
+-- Pass long argument lists in chunks. The C extension defines `dispatch_by_count`.
+for name in pairs(dispatch_by_count and functions or {}) do
   local library, key = name:match('(.*)%.(.*)')
   local fields = libraries[library] or (key == 'call_json' or key == 'register_function') and node
   if fields then
@@ -483,7 +484,7 @@ return {
   end,
   -- Return the position of the Lua code that has called the running Python function.
   where = function()
-    local info = getinfo(guards and 4 or 3, 'Sl')
+    local info = getinfo(dispatch_by_count and 4 or 3, 'Sl')
     local known = info and info.source == chunk_name and info.currentline > 0
     return known and format('%s:%d: ', info.short_src, info.currentline) or ''
   end,

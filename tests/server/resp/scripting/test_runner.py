@@ -184,6 +184,8 @@ async def test_default_limits_allow_a_million_elements(lua: Lua, isolated: bool)
     args = [b"bull:mail:%d" % number for number in range(10**6)]
     for source in ("return ARGV", "return redis.call('RANGE', 1e6)"):
         assert (await lua.run(source, *args, isolated=isolated)).startswith(b"*1000000\r\n")
+    source = "for i = 1, 994e3, 7e3 do redis.call('SET', unpack(ARGV, i, i + 6999)) end return 1"
+    assert await lua.run(source, *args, isolated=isolated) == b":1\r\n"
     source = "for _, key in ipairs(ARGV) do redis.call('SET', key .. ':logs') end return #ARGV"
     assert await lua.run(source, *args, isolated=isolated) == b":1000000\r\n"
 
