@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcache.cache.commands.arguments import check_flush, integer_argument
 from raftcache.cache.commands.plans import stored_key
-from raftcache.cache.commands.spec import MAX_KEYS, MAX_NAMES, CommandSpec
+from raftcache.cache.commands.spec import MAX_ELEMENT_ARGS, MAX_KEYS, MAX_NAMES, CommandSpec
 from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import Eval, KeyUse, Result, Status
@@ -196,13 +196,19 @@ def check_numkeys(count: int, args: list[bytes]) -> int:
         raise RedisError("ERR Number of keys can't be greater than number of args")
     if count < 0:
         raise RedisError("ERR Number of keys can't be negative")
+    if count > MAX_KEYS:
+        raise LimitError(
+            f"ERR a script declares at most {MAX_KEYS} keys, got {count}; pass the others in ARGV"
+        )
     return count
 
 
 def call_command(name: str, summary: str) -> CommandSpec:
     """Return the declaration of a command that calls a script or function."""
     flags = f"readonly {_CALL_FLAGS}" if name.endswith("_ro") else _CALL_FLAGS
-    return _command(name, -3, flags, numkeys_at=2, max_args=2 * MAX_KEYS, values=1, summary=summary)
+    return _command(
+        name, -3, flags, numkeys_at=2, max_args=MAX_ELEMENT_ARGS, values=1, summary=summary
+    )
 
 
 def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) -> Plan:

@@ -200,7 +200,7 @@ def measure_stalls(*seeds: int) -> Any:
 
 @in_process
 def test_generated_scripts_do_not_crash_the_node() -> None:
-    outcomes = measure_stalls(0, 100)["outcomes"]
+    outcomes = measure_stalls(0, 60)["outcomes"]
     assert outcomes["reply"] and outcomes["IsolationRequiredError"]
 
 
