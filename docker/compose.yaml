@@ -10,7 +10,7 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  mem_limit: 512m
+  mem_limit: 1g
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s

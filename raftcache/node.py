@@ -52,8 +52,10 @@ from raftcache.cluster.messages import (
     FeedRequest,
     Forward,
     ForwardReply,
+    Fragment,
     HistoryPage,
     HistoryRequest,
+    InProgress,
     LastPublished,
     ListConfirmed,
     LoadReport,
@@ -544,6 +546,10 @@ class Node:
                 self.router.on_forward(node, body)
             case ForwardReply() as body:
                 self.router.on_reply(node, body)
+            case Fragment() as body:
+                self.router.forwarder.on_fragment(node, body)
+            case InProgress() as body:
+                self.router.forwarder.on_in_progress(node, body)
             case WaitUpdate() as body:
                 self.waits.on_wait_update(node, body)
             case Wakeup() as body:

@@ -17,10 +17,11 @@ settings:
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).
   policy: cache-lru
 
-# Allow for max_memory, plus max_memory_clients (128mb by default), plus about 100 MB of overhead.
+# Allow for max_memory, plus max_memory_clients (256mb by default), plus about 100 MB of overhead,
+# plus the temporary memory of large commands (docs/operate/sizing.md).
 resources:
-  requests: { cpu: 250m, memory: 512Mi }
-  limits: { memory: 512Mi }
+  requests: { cpu: 250m, memory: 1Gi }
+  limits: { memory: 1Gi }
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm

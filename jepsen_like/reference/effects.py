@@ -4,11 +4,28 @@ from __future__ import annotations
 
 from io import BytesIO
 from itertools import count
+from operator import add
 from typing import Any
 
-from raftcache.cache.ops import Change
+from msgspec.structs import replace
+
+from raftcache.cache.ops import Change, Effects, Stage
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import TYPES
+
+
+def joined(effects: Effects, stages: list[Stage]) -> Effects:
+    """Return ``effects`` with the contents of ``stages``."""
+    changes: dict[bytes, Change] = {}
+    for change in (each for stage in stages for each in stage.changes):
+        before = changes.get(change.key)
+        parts = change.splices if before is None else map(add, before.splices, change.splices)
+        changes[change.key] = replace(change, splices=tuple(parts))
+    lists = {
+        name: tuple(item for stage in stages for item in getattr(stage, name))
+        for name in ("reads", "missed", "events")
+    }
+    return replace(effects, staged=None, changes=tuple(changes.values()), **lists)
 
 
 def new_value(change: Change, source: Any) -> Any:

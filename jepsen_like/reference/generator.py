@@ -46,6 +46,7 @@ from raftcache.cache.ops import (
     ReadUnchanged,
     Scan,
     Set,
+    Stage,
     TakeRefreshLease,
 )
 from raftcache.cache.types.collection import pack
@@ -64,7 +65,7 @@ STEPS_MS: Final = (0, 0, 1, 5, 50, 500)
 """Possible intervals in milliseconds between the timestamps of consecutive log entries. One is
 picked at random for each entry.
 """
-_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects)
+_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
 """Operation types that can appear in a Raft log entry."""
 

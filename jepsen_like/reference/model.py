@@ -25,7 +25,7 @@ import mmh3
 from msgspec.structs import astuple, replace
 
 from jepsen_like.reference.calls import call, declaration_of, deep_copy, keys_of_call
-from jepsen_like.reference.effects import new_value
+from jepsen_like.reference.effects import joined, new_value
 from jepsen_like.reference.sizes import (
     entry_bytes,
     max_ahead_ms,
@@ -85,6 +85,7 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Set,
     SetMany,
+    Stage,
     Status,
     TakeRefreshLease,
     WriteLibraries,
@@ -282,6 +283,7 @@ class ReferenceModel:
         self._entries_before: int | None = None
         """While the first operation of a log entry runs, the number of keys before any expired."""
         self._keeps_sessions = False
+        self.staged: list[Stage] = []
         self.on_valid_effects: Callable[[Effects], None] | None = None
         """Called with each ``Effects`` that passes validation, before it changes the state."""
 
@@ -304,6 +306,9 @@ class ReferenceModel:
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
         self.late_retries, self.shrunk = [], []
         self._victims = iter(victims)
+        if command.ops and type(stage := command.ops[0]) is Stage:
+            return [self._stage(stage)]
+        command, self.staged = self.assembled(command), []
         self.version = max(self.version, min(command.min_version, MAX_RAISED_VERSION))
         epoch_ms, now_ms = command.epoch_ms, min(command.now_ms, MAX_TIME_MS)
         if abs(epoch_ms - self.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
@@ -364,6 +369,24 @@ class ReferenceModel:
             setattr(other, name, value.copy() if isinstance(value, (dict, list)) else value)
         return other
 
+    def _stage(self, op: Stage) -> Result:
+        earlier = self.staged if op.index else []
+        follows = [each.transfer for each in earlier] == [op.transfer] * op.index
+        self.staged = [*earlier, op] if follows else self.staged
+        self.changes.append(self._change(op, self.version))
+        return Result(Status.OK if follows else Status.PRECONDITION_FAILED)
+
+    def assembled(self, command: LogCommand) -> LogCommand:
+        """Return the next log entry with the contents of the stages to which it refers."""
+        ops, staged = [*command.ops], self.staged
+        for index, op in enumerate(ops if staged else ()):
+            effects = effects_in(op)
+            if effects is not None and effects.staged == (staged[0].transfer, len(staged)):
+                whole = joined(effects, staged)
+                ops[index] = replace(op, part=whole) if type(op) is Prepare else whole
+                return replace(command, ops=tuple(ops))
+        return command
+
     def evaluate(self, op: Any) -> Result:
         """Apply one operation as the leader evaluates it: at the current time, and without evicting
         keys or dropping idempotency sessions.
@@ -382,7 +405,7 @@ class ReferenceModel:
         times = [entry.deadline for entry in self.entries.values() if entry.deadline]
         times += [x.used_ms + self.settings.idempotency_key_ttl_ms for x in self.sessions.values()]
         times += [at_ms - self.epoch_ms for at_ms in self._expiring.values()]
-        return min(times, default=None)
+        return self.time_ms if self.staged else min(times, default=None)
 
     # -- expiration and eviction
 
@@ -745,6 +768,8 @@ class ReferenceModel:
 
     def _is_current(self, op: Effects) -> bool:
         """Return whether the state from which ``op`` was computed is unchanged."""
+        if op.staged is not None:
+            return False
         unix_ms = self.time_ms + self.epoch_ms
         entries = len(self.entries) if self._entries_before is None else self._entries_before
         if op.entries >= 0 and (

@@ -243,8 +243,8 @@ class SimReplica(Replica):
         super().submit(batch)
 
     def _serve_read(self, batch: Batch, now_ms: int) -> None:
-        if self.raft.fail_stop.stop:
-            error = AssertionError("a stopped replica served a read")
+        if self.raft.fail_stop.stop or self.applying:
+            error = AssertionError("a stopped replica or a partly applied entry served a read")
             with patch.object(self.machine, "query", side_effect=error):
                 super()._serve_read(batch, now_ms)
             return
@@ -252,11 +252,18 @@ class SimReplica(Replica):
             self.observer.on_serve_read(self.node, self.id, batch)
         super()._serve_read(batch, now_ms)
 
+    def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
+        if not self.applying:
+            self.machine.cache.table.evicted = []
+            self.node.fail_if_injected(self.id, self.raft.applied_index + 1)
+        return super().advance(data, decoded)
+
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> list[Results]:
-        self.machine.cache.table.evicted = []
-        self.node.fail_if_injected(self.id, index)
+        if not self.applying:
+            self.machine.cache.table.evicted = []
+            self.node.fail_if_injected(self.id, index)
         try:
             results = super().apply(index, data, decoded)
         except Exception:

@@ -23,6 +23,9 @@ from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.types.btree": {"FANOUT": 4},
+    "cache.types.runs": {"RUN_ITEMS": 2},
+    "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
+    "cache.engine.execute": {"IMMEDIATE_STEPS": 10},
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
@@ -51,7 +54,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.prefix_deletion": {"SCAN_KEYS": 5, "MAX_CHUNK_KEYS": 1},
     "cluster.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
-    "cluster.routing.forwarder": {"MAX_CHUNK_BYTES": 50},
+    "cluster.routing.forwarder": {"MAX_CHUNK_BYTES": 50, "FRAGMENT_BYTES": 20},
     "cluster.replica.evaluation": {
         "MAX_EVALUATION_OPERATIONS": 3,
         "MAX_HELD_BYTES": 10,
@@ -108,6 +111,7 @@ operations. A lower limit would split those batches into several steps.
 """
 RARELY_REACHED_MODULES: Final = (
     "cache.commands.replies",
+    "cache.engine.staging",
     "cache.engine.state_machine",
     "cache.keyspace.scan",
     "cluster.metadata.script_cache",

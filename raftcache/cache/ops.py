@@ -464,7 +464,7 @@ class Export(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
     """A ``Get`` that also reads collections.
 
     For a collection, the status is ``WRONG_TYPE`` and ``value`` is the collection as serialized by
-    ``collection.pack``. The status is ``LIMIT_EXCEEDED`` if the collection is too large.
+    ``collection.pack``. In a transaction, the value of a large collection is omitted.
     """
 
     key: bytes
@@ -746,6 +746,27 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     """
     needs_memory: bool = False
     """Whether a ``Prepare`` is rejected if memory is full (see ``OperationSpec.needs_memory``)."""
+    staged: tuple[int, int] | None = None
+    """If the preceding log entries hold ``changes``, ``reads``, ``missed`` and ``events``, their
+    ``Stage.transfer`` and their number.
+    """
+
+
+class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=45):
+    """A part of a large ``Effects``, in a log entry of its own (see ``cache.engine.staging``).
+
+    The entry does not advance the time and changes no key. The result is ``PRECONDITION_FAILED``
+    unless the operation starts a transfer or continues the current one.
+    """
+
+    transfer: int
+    """A random number that all stages of one ``Effects`` share."""
+    index: int
+    changes: tuple[Change, ...] = ()
+    """Consecutive changes of the same key stand for one, whose splices are their concatenation."""
+    reads: tuple[tuple[bytes, int], ...] = ()
+    missed: tuple[bytes, ...] = ()
+    events: tuple[tuple[str, bytes], ...] = ()
 
 
 class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
@@ -888,7 +909,7 @@ Write = (
     | WriteLibraries
     | WriteUsers
 )
-Op = Read | Write | Configure
+Op = Read | Write | Configure | Stage
 
 
 class Result(msgspec.Struct, array_like=True, gc=False):

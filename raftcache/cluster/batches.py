@@ -14,11 +14,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.engine.staging import change_bytes
 from raftcache.cache.ops import (
     Atomic,
     Call,
     Delete,
     DeleteMany,
+    Effects,
     Eval,
     Get,
     Idempotent,
@@ -68,6 +70,14 @@ _NO_RESULTS: Final = Results()
 AttemptEnded = Callable[["Batch", ProposalOutcome, Results], None]
 FinishCallback = Callable[[Sequence[Result]], None]
 """Callback that receives the results of a request's operations, in order."""
+
+
+class ExtensibleDeadline(float):
+    """A deadline that the client did not choose. It is extended while a large command is in
+    progress (see ``Batch.extend``).
+    """
+
+    __slots__ = ()
 
 
 class RenewedResults(list[Result]):
@@ -235,6 +245,7 @@ class Batch:
     __slots__ = (
         "_attempt_ended",
         "deadline",
+        "extensible_until",
         "finished",
         "group",
         "idempotent",
@@ -252,6 +263,7 @@ class Batch:
         "size",
         "target",
         "waiting_since",
+        "working",
     )
 
     def __init__(
@@ -266,6 +278,10 @@ class Batch:
         self.group = group
         self.kind = kind
         self.deadline = deadline
+        self.extensible_until = 0.0
+        """Monotonic time up to which ``extend`` may postpone the deadline, or 0."""
+        self.working = False
+        """Whether this node is doing lengthy work for the batch, such as encoding a long reply."""
         self.max_staleness_s = max_staleness_s
         self.target = target
         self._attempt_ended = attempt_ended
@@ -317,6 +333,14 @@ class Batch:
         """Return whether the batch is finished or past its deadline, and so must not be applied."""
         return self.finished or 0 < self.deadline <= now
 
+    def extend(self, deadline: float) -> None:
+        """Postpone the deadline of the batch and its requests, as far as they allow."""
+        deadline = min(deadline, self.extensible_until)
+        if deadline > self.deadline:
+            self.deadline = deadline
+            for request, _, _ in self.parts:
+                request.renew(deadline)
+
     def can_accept(self, size: int, deadline: float) -> bool:
         """Return whether a request of ``size`` bytes with this ``deadline`` can join the batch."""
         return (
@@ -324,6 +348,7 @@ class Batch:
             and self.kind not in _UNSHARED_KINDS
             and len(self.ops) < MAX_BATCH_OPERATIONS
             and self.size + size <= MAX_SHARED_BATCH_BYTES
+            and type(deadline) is type(self.deadline)
             and -DEADLINE_TOLERANCE_S < deadline - self.deadline < DEADLINE_TOLERANCE_S
         )
 
@@ -367,6 +392,7 @@ class Batch:
 
     def end_attempt(self, outcome: ProposalOutcome, results: Results = _NO_RESULTS) -> None:
         """Report the outcome of the current attempt."""
+        self.working = False
         self._attempt_ended(self, outcome, results)
 
     def deliver(self, results: Sequence[Result]) -> None:
@@ -457,6 +483,8 @@ def size_of(op: Op) -> int:
         return len(op.key) + len(op.value)
     if type(op) is Get or ((type(op) is Incr or type(op) is Delete) and op.condition is None):
         return len(op.key)
+    if isinstance(op, Call):
+        return len(op.key) + sum(map(len, op.args))
     if isinstance(op, SetMany):
         return sum(len(key) + len(value) for key, value in op.items)
     if isinstance(op, Idempotent):
@@ -465,10 +493,10 @@ def size_of(op: Op) -> int:
         return sum(map(size_of, op.ops)) + sum(len(key) for key, _ in op.watched)
     if isinstance(op, Prepare):
         return size_of(op.part)
+    if isinstance(op, Effects):
+        return sum(map(change_bytes, op.changes)) + sum(len(key) for key, _ in op.reads)
     if isinstance(op, ReadUnchanged | DeleteMany):
         return sum(map(len, op.keys))
-    if isinstance(op, Call):
-        return len(op.key) + sum(map(len, op.args))
     if isinstance(op, Eval):
         return sum(map(len, op.keys)) + sum(map(len, op.args)) + len(op.user)
     if isinstance(op, Move):

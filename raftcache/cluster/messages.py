@@ -57,6 +57,10 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     """
     pipelines: tuple[int, ...] = ()
     """See ``Batch.pipelines``."""
+    extension_ms: int = 0
+    """Milliseconds by which the deadline may be extended (see ``Batch.extensible_until``)."""
+    fragments: int = 0
+    """Number of ``Fragment`` messages that hold the start of ``ops``."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
@@ -75,6 +79,27 @@ class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
     results: bytes = b"\x90"
     leader: str = ""
     no_leader_expected: bool = False
+    fragments: int = 0
+    """Number of ``Fragment`` messages that hold the start of ``results``."""
+
+
+class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
+    """A part of the data of the sender's next large ``Forward`` or ``ForwardReply``.
+
+    Attributes:
+        index: Position among the fragments of that message.
+        reply_to: The ``id`` of the ``ForwardReply``, or 0 for a ``Forward``.
+    """
+
+    index: int
+    data: bytes
+    reply_to: int = 0
+
+
+class InProgress(msgspec.Struct, array_like=True, gc=False, tag=17):
+    """Notice that the ``Forward`` messages with these ``ids`` are waiting for a large command."""
+
+    ids: list[int]
 
 
 class Touches(msgspec.Struct, array_like=True, gc=False, tag=2):
@@ -819,6 +844,8 @@ class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
 Message = (
     Forward
     | ForwardReply
+    | Fragment
+    | InProgress
     | WaitUpdate
     | Wakeup
     | Touches

@@ -23,7 +23,7 @@ That many operations take about 10 ms. A longer transaction is split into parts 
 together with two-phase commit (see ``cluster.txn.slices``).
 """
 
-MAX_TRANSACTION_KEYS: Final = 131_072
+MAX_TRANSACTION_KEYS: Final = 1024 * 1024
 """Maximum keys in one transaction, or in a multi-key command that is executed in chunks."""
 
 FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
@@ -133,6 +133,14 @@ class Limits(BaseModel):
         default=60.0,
         gt=0,
     )
+    max_command_time: Duration = setting(
+        "Limits",
+        "Maximum time by which the timeout of a Redis command is extended while its group is"
+        " working on a large command, whether that is the same command or an earlier one. After"
+        " this time, the command fails as after any other timeout.",
+        default=120.0,
+        ge=0,
+    )
     client_header_timeout: Duration = setting(
         "Limits",
         "Maximum time for an HTTP client to send the request headers. The body must arrive"
@@ -161,7 +169,7 @@ class Limits(BaseModel):
         " operations that need more memory are rejected with status 503. At the limit, the"
         " client that uses the most memory is disconnected.",
         redis="maxmemory-clients",
-        default=128 * 1024**2,
+        default=256 * 1024**2,
         ge=1024**2,
     )
     max_watchers: Integer = setting(

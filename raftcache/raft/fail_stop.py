@@ -124,6 +124,20 @@ class FailStop:
         self._slots[APPLYING] = 0
         return result
 
+    def advance(self, index: int, payload: bytes | memoryview, decoded: Any) -> bool:
+        """Apply a part of an expensive command, and return whether ``apply`` can complete it.
+
+        If the state machine raises an exception, ``stop`` is set.
+        """
+        self._slots[APPLYING] = index
+        try:
+            complete = self._machine.advance(payload, decoded)
+        except Exception as error:
+            self._fail("failed to apply log entry", index, error)
+            return False
+        self._slots[APPLYING] = 0
+        return complete
+
     def install(self, restored: Any, index: int) -> bool:
         """Replace the state with a snapshot up to ``index``. Return False on failure."""
         self._group.state_check.cancel()
@@ -379,15 +393,16 @@ class FailStop:
     def may_snapshot(self) -> bool:
         """Whether a snapshot may be taken.
 
-        False while the replica has stopped applying entries. Also False if the replica has passed
-        an entry that an operator chose to skip, but has not reached the ``Skip`` entry that records
-        this decision. A snapshot taken there would not show whether the skipped entry was applied.
+        False while the replica has stopped applying entries or is in the middle of one. Also False
+        if the replica has passed an entry that an operator chose to skip, but has not reached the
+        ``Skip`` entry that records this decision. A snapshot taken there would not show whether the
+        skipped entry was applied.
         """
         applied = self._group.applied_index
         skip_pending = any(
             skip.index <= applied < skip_index for skip_index, skip in self._log.skips.items()
         )
-        return self.stop is None and not skip_pending
+        return self.stop is None and not skip_pending and not self._machine.applying
 
     def commit_for(self, last_sent: int) -> int:
         """Return the commit index to send to a follower that has been sent the log up to

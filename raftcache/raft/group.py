@@ -459,7 +459,7 @@ class RaftGroup:
             self.schedule()
 
     def _store_snapshot_if_due(self) -> None:
-        if self.log.snapshot_due and self.fail_stop.stop is None:
+        if self.log.snapshot_due and self.fail_stop.stop is None and not self.machine.applying:
             if self.applied_index < self.commit_index:
                 mark("snapshot stored with committed entries unapplied")
             self.runtime.spawn(self.snapshots.store(), f"store snapshot {self.id}")
@@ -524,17 +524,20 @@ class RaftGroup:
             min(self.commit_index, self.applied_index + max_entries),
             MAX_APPLY_BYTES,
         )
-        deadline, fail_stop = now() + MAX_APPLY_S, self.fail_stop
+        deadline, fail_stop, machine = now() + MAX_APPLY_S, self.fail_stop, self.machine
         while self.applied_index < last_index and bytes_left > 0 and now() < deadline:
             entry = log.entry_at(self.applied_index + 1)
             assert entry is not None
             command, index, term = entry
-            admitted = fail_stop.admit(index) if log.skips or fail_stop.crash_index else True
+            checked = (log.skips or fail_stop.crash_index) and not machine.applying
+            admitted = fail_stop.admit(index) if checked else True
             if admitted is None:
                 return
             bytes_left -= len(command)
             if command[0] == COMMAND[0] and admitted:
                 self._decoded = self.proposals.decoded(index, term) if self.proposals else None
+                if machine.needs_steps and not self._advance(index, command):
+                    return
                 self.engine.apply_next(self._execute)
                 if fail_stop.stop is not None:
                     return
@@ -546,6 +549,21 @@ class RaftGroup:
                 self.state_check.begin()
         if self.applied_index < self.commit_index:
             self.schedule()
+
+    def _advance(self, index: int, command: bytes) -> bool:
+        """Apply a part of an expensive command, and return whether only its completion remains.
+
+        Otherwise, the work continues in the next event-loop iteration. Elections and replication
+        continue in the meantime.
+        """
+        started_at = self.runtime.now()
+        complete = self.fail_stop.advance(index, memoryview(command)[1:], self._decoded)
+        self.log.applying_s += self.runtime.now() - started_at
+        if not complete:
+            mark("log entry applied in several steps")
+            self._decoded = None
+            self.schedule()
+        return complete
 
     def _execute(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
         """Apply a command to the state machine, and return the outcome and result of its proposal.

@@ -102,7 +102,7 @@ class SnapshotReader(Protocol):
 class StateMachine(Protocol):
     """The deterministic state machine that a group replicates.
 
-    An exception from ``apply`` or ``install`` stops the replica (see ``fail_stop``).
+    An exception from ``apply``, ``advance`` or ``install`` stops the replica (see ``fail_stop``).
     """
 
     @property
@@ -113,6 +113,27 @@ class StateMachine(Protocol):
 
         On the proposing node, ``decoded`` is the object passed to ``propose``. Elsewhere it is
         None.
+        """
+        ...
+
+    @property
+    def needs_steps(self) -> bool:
+        """Whether ``advance`` must be called for the next entry before ``apply``."""
+        ...
+
+    @property
+    def applying(self) -> bool:
+        """Whether ``advance`` has been called for an entry, and ``apply`` not yet.
+
+        The state is then between two entries, so no snapshot may be taken.
+        """
+        ...
+
+    def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
+        """Do a few milliseconds of the work of applying the next entry.
+
+        Returns:
+            Whether the work is complete, so that ``apply`` returns quickly.
         """
         ...
 

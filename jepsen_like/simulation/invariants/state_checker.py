@@ -394,7 +394,7 @@ class _GroupChecker:
             self._effects[index] = found
             return ""
         before = model.settings
-        applied = without_postponed(command, found)
+        applied = model.assembled(without_postponed(command, found))
         results = self._apply(applied, found)
         expected = expected_effects(model, results, found)
         self._effects[index] = expected
@@ -502,7 +502,7 @@ class _GroupChecker:
         """Compare a replica's full state with the reference model, unless the replica has applied
         fewer log entries than the model.
         """
-        if self._reported or replica.raft.applied_index < self.index:
+        if self._reported or replica.raft.applied_index < self.index or replica.applying:
             return
         if problem := state_difference(replica.machine, self._state(replica.machine)):
             self._report(node, f"after entry {self.index}: {problem}")

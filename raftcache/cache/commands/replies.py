@@ -296,6 +296,9 @@ def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
     Each such reply is marked by a ``PLACEHOLDER``, whose ``number`` is a 1-based index into
     ``replies``.
     """
+    if result.parts and result.status is Status.WRONG_TYPE and not result.value and result.flags:
+        packed = replies[result.parts[0].number - 1]  # an ``Export`` of a large collection
+        return packed if packed.status else replace(result, value=packed.value, parts=())
     if result.parts:
         parts = tuple(resolve_placeholders(part, replies) for part in result.parts)
         return replace(result, parts=parts)

@@ -418,7 +418,7 @@ class CommandSpec:
         arguments = args[1:]
         for name in arguments[:1] if self.find_keys is None else self.find_keys(arguments):
             stored_key(caller.database, name)
-        if self.writes:
+        if self.writes and self.name != "restore":  # its handler checks the decoded values
             check_value(caller, max(arguments, key=len))
         seed = caller.random_int() if self.random else 0
         return operation_for(self, arguments, caller.database, caller.resp3, seed)

@@ -9,6 +9,7 @@
 - ``transaction``: atomic operations within one group.
 - ``overlay``: evaluates Redis commands and scripts once, at the leader.
 - ``effects``: validates and installs the outcome of that evaluation on every replica.
+- ``staging``: spreads large effects over several log entries.
 - ``fiber``: suspends long-running evaluation, so that the event loop keeps running.
 - ``reply_limit``: limits on the replies of writes, checked before the commit.
 - ``participant``: a group's role in two-phase commit.

@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     unchanged,
 )
 from raftcache.cache.types.collection import TYPES
+from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
 MAX_STEPS: Final = 2**32
@@ -50,11 +51,15 @@ _OUTDATED: Final = Result(Status.PRECONDITION_FAILED)
 core.set_change_type(Change)
 
 
-def install(cache: Cache, sessions: Sessions, op: Effects) -> Result:
-    """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks."""
+def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = False) -> Result:
+    """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks.
+
+    Args:
+        large: Whether the work must be possible to suspend, which rules out the C extension.
+    """
     table = cache.table
     shift = table.version - op.version
-    count = len(op.changes) if not shift and _install_in_c(cache, sessions, op) else None
+    count = len(op.changes) if not (shift or large) and _install_in_c(cache, sessions, op) else None
     if count is None:
         if not is_current(cache, sessions, op):
             return _OUTDATED
@@ -114,7 +119,7 @@ def _key_work(op: Effects) -> int:
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     """Return whether the state from which ``op`` was computed is unchanged."""
     table, get = cache.table, cache.table.get
-    if op.time_ms is not None and op.time_ms > table.time_ms:
+    if op.staged is not None or (op.time_ms is not None and op.time_ms > table.time_ms):
         return False
     # Without a new version, entries can only be removed, so their number reveals an eviction.
     group = table.version, table.time_ms, len(table)
@@ -124,7 +129,7 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     later = unix_ms > op.unix_ms
     if later and op.entries >= 0:
         return False
-    for key, token in (*[(each.key, each.before) for each in op.changes], *op.reads):
+    for key, token in paced([(each.key, each.before) for each in paced(op.changes)] + [*op.reads]):
         entry = get(key)
         if entry is None:
             if token and not unchanged(token, 0, table.missing_since(key)):
@@ -159,7 +164,7 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
     changes: Changes = {}
     work = _key_work(op)
     try:
-        for change in op.changes:
+        for change in paced(op.changes):
             if not change.step:
                 changes[change.key] = None
                 continue
@@ -241,10 +246,10 @@ def reserve(cache: Cache, op: Effects) -> None:
     table.hits += op.hits
     table.misses += op.misses
     if leases.table:
-        for key in (*op.missed, *(each.key for each in op.changes if not each.keeps_lease)):
+        for key in paced([*op.missed, *(each.key for each in op.changes if not each.keeps_lease)]):
             leases.revoke(key)
     if op.reads:
-        cache.touch([key for key, token in op.reads if token > 0])
+        cache.touch([key for key, token in paced(op.reads) if token > 0])
 
 
 def keys_of(op: Effects) -> Sequence[bytes]:

@@ -68,6 +68,8 @@ This is the highest value that the ``max_value_bytes`` setting accepts.
 IMMEDIATE_STEPS = 16 * 1024
 IMMEDIATE_BYTES: Final = 16 * 1024 * 1024
 """CPU cost up to which a read is evaluated without yielding to the event loop, about 10 ms."""
+_IMMEDIATE_EXPORT_BYTES: Final = 256 * 1024
+"""Size up to which ``Export`` serializes a collection without yielding to the event loop."""
 HANDLER_BUGS: Final = (
     *(ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError),
     struct.error,
@@ -412,7 +414,7 @@ def _stored_bytes(op: Query, live: EntryLookup) -> int:
 
 
 def _export_work(op: Export, length: Callable[[bytes], int]) -> int:
-    return ENTRY_WORK + 8 * length(op.key)
+    return ENTRY_WORK + 8 * min(length(op.key), _IMMEDIATE_EXPORT_BYTES)
 
 
 @operation(Export, reads=True, may_miss=True, work=_export_work)
@@ -422,11 +424,26 @@ def _export(cache: Cache, op: Export, entry: Entry | None, version: int) -> Eval
     return to_export_result(read_entry(cache, entry, cache.time_ms), entry), Effect.READ
 
 
-def to_export_result(result: Result, entry: Entry | None) -> Result:
-    """Convert the result of a ``Get`` to that of an ``Export``."""
+def to_export_result(
+    result: Result, entry: Entry | None, sink: LongReplies | None = None
+) -> Result:
+    """Convert the result of a ``Get`` to that of an ``Export``.
+
+    Args:
+        sink: Receives a large collection, to be serialized in steps. If it is None, the result for
+            such a collection has no value.
+    """
     if result.status is not Status.WRONG_TYPE or entry is None:
         return result
-    return replace(result, value=pack(entry.value))
+    value = entry.value
+    if value.size <= _IMMEDIATE_EXPORT_BYTES:
+        return replace(result, value=pack(value))
+
+    def chunks() -> Iterator[bytes]:
+        yield (yield from in_steps(lambda _: pack(value), b""))
+
+    parts = () if sink is None else (sink.defer(CollectionReply(chunks(), value.size), 0),)
+    return replace(result, value=None, parts=parts)
 
 
 @operation(Import, needs_memory=True, work=lambda op, _: ENTRY_WORK + 8 * len(op.value))

@@ -10,8 +10,10 @@ takes 5 ms each time, and the simulator could not reproduce the interleaving.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
+from itertools import chain, islice
 from typing import Any, Final, TypeVar
 
 from greenlet import getcurrent, greenlet
@@ -21,6 +23,8 @@ from raftcache.runtime.tick import Tick
 
 _T = TypeVar("_T")
 _Mark = TypeVar("_Mark")
+
+_CHECKPOINT_ITEMS: Final = 1024
 
 _keep_meter: Final = Meter().run
 """Calls a function and then restores the thread's active ``Meter``, which belongs to one stack."""
@@ -134,6 +138,21 @@ def _switch_to_parent() -> None:
     parent = getcurrent().parent
     assert parent is not None
     _keep_meter(parent.switch)
+
+
+def checkpointed(items: Collection[_T]) -> Iterable[_T]:
+    """Return ``items`` for a single iteration that calls ``checkpoint`` if there are many.
+
+    A canceled fiber is not interrupted, so that it can use this while it unwinds.
+    """
+    return items if len(items) <= _CHECKPOINT_ITEMS else chain.from_iterable(_runs(iter(items)))
+
+
+def _runs(items: Iterator[_T]) -> Iterator[list[_T]]:
+    while run := [*islice(items, _CHECKPOINT_ITEMS)]:
+        yield run
+        with suppress(FiberCanceledError):
+            checkpoint()
 
 
 def checkpoint() -> None:

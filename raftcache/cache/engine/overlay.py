@@ -22,7 +22,7 @@ from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.commands.replies import LongReplies
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
-from raftcache.cache.engine.fiber import checkpoint
+from raftcache.cache.engine.fiber import checkpoint, checkpointed
 from raftcache.cache.engine.participant import Lockable, session_lock
 from raftcache.cache.engine.registry import OPERATIONS, OperationSpec, needs_memory, operation
 from raftcache.cache.engine.reply_limit import (
@@ -49,6 +49,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.meter import STEP_WORK, Meter, charge
+from raftcache.cache.types.runs import paced
 
 MAX_LISTED_READS: Final = 4096
 """Maximum number of unchanged keys that an ``Effects`` validates individually.
@@ -445,7 +446,7 @@ class Overlay(Transaction):
     def change(self, entries: dict[bytes, Entry | None]) -> bool:
         cache, cost, moved = self.cache, self.cost, self._moved
         states: list[_Pending] = []
-        for key, entry in entries.items():
+        for key, entry in paced(entries.items()):
             if key not in self._stored:
                 self.live(key)
             if entry is None:
@@ -456,10 +457,10 @@ class Overlay(Transaction):
                 pending = self._shared_state(key, entry, moved, False)
             states.append(pending)
             cost += pending.cost - self._own_cost(key)
-        if cost > self.cost and not all(cache.fits(key, cost) for key in entries):
+        if cost > self.cost and not all(cache.fits(key, cost) for key in paced(entries)):
             return False
         self._version, self.cost = self._version + 1, cost
-        for (key, entry), pending in zip(entries.items(), states, strict=True):
+        for (key, entry), pending in zip(paced(entries.items()), states, strict=True):
             self._put(key, pending, entry)
         return True
 
@@ -558,7 +559,7 @@ class Overlay(Transaction):
             return True
         budget = self.cache.table.budget
         limit = budget if self._needs_memory else budget + budget // RENAME_SLACK_DIVISOR
-        changes = [(key, before, self._pending[key]) for key, before in undo.items()]
+        changes = [(key, before, self._pending[key]) for key, before in checkpointed(undo.items())]
         return self._admit(changes, limit, applied=True)
 
     def _admit(
@@ -581,13 +582,13 @@ class Overlay(Transaction):
         """
         table, usage = self.cache.table, self._usage
         before = after = pinned_before = pinned_after = 0
-        for key, old, new in changes:
+        for key, old, new in checkpointed(changes):
             cost, pinned = usage(key, old)
             before, pinned_before = before + cost, pinned_before + pinned
             after, pinned_after = after + new.cost, pinned_after + usage(key, new)[1]
         if self._pinned_bytes is None:
             self._pinned_bytes = table.pinned_bytes + table.unclassified_bytes
-            for key, pending in self._pending.items():
+            for key, pending in checkpointed(self._pending.items()):
                 self._pinned_bytes += usage(key, pending)[1] - usage(key, None)[1]
             self._pinned_bytes -= pinned_after - pinned_before if applied else 0
         others = self._pinned_bytes - pinned_before
@@ -632,7 +633,7 @@ class Overlay(Transaction):
         The keys that were used stay in the read set, because the outcome depended on them.
         """
         self._release(to)
-        for key, before in to.undo.items():
+        for key, before in checkpointed(to.undo.items()):
             self._entries.pop(key, None)
             if before is None:
                 del self._pending[key]
@@ -675,21 +676,21 @@ class Overlay(Transaction):
             changes.append(self._change_of(key, state))
             if len(changes) % 64 == 0:
                 checkpoint()
-        reads = [
+        reads = (
             (key, 0 if entry is None else entry[1])
-            for key, entry in self._stored.items()
+            for key, entry in checkpointed(self._stored.items())
             if key not in pending
-        ]
-        entries = -1
-        if len(reads) > MAX_LISTED_READS and not list_reads:
-            reads, entries = reads[:MAX_LISTED_READS], self._stored_entries
+        )
+        complete = list_reads or len(self._stored) - len(pending) <= MAX_LISTED_READS
+        listed = [*islice(reads, None if complete else MAX_LISTED_READS)]
+        entries = -1 if complete else self._stored_entries
         effects = Effects(
             self._base,
             self._version - self._base,
             cache.time_ms,
             cache.time_ms + cache.epoch_ms,
             tuple(changes),
-            (*reads, *self._watched),
+            (*listed, *self._watched),
             self._hits,
             self._misses,
             tuple(self._missed),
@@ -699,6 +700,8 @@ class Overlay(Transaction):
             entries,
             self._any_needs_memory,
         )
+        for table in (self._entries, pending, self._stored):
+            _free_gradually(table)
         # A string is edited in place only if nothing else references it.
         self._stored, self._entries, self._pending, self._savepoint = {}, {}, {}, None
         return effects
@@ -761,13 +764,21 @@ def _do_nothing() -> None:
     pass
 
 
+def _free_gradually(table: dict[bytes, Any]) -> None:
+    """Remove most items of a large ``table`` gradually, because freeing them takes long."""
+    while len(table) > MAX_LISTED_READS:
+        for _ in range(MAX_LISTED_READS):
+            table.popitem()
+        checkpoint()
+
+
 def _reject_script(op: Eval, overlay: Overlay) -> Result:
     return Result(Status.INVALID)
 
 
 def _merge(inner: Savepoint, outer: Savepoint) -> None:
     """Make ``outer`` responsible for undoing the changes since ``inner``."""
-    for key, before in inner.undo.items():
+    for key, before in checkpointed(inner.undo.items()):
         outer.undo.setdefault(key, before)
 
 

@@ -18,8 +18,10 @@ from raftcache.cache.ops import (
     Prepare,
     Query,
     Result,
+    SetMany,
     Status,
 )
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -122,13 +124,19 @@ def keys_used(op: Any) -> Sequence[bytes]:
 
 
 def needs_evaluation(op: Any) -> bool:
-    """Return whether ``op`` is or contains a Redis command or script.
+    """Return whether ``op`` is or contains a Redis command, a script or a very long transaction.
 
     The leader must evaluate such an operation on an ``Overlay`` and log its effects instead.
     """
     kind = type(op)
     if kind is Atomic:
-        return not EVALUATED.isdisjoint(map(type, op.ops))
+        if len(op.ops) > MAX_ATOMIC_OPERATIONS:
+            return True
+        kinds = {*map(type, op.ops)}
+        return not EVALUATED.isdisjoint(kinds) or (
+            SetMany in kinds
+            and sum(len(x.items) for x in op.ops if type(x) is SetMany) > MAX_ATOMIC_OPERATIONS
+        )
     if kind is Idempotent:
         return needs_evaluation(op.op)
     return needs_evaluation(op.part) if kind is Prepare else kind in EVALUATED

@@ -48,6 +48,7 @@ Frame kinds and their payloads:
 11. A run of items from the index of hashes with expiring fields (``Cache.expiring``).
 12. The Lua function libraries (``Cache.libraries``), if there are any.
 13. The ACL user table (``Cache.users``), if it is not empty.
+14. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 
 Later releases must be able to read this version, and any format change requires a new version
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
@@ -77,7 +78,7 @@ from raftcache.cache.keyspace.table import (
     Entry,
     entries_in,
 )
-from raftcache.cache.ops import Configure
+from raftcache.cache.ops import Configure, Stage
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
 from raftcache.runtime.checksums import crc32
 
@@ -87,6 +88,7 @@ HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEM
 EXPIRING: Final = 11
 LIBRARIES: Final = 12
 USERS: Final = 13
+STAGED: Final = 14
 CHUNK_BYTES: Final = 256 * 1024
 
 _FRAME_KEYS: Final = 256
@@ -181,7 +183,7 @@ def write(state: MachineState) -> Iterator[bytes]:
 
     expiring = cache.expiring.items.copy()
 
-    libraries, users = cache.libraries, cache.users
+    libraries, users, staged = cache.libraries, cache.users, [*cache.staged]
 
     def frames() -> Iterator[tuple[int, Any]]:
         yield HEADER, head
@@ -205,6 +207,8 @@ def write(state: MachineState) -> Iterator[bytes]:
             yield LIBRARIES, libraries
         if users:
             yield USERS, users
+        for stage in staged:
+            yield STAGED, stage
 
     return _encode_frames(frames())
 
@@ -415,6 +419,8 @@ class SnapshotReader:
             self._cache.libraries = _decode(payload, bytes)
         elif kind == USERS:
             self._cache.users = _decode(payload, bytes)
+        elif kind == STAGED:
+            self._cache.staged.append(_decode(payload, Stage))
         elif kind == GHOSTS:
             self._ghosts += _decode(payload, list[int])
         elif kind == SESSIONS:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, decode_entry
 from raftcache.cache.commands.replies import LongReplies
-from raftcache.cache.engine import execute, records, snapshot  # noqa: F401 (``records`` has an operation)
+from raftcache.cache.engine import execute, records, snapshot, staging  # noqa: F401 (``records`` has an operation)
 from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
 from raftcache.cache.engine.effects import install
 from raftcache.cache.engine.overlay import Overlay
@@ -75,6 +75,7 @@ from raftcache.cache.ops import (
     ReadUnchanged,
     Result,
     RevokeRefreshLeases,
+    Stage,
     Status,
     TakeRefreshLease,
     TwoPhaseCommit,
@@ -228,6 +229,9 @@ class Machine:
         """
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
+        self._staged: list[Stage] = []
+        """The stages that precede the current log entry, until an operation has used them."""
+        self._after_stages = False
         self._edited: set[bytes] = set()
         """Keys of long strings that the current log entry has partially overwritten (as ``APPEND``
         does) and has not read since.
@@ -326,6 +330,15 @@ class Machine:
             index += len(batch)
         return batch_results
 
+    @property
+    def needs_steps(self) -> bool:
+        """Whether the next log entry may be too expensive to apply in one event-loop iteration.
+
+        The caller should then run ``apply_payload`` with ``fiber.in_steps``, and must not let
+        clients or snapshots see the state in the meantime.
+        """
+        return bool(self.cache.staged) or len(self.participant.locks) > staging.STAGE_ITEMS
+
     def apply(self, command: LogCommand) -> list[Result]:
         """Apply a decoded log entry and return one result per operation.
 
@@ -405,6 +418,11 @@ class Machine:
         cache = self.cache
         cache.meter, self.postponed = Meter(), 0
         self._edited.clear()
+        if type(first) is Stage:  # neither time nor cleanup may invalidate the staged effects
+            stored = staging.store(cache.staged, first)
+            return [Result(_OK if stored else Status.PRECONDITION_FAILED)]
+        self._staged, cache.staged = cache.staged, []
+        self._after_stages = bool(self._staged)
         if min_version:
             cache.raise_version(min_version)
         cache.reply_bytes = 0
@@ -453,6 +471,8 @@ class Machine:
         if self.postponed or (type(op) not in LIGHT and cache.meter.work >= MAX_APPLIED_WORK):
             self.postponed += 1
             return POSTPONED
+        if self._staged and (whole := staging.assemble(op, self._staged)) is not None:
+            op, self._staged = whole, []
         if self._edited or type(op) not in LIGHT:
             self._charge_edit(op)
         cache.allow(cache.meter)
@@ -569,7 +589,7 @@ class Machine:
         """
         match op:
             case Effects():
-                return install(self.cache, self.sessions, op)
+                return install(self.cache, self.sessions, op, large=self._after_stages)
             case Atomic():
                 return self._atomic(op)
             case Idempotent():
@@ -759,7 +779,7 @@ class Machine:
             result, expiry_pending = self._query_one(Get(op.key), now_ms, accesses)
             self.read_meter.allow(UNLIMITED, UNLIMITED)  # ``to_export_result`` has its own limits
             return self.read_meter.run(
-                execute.to_export_result, result, self.cache.table.get(op.key)
+                execute.to_export_result, result, self.cache.table.get(op.key), self.long_replies
             ), expiry_pending
         if type(op) is not Get:
             return self._query_other(op), False

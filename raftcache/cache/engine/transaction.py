@@ -15,6 +15,7 @@ from typing import Any, Final
 from raftcache.cache.commands.replies import LongReplies, ReplySink
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
+from raftcache.cache.engine.fiber import checkpoint
 from raftcache.cache.engine.registry import copies, needs_memory, operation, spec_of
 from raftcache.cache.engine.reply_limit import ReplyLimit, charge_entry
 from raftcache.cache.errors import LimitError
@@ -32,6 +33,7 @@ from raftcache.cache.ops import (
     Status,
     unchanged,
 )
+from raftcache.cache.types.runs import paced
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
 """Maximum number of bytes that one transaction may copy in order to edit strings.
@@ -40,6 +42,7 @@ The first partial overwrite of a string, such as ``APPEND``, counts as a copy of
 So does each overwrite that follows a read. Once the limit is exceeded, the next overwrite aborts
 the transaction.
 """
+_PARTS_PER_CHECKPOINT: Final = 64
 _COPY_LIMIT_EXCEEDED: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR commands such as APPEND in this transaction operate on values that"
@@ -215,13 +218,15 @@ class Transaction:
         work=lambda op, _: ENTRY_WORK * len(op.items),
     )
     def _set_many(self, op: SetMany) -> Result:
-        if op.only_new and any(self.live(key) is not None for key, _ in op.items):
+        if op.only_new and any(self.live(key) is not None for key, _ in paced(op.items)):
             return Result(Status.PRECONDITION_FAILED)
         version = self._version + 1
         # If a key is repeated, the last value wins.
         entries: dict[bytes, Entry | None]
-        entries = {key: Entry(value, version) for key, value in op.items}
-        new = [key for key in entries if self.live(key) is None] if self.cache.notifies else []
+        entries = {key: Entry(value, version) for key, value in paced(op.items)}
+        new = (
+            [key for key in paced(entries) if self.live(key) is None] if self.cache.notifies else []
+        )
         if not self.change(entries):
             return Result(Status.TOO_LARGE)
         if self.cache.notifies:
@@ -356,18 +361,18 @@ def limit_result(error: LimitError) -> Result:
 
 def sizes_of(changed: Mapping[bytes, Entry | Edit | None]) -> dict[bytes, int | None]:
     """Map each changed key to the length of its new value. Deleted keys map to None."""
-    return {key: None if new is None else size_of(new) for key, new in changed.items()}
+    return {key: None if new is None else size_of(new) for key, new in paced(changed.items())}
 
 
 def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) -> None:
     """Apply the changes of a transaction: deletions first, then writes."""
-    for key, entry in changed.items():
+    for key, entry in paced(changed.items()):
         cache.record_change(key)
         if entry is None and cache.table.get(key) is not None:
             cache.table.remove(key)
         elif entry is None:  # created and deleted within the transaction
             cache.table.record_removal(key, cache.table.version)
-    cache.store_all({key: entry for key, entry in changed.items() if entry is not None})
+    cache.store_all({key: entry for key, entry in paced(changed.items()) if entry is not None})
 
 
 def run_atomic(cache: Cache, op: Atomic) -> Result:
@@ -420,11 +425,13 @@ def evaluate(
         )
         failed = result.status > Status.CREATED and not missed
         if failed and (not op.independent or result.status in LIMITS):
-            aborted = [Result(Status.ABORTED) for _ in op.ops]
+            aborted = [Result(Status.ABORTED)] * len(op.ops)
             aborted[len(parts)] = result
             transaction.cache.add_work(work.copied)
             return Result(result.status, result.version, parts=tuple(aborted))
         parts.append(result)
+        if len(parts) % _PARTS_PER_CHECKPOINT == 0:
+            checkpoint()
     transaction.cache.add_work(work.copied)
     if replies is not None:
         charge_entry(transaction.cache, replies.size)

@@ -34,10 +34,11 @@ from raftcache.cache.keyspace.table import (
     Entry,
     size_of,
 )
-from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Result, Status
+from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Result, Stage, Status
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
+from raftcache.cache.types.runs import paced
 from raftcache.config.limits import WorkLimits
 
 EvictionRule = tuple[str, tuple[bytes, ...]]
@@ -138,6 +139,8 @@ class Cache:
         """Whether the C extension may run the Redis commands that it implements. Only an overlay
         enables this.
         """
+        self.staged: list[Stage] = []
+        """The parts of large effects that the latest log entries hold (see ``engine.staging``)."""
         self.notifies = False
         """Whether the ``notify_keyspace_events`` setting enables keyspace notifications."""
         self.command_events: Sequence[Event] = ()
@@ -275,7 +278,7 @@ class Cache:
         if not self.has_pinned or not table.budget:
             return True
         before = after = 0
-        for key, size in changed.items():
+        for key, size in paced(changed.items()):
             if size is not None:
                 after += self.cost(key, size)
         if table.pinned_bytes + table.unclassified_bytes + after <= table.budget:
@@ -283,7 +286,7 @@ class Cache:
         if table.unclassified:
             table.classify(after // ENTRY_BYTES + 1, self.is_pinned)
         pinned_bytes = table.pinned_bytes + table.unclassified_bytes
-        for key in changed:
+        for key in paced(changed):
             old = table.find(key)
             if old is not None:
                 cost = self.cost(key, size_of(old))
@@ -316,7 +319,7 @@ class Cache:
         Memory is freed for all of them in advance, so that storing one cannot evict another.
         """
         table, needed = self.table, 0
-        for key, new in written.items():
+        for key, new in paced(written.items()):
             old = table.find(key)
             if old is not None and 0 < old.deadline <= table.time_ms:
                 table.remove_expired(key)
@@ -325,7 +328,7 @@ class Cache:
             needed -= 0 if old is None else self.cost(key, size_of(old))
             del old  # a value is edited in place only if nothing else references it
         table.evict_for(needed, tuple(written))
-        for key, new in written.items():
+        for key, new in paced(written.items()):
             self.store(key, new, space_reserved=True)
 
     def run(
@@ -538,9 +541,10 @@ class Cache:
 
         The time is in milliseconds on the group clock, the replicated monotonic clock by which keys
         expire. A cleanup removes expired entries, evicts entries to meet the memory budget, and
-        marks entries as evictable or not after a change of eviction policy.
+        marks entries as evictable or not after a change of eviction policy. Any log entry also
+        discards staged effects.
         """
-        if self.table.unclassified or self.over_budget():
+        if self.table.unclassified or self.staged or self.over_budget():
             return self.time_ms
         key_ms, member_ms = self.table.next_deadline(), self.expiring.next_ms()
         if member_ms is None:

@@ -14,12 +14,15 @@ from typing import Any, ClassVar, Final, Self
 import msgspec
 
 from raftcache.cache.types.btree import Elements, PythonElements, walk
+from raftcache.cache.types.meter import charge
 from raftcache.native import core
 
 ELEMENT_BYTES: Final = 8
 """Memory overhead of an element beyond its key and value. All replicas must use the same value, or
 they would evict different entries.
 """
+_PATCHED_SPLICES: Final = 1024
+"""Number of splices that ``Collection.patch`` applies without a chance to suspend."""
 
 Value = Any
 """A stored value: ``bytes`` or a ``Collection``."""
@@ -155,8 +158,10 @@ class Collection:
             ValueError: ``splices`` is malformed.
         """
         for slot, each in zip(self.__slots__, splices, strict=True):
-            if each:
-                getattr(self, slot).patch(each)
+            offset = getattr(self, slot).patch(each, 0, _PATCHED_SPLICES) if each else 0
+            while offset < len(each):
+                charge(_PATCHED_SPLICES, 0)
+                offset = getattr(self, slot).patch(each, offset, _PATCHED_SPLICES)
 
     def convert_to_python(self) -> None:
         """Convert the collection's C containers, if any, to their pure Python equivalents.

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import Any, TypeVar
 
 from raftcache.cache.types.btree import Elements
-from raftcache.cache.types.meter import charge
+from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK, charge
 
 RUN_ITEMS = 4096
 """Number of items that are processed without a chance to suspend."""
@@ -21,10 +21,13 @@ _T = TypeVar("_T")
 
 
 def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
-    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and charge one step per item."""
+    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and charge one step per item.
+
+    The command can be suspended before every full list.
+    """
     rest = iter(items)
     while run := [*islice(rest, RUN_ITEMS)]:
-        charge(len(run), 0)
+        charge(len(run) if len(run) < RUN_ITEMS else max(RUN_ITEMS, PAUSE_WORK // STEP_WORK), 0)
         yield run
 
 

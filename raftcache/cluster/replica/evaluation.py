@@ -6,7 +6,8 @@ released only after that entry has been applied and the effects have passed vali
 not pass, nothing has changed, and the operations are evaluated again.
 
 An evaluation runs in a fiber. While the fiber is suspended, the group proposes nothing, because any
-log entry could invalidate the evaluation. Reads, heartbeats and other groups continue.
+log entry could invalidate the evaluation. Reads, heartbeats and other groups continue. Large
+effects are logged in several entries before the evaluation ends (see ``cache.engine.staging``).
 
 The unit of scheduling is the *pipeline*, the operations of one client in a batch. Pipelines are
 served round-robin, in short time slices, until the log entry is full. A pipeline that needs a
@@ -20,20 +21,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.commands.replies import resolve_placeholders
+from raftcache.cache.engine import staging
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
-from raftcache.cache.ops import POSTPONED, Atomic, Effects, Prepare, Result, Status
+from raftcache.cache.ops import POSTPONED, Atomic, Effects, Op, Prepare, Result, Stage, Status
 from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
@@ -81,6 +83,15 @@ class Leader(Protocol):
 
     def overlay(self) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
+        ...
+
+    @property
+    def busy(self) -> bool:
+        """Whether the replica has been working on one large command for a while."""
+        ...
+
+    def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
+        """Propose a log entry with a part of large effects, and report whether it was stored."""
         ...
 
     def build_replies(
@@ -189,6 +200,7 @@ class _Evaluation:
         "pipelines",
         "prepared",
         "serving",
+        "staged",
         "started",
     )
 
@@ -197,10 +209,12 @@ class _Evaluation:
     def __init__(self, started: float) -> None:
         self.started = started
         self.operations = self.bytes = 0
+        self.staged = False
+        """Whether log entries with a part of the effects have been proposed."""
         self.pipelines: dict[_Pipeline, None] = {}
         self.effects: Effects | None = None
         """The effects of ``pipelines``; None if there are no operations or an error occurred."""
-        self.prepared: dict[Batch, list[Prepare]] = {}
+        self.prepared: dict[Batch, list[Op]] = {}
         """Batches of ``Prepare`` operations, each with the operations to log in its place."""
         self.serving: Serving | None = None
 
@@ -249,6 +263,11 @@ class Evaluator:
         return self._evaluation is not None
 
     @property
+    def started_at(self) -> float | None:
+        """Monotonic time at which the current evaluation began, or None if there is none."""
+        return None if self._evaluation is None else self._evaluation.started
+
+    @property
     def suspended(self) -> bool:
         """Whether an evaluation is incomplete. ``schedule`` is called when it completes."""
         return self._evaluation is not None and self._evaluation.fiber.suspended
@@ -269,6 +288,11 @@ class Evaluator:
                 start += length
             self._submissions[submission] = None
             self._runnable += submission.pipelines
+        self._update()
+
+    def stage(self, batch: Batch) -> None:
+        """Queue a write batch for which ``has_large_effects`` holds."""
+        self._prepares.append(batch)
         self._update()
 
     def _update(self) -> None:
@@ -301,6 +325,7 @@ class Evaluator:
             or work >= MAX_EVALUATION_WORK
             or self._runtime.now() - evaluation.started >= MAX_EVALUATION_S
             or self._isolated > 0
+            or evaluation.staged
         )
 
     def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
@@ -330,7 +355,22 @@ class Evaluator:
             unserved = [each for each in queue if each not in evaluation.pipelines]
             self._runnable.extendleft(reversed(unserved))
         if evaluation.operations or evaluation.serving:
-            evaluation.effects = overlay.effects()
+            evaluation.effects = self._stage(evaluation, overlay.effects())
+
+    def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
+        """If ``effects`` is large, log most of it in advance. Return what remains to be logged.
+
+        Replicas hold one transfer at a time, so only the first large effects of an evaluation are
+        staged. If a stage is not stored, the returned effects fail validation.
+        """
+        if evaluation.staged or not staging.is_large(effects):
+            return effects
+        mark("effects logged in stages")
+        evaluation.staged = True
+        for stage in staging.split(effects, self._runtime.random.getrandbits(63)):
+            if not wait(partial(self._leader.propose_stage, stage)):
+                return staging.remainder(effects, replace(stage, index=-1))
+        return staging.remainder(effects, stage)
 
     def _sleep(self, seconds: float) -> None:
         """Suspend the current fiber."""
@@ -401,15 +441,22 @@ class Evaluator:
     def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
         leader, work = self._leader, 0
         while self._prepares and not self._is_full(evaluation, work):
-            if (batch := leader.locks.without_locked(self._prepares.popleft())) is not None:
+            batch: Batch | None = self._prepares.popleft()
+            if batch is not None and batch.kind is not BatchKind.WRITE:
+                batch = leader.locks.without_locked(batch)
+            if batch is not None:
                 prepared = evaluation.prepared[batch] = []
                 evaluation.operations += len(batch.ops)
                 evaluation.bytes += batch.size
                 for op in batch.ops:
-                    assert type(op) is Prepare
-                    overlay = leader.overlay()
-                    prepared.append(self._evaluate_prepare(overlay, op))
-                    work += overlay.work
+                    logged: Any = op
+                    if batch.kind is not BatchKind.WRITE:
+                        overlay = leader.overlay()
+                        logged = self._evaluate_prepare(overlay, logged)
+                        work += overlay.work
+                    if type(logged) is Prepare and type(logged.part) is Effects:
+                        logged = replace(logged, part=self._stage(evaluation, logged.part))
+                    prepared.append(logged)
                     checkpoint()
 
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
@@ -526,6 +573,7 @@ class Evaluator:
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
             replies, pipeline.long_replies = pipeline.long_replies, ()
+            pipeline.submission.batch.working = True
             self._leader.build_replies(replies, partial(self._on_replies_built, pipeline))
         now = self._runtime.now()
         for pipeline in ready:
@@ -546,6 +594,7 @@ class Evaluator:
         self._settle(ready, now)
 
     def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
+        pipeline.submission.batch.working = False
         results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
         results[span] = [resolve_placeholders(each, replies) for each in results[span]]
         self._accept((pipeline,))
@@ -652,6 +701,9 @@ class Evaluator:
             each.submission.batch.is_abandoned(now) for each in evaluation.pipelines
         ):
             self.cancel()
+        for submission in self._submissions if self._leader.busy else ():
+            if not submission.progress:
+                submission.since = now  # resubmitting the batch would gain nothing
         for_each([*self._submissions], lambda each: self._end_if_due(each, now, _NOT_APPLIED))
         if self.blocked:
             self.release()
@@ -698,6 +750,14 @@ def _end_serving(
         serving.end(_NOT_APPLIED if invalid else outcome)
     finally:
         ended(batch, outcome, results)
+
+
+def has_large_effects(batch: Batch) -> bool:
+    """Return whether ``batch`` has a ``Prepare`` whose effects should be logged in stages."""
+    return bool(batch.ops.heavy) and any(
+        type(op) is Prepare and type(op.part) is Effects and staging.is_large(op.part)
+        for op in batch.ops
+    )
 
 
 def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:

@@ -12,7 +12,7 @@ entry to remove a key when its TTL ends.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -22,15 +22,17 @@ from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.commands.replies import resolve_placeholders
+from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.draft import KeyCopy
+from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
-from raftcache.cache.ops import POSTPONED, Configure, Eval, Get, Result, Status
+from raftcache.cache.ops import POSTPONED, Configure, Eval, Get, Result, Stage, Status
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, MUTATING_KINDS, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
-from raftcache.cluster.replica.evaluation import Evaluator, is_evaluated
+from raftcache.cluster.replica.evaluation import Evaluator, has_large_effects, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.scans import Scans
@@ -77,6 +79,19 @@ in the log (``Cache.epoch_ms``) instead.
 """
 MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
+BUSY_S: Final = 0.25
+"""Time after which an evaluation or a log entry counts as a large command. Timeouts are extended
+while it continues.
+"""
+PAUSE_POLL_S: Final = 0.01
+"""Interval at which staging checks whether a backup has resumed proposals."""
+APPLY_STEP_S: Final = 0.005
+"""Time per event-loop iteration for an entry that is applied in steps."""
+MAX_REPORTED_KEYS: Final = 32_768
+"""Maximum number of changed keys that one log entry reports to listeners individually.
+
+A larger entry is reported as a gap, because processing its keys would block the event loop.
+"""
 RESIZE_S_PER_KEY: Final = 3e-7
 """Time per key for which the event loop blocks while Python resizes a dict.
 
@@ -275,6 +290,14 @@ class Replica:
         """
         self._leader_since = 0.0
         """Monotonic time at which this node last became the leader."""
+        self.applying = False
+        """Whether a log entry is partly applied. The state must not be read in the meantime."""
+        self._steps: Generator[None, None, None] | None = None
+        self._steps_since = 0.0
+        """Monotonic time at which ``advance`` began the current entry."""
+        self._advanced: tuple[AnyTable, list[Results]] | None = None
+        """Once ``advance`` has finished, the key table before the entry, and the results."""
+        self._held_reads: list[Callable[[], None]] = []
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
@@ -299,8 +322,12 @@ class Replica:
         if machine.settings.cluster_version > CLUSTER_VERSION:
             self._reject_cluster_version()
             return []
-        table = machine.cache.table
-        results = machine.apply_payload(data, decoded)
+        if self._advanced is None:
+            table = machine.cache.table
+            results = machine.apply_payload(data, decoded)
+        else:
+            table, results = self._advanced
+            self._end_steps()
         self.clock.advance_to(machine.time_ms)
         if self._listeners:
             self._notify_listeners(index, cleared=machine.cache.table is not table)
@@ -310,10 +337,51 @@ class Replica:
             self.evaluator.release()
         return results
 
+    @property
+    def needs_steps(self) -> bool:
+        """Whether the next log entry must be applied with ``advance``."""
+        return self.applying or self.machine.needs_steps
+
+    def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
+        """Apply a part of the next log entry, and return whether ``apply`` can complete it.
+
+        Reads wait until then, because the state is between two entries.
+        """
+        if self.machine.settings.cluster_version > CLUSTER_VERSION:
+            return True
+        if self._steps is None:
+            self._steps, self.applying = self._apply_in_steps(data, decoded), True
+            self._steps_since = self._runtime.now()
+        deadline = self._runtime.now() + APPLY_STEP_S
+        try:
+            for _ in self._steps:
+                if self._runtime.now() >= deadline or buggify("entry applied in small steps"):
+                    return False
+        except Exception:
+            self._end_steps()
+            raise
+        return True
+
+    def _apply_in_steps(
+        self, data: bytes | memoryview, decoded: list[CommandBatch] | None
+    ) -> Generator[None, None, None]:
+        machine, table = self.machine, self.machine.cache.table
+        results = yield from in_steps(lambda _: machine.apply_payload(data, decoded), None)
+        self._advanced = table, results
+
+    def _end_steps(self) -> None:
+        """Finish or abandon the entry that ``advance`` began, and resume the waiting reads."""
+        steps, self._steps, self._advanced, self.applying = self._steps, None, None, False
+        if steps is not None:
+            steps.close()
+        reads, self._held_reads = self._held_reads, []
+        for read in reads:
+            self._runtime.tick.defer(read)
+
     def listen(self, listener: ChangeListener) -> None:
         """Register ``listener`` for subsequent log entries. Idempotent."""
-        if not self._listeners:
-            self.machine.cache.table.changed = []
+        if not self._listeners:  # None reports a gap after an entry that is partly applied
+            self.machine.cache.table.changed = None if self.applying else []
         self._listeners[listener] = None
 
     def unlisten(self, listener: ChangeListener) -> None:
@@ -325,6 +393,8 @@ class Replica:
     def _notify_listeners(self, index: int, cleared: bool) -> None:
         table = self.machine.cache.table
         keys, table.changed = table.changed, []
+        if keys is not None and len(keys) > MAX_REPORTED_KEYS:
+            keys = None
         for listener in [*self._listeners]:
             if keys is not None:
                 try:
@@ -359,6 +429,7 @@ class Replica:
     def install(self, restored: Machine) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics."""
         self._isolated(self.evaluator.cancel)
+        self._end_steps()
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms)
@@ -392,6 +463,8 @@ class Replica:
             if waiters and (batch.ops.heavy or batch.waiting_since) and waiters.awaits(batch.ops):
                 batch.pipelines = [len(batch.ops)]  # a write such as RENAME can make a key ready
                 self.evaluator.submit(batch)
+            elif batch.size > staging.STAGE_BYTES and has_large_effects(batch):
+                self.evaluator.stage(batch)
             else:
                 self._write(batch)
         elif batch.kind is BatchKind.EVALUATE:
@@ -483,6 +556,33 @@ class Replica:
         overlay = self.machine.overlay(self.clock.now_ms(), self._epoch_ms, owns=self._owns)
         overlay.run_script = self._host.run_script
         return overlay
+
+    def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
+        """Propose a log entry with a part of large effects, and report whether it was stored."""
+        if self._pauses:
+            self._runtime.call_later(
+                PAUSE_POLL_S, self._retry_stage, self.raft.log.term, stage, finish
+            )
+            return
+
+        def ended(_outcome: ProposalOutcome, results: list[Results] | None) -> None:
+            stored = results is not None and [*map(list, results)] == [[_OK]]
+            self._runtime.call_soon(finish, stored)
+
+        ops = [CommandBatch([stage])]
+        self.raft.propose(encode_entry(self.clock.now_ms(), (), ops, 0, 0), ops, ended)
+
+    def _retry_stage(self, term: int, stage: Stage, finish: Callable[[bool], None]) -> None:
+        if term == self.raft.log.term:
+            self.propose_stage(stage, finish)
+        else:
+            finish(False)
+
+    @property
+    def busy(self) -> bool:
+        """Whether this replica has been evaluating or applying one large command for a while."""
+        started = self._steps_since if self.applying else self.evaluator.started_at
+        return started is not None and self._runtime.now() - started > BUSY_S
 
     def _owns(self, key: bytes) -> bool:
         return self._topology.slots.group_of(key) == self.id
@@ -718,6 +818,9 @@ class Replica:
             for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
             return
 
+        for batch, _ in completed:
+            batch.working = True
+
         def on_built(replies: Sequence[Result]) -> None:
             resolved = (
                 (b, Results([resolve_placeholders(x, replies) for x in xs])) for b, xs in completed
@@ -770,6 +873,10 @@ class Replica:
         """Serve a read batch from the current state."""
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return
+        if self.applying:
+            mark("read waits for a partly applied entry")
+            self._held_reads.append(partial(self._resume_reads, batch, now_ms))
             return
         if self._read_work >= MAX_TICK_READ_WORK and batch.ops.heavy:
             mark("reads wait for the next event-loop iteration")
@@ -854,7 +961,7 @@ class Replica:
         """
         if outcome is ProposalOutcome.APPLIED:
             self._serve_read(batch, now_ms)
-        elif outcome is ProposalOutcome.FULL:
+        elif outcome is ProposalOutcome.FULL and not self.applying:
             results = []
             for op in batch.ops:
                 (result,), needs_expiry = self.machine.query(CommandBatch([op]), now_ms)
@@ -1047,6 +1154,7 @@ class Replica:
         """Stop the replica. Waiting batches end as ``NOT_APPLIED``."""
         self._reject_waiting()
         self.raft.close()
+        self._end_steps()
         self._scans.close()
         self.locks.expire_waiters(force=True)
 

@@ -4,7 +4,8 @@ A batch whose connection closes after it was sent has an unknown outcome. A batc
 sent was not applied.
 
 Large results are sent in chunks, one at a time, so that other messages are not delayed. All chunks
-reflect the same point in time, because the replica read them at once.
+reflect the same point in time, because the replica read them at once. A message that is still very
+large, such as a command with a million arguments, is sent in fragments for the same reason.
 """
 
 from __future__ import annotations
@@ -24,7 +25,14 @@ from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import Atomic, Prepare, Read, Result, Set, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
-from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, payload
+from raftcache.cluster.messages import (
+    BatchKind,
+    Forward,
+    ForwardReply,
+    Fragment,
+    InProgress,
+    payload,
+)
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.leader_hints import LeaderHints
@@ -47,6 +55,14 @@ MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 Larger results are sent in several messages, but a single value is never split.
 """
+FRAGMENT_BYTES: Final = 1024 * 1024
+"""Size of the fragments of a large message."""
+_MIN_FRAGMENTS: Final = 10
+"""Number of fragments below which a message is sent in one piece. Any single string value of the
+default maximum size stays below it.
+"""
+NOTICE_INTERVAL_S: Final = REPLY_TIMEOUT_S / 4
+"""Interval between ``InProgress`` notices."""
 
 _TOO_LARGE: Final = Result(Status.RESPONSE_TOO_LARGE)
 _SLOW_KINDS: Final = frozenset(
@@ -83,11 +99,18 @@ class Forwarder:
         self._replicas = replicas
         self._leaders = leaders
         self._memory = memory
-        memory.sources.append(lambda: self._buffered_bytes)
+        memory.sources.append(lambda: self._buffered_bytes + self._fragment_bytes())
         memory.has_unsent_replies = lambda: any(self._queued_chunks.values())
         self._max_response_bytes = limits.max_response_bytes
         self._max_buffered_bytes = min(limits.max_queued_bytes, MAX_FRAME_BYTES // 3)
-        self._max_frame = limits.max_frame
+        self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
+        self._serving: dict[Batch, tuple[str, int, int]] = {}
+        """The unfinished batches of other nodes, each with the node, its incarnation and the
+        ``Forward.id``.
+        """
+        self._noticed_at = 0.0
+        self._fragments: dict[str, list[bytes]] = {}
+        """The received fragments of each node's next large message."""
         self.to_sequencer: Callable[[Batch], None] = lambda batch: None
         """Passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, Batch] = {}
@@ -95,12 +118,10 @@ class Forwarder:
         self._last_id = 0
         self._buffered_bytes = 0
         """Bytes of values in partially received replies."""
-        self._queued_chunks: dict[str, deque[tuple[int, list[Result]]]] = {}
-        """Unsent parts of large replies to forwarded requests, as ``(Forward.id, results)``, by
-        destination node.
+        self._queued_chunks: dict[str, deque[Iterator[Forward | ForwardReply | Fragment]]] = {}
+        """The unsent messages of each large request or reply, by destination node.
 
-        A large reply is split into several messages. Each is encoded only when sent, because
-        encoding copies the values.
+        Each message is encoded only when sent, because encoding copies the values.
         """
         self._sending: set[str] = set()
         """Nodes to which the next chunk of a large reply will be sent in the next event-loop
@@ -136,13 +157,60 @@ class Forwarder:
             batch.target,
             max(1, int((batch.deadline - self._runtime.now()) * 1000)) if batch.deadline else 0,
             tuple(batch.pipeline_lengths()),
+            max(0, int((batch.extensible_until - batch.deadline) * 1000)),
         )
-        if not self._peers.send(node, payload(message)):
+        if len(ops) > _MIN_FRAGMENTS * FRAGMENT_BYTES and self._peers.connected(node):
+            self._queue(node, self._forward_in_fragments(message, batch))
+        elif not self._peers.send(node, payload(message)):
             return False
         batch.in_flight_write = batch.kind in MUTATING_KINDS
         batch.sent_to, batch.sent_at, batch.partial = node, self._runtime.now(), []
         self._sent[self._last_id] = batch
         return True
+
+    def _forward_in_fragments(self, message: Forward, batch: Batch) -> Iterator[Forward | Fragment]:
+        """Yield the messages that forward a very large batch, unless the attempt ends first."""
+        for fragment in _fragments_of(message.ops, 0):
+            yield fragment
+            if batch.finished or message.id not in self._sent:
+                return
+            batch.sent_at = now = self._runtime.now()
+            batch.extend(now + self._timeout_s)
+            message.fragments += 1
+        if message.remaining_ms:
+            message.remaining_ms = max(1, int((batch.deadline - self._runtime.now()) * 1000))
+        message.extension_ms = max(0, int((batch.extensible_until - batch.deadline) * 1000))
+        message.ops = b""
+        yield message
+
+    def on_fragment(self, node: str, message: Fragment) -> None:
+        """Buffer a part of a large message from ``node``."""
+        if not message.index:
+            self._fragments[node] = []
+        self._fragments.setdefault(node, []).append(message.data)
+        self.on_in_progress(node, InProgress([message.reply_to]))
+
+    def _reassemble(self, node: str, count: int) -> bytes:
+        """Return the data of the last ``count`` fragments from ``node``.
+
+        Raises:
+            WireError: A different number of fragments has arrived.
+        """
+        fragments = self._fragments.pop(node, [])
+        if len(fragments) != count:
+            raise WireError(f"received {len(fragments)} of {count} fragments from {node!r}")
+        return b"".join(fragments)
+
+    def _fragment_bytes(self) -> int:
+        return sum(len(each) for fragments in self._fragments.values() for each in fragments)
+
+    def on_in_progress(self, node: str, message: InProgress) -> None:
+        """Restart the timeouts of batches on which ``node`` is still working."""
+        now = self._runtime.now()
+        for batch in map(self._sent.get, message.ids):
+            if batch is not None and batch.sent_to == node:
+                batch.sent_at = now
+                batch.extend(now + self._timeout_s)
 
     def on_reply(self, node: str, message: ForwardReply) -> None:
         """Process a reply, or a chunk of one, from ``node``.
@@ -150,6 +218,8 @@ class Forwarder:
         Raises:
             WireError: The reply is malformed or does not match the batch.
         """
+        if message.fragments:
+            message.results = self._reassemble(node, message.fragments)
         batch = self._sent.get(message.id)
         if batch is None or batch.sent_to != node:
             return  # timed out, or addressed to an earlier incarnation of this node
@@ -201,6 +271,8 @@ class Forwarder:
         serve its group, and the router retries it. Any other batch ends as ``UNKNOWN`` once another
         node leads the group, because its outcome can no longer be determined.
         """
+        if self._serving:
+            self._send_notices()
         if not self._sent:
             return
         cutoff = self._runtime.now() - (0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S)
@@ -233,6 +305,7 @@ class Forwarder:
         dropped.
         """
         self._queued_chunks.pop(node, None)
+        self._fragments.pop(node, None)
         self._congested.discard(node)
         for message_id, batch in list(self._sent.items()):
             if batch.sent_to == node:
@@ -245,6 +318,8 @@ class Forwarder:
         """Execute a batch that ``node`` forwarded. If this node is not the leader, reply with a
         leader hint.
         """
+        if message.fragments:
+            message.ops = self._reassemble(node, message.fragments)
         on_end = partial(self._send_reply, node, self._peers.incarnation_of(node), message.id)
         staleness = message.max_staleness_ms
         remaining_ms = message.remaining_ms
@@ -257,6 +332,8 @@ class Forwarder:
             target=message.target,
         )
         batch.needs_leader = True
+        if message.extension_ms:
+            batch.extensible_until = batch.deadline + message.extension_ms / 1000
         try:
             batch.ops = decode_commands(message.ops)
         except ValueError as error:
@@ -266,7 +343,32 @@ class Forwarder:
             sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
         ):
             raise WireError(f"invalid pipeline lengths from {node!r}")
+        self._serving[batch] = node, self._peers.incarnation_of(node), message.id
         self._execute(batch)
+
+    def is_in_progress(self, batch: Batch) -> bool:
+        """Return whether ``batch``, which this node executes, is waiting for a large command."""
+        replica = self._replicas.get(batch.group)
+        return batch.working or (replica is not None and replica.busy)
+
+    def _send_notices(self) -> None:
+        """Extend the deadlines of other nodes' batches that are waiting for a large command, and
+        notify those nodes.
+        """
+        now = self._runtime.now()
+        if now - self._noticed_at < NOTICE_INTERVAL_S:
+            return
+        self._noticed_at = now
+        notices: dict[str, list[int]] = {}
+        for batch, (node, incarnation, message_id) in [*self._serving.items()]:
+            if batch.is_abandoned(now) or self._peers.incarnation_of(node) != incarnation:
+                del self._serving[batch]
+            elif self.is_in_progress(batch):
+                batch.extend(now + self._timeout_s)
+                notices.setdefault(node, []).append(message_id)
+        for node, ids in notices.items():
+            mark("forwarded batch waits for a large command")
+            self._peers.send(node, payload(InProgress(ids)))
 
     def _execute(self, batch: Batch) -> None:
         replica = self._replicas.get(batch.group)
@@ -286,6 +388,7 @@ class Forwarder:
         outcome: ProposalOutcome,
         results: Results,
     ) -> None:
+        self._serving.pop(batch, None)
         if self._peers.incarnation_of(node) != incarnation:
             mark("reply to a restarted node dropped")
             return  # the node has restarted and reuses message ids
@@ -298,11 +401,8 @@ class Forwarder:
                 if batch.kind in MUTATING_KINDS
                 else self._max_buffered_bytes
             )
-            chunks = self._queued_chunks.setdefault(node, deque())
-            chunks.extend(
-                _split_into_chunks(message_id, _limit_results(batch, results, limit), chunk_bytes)
-            )
-            self._start_sending(node)
+            limited = _limit_results(batch, results, limit)
+            self._queue(node, _reply_in_chunks(message_id, limited, chunk_bytes))
             return
         reply = ForwardReply(message_id, outcome.value, results.encode())
         if outcome is not ProposalOutcome.APPLIED:
@@ -310,13 +410,17 @@ class Forwarder:
             reply.no_leader_expected = self._leaders.no_leader_expected(batch.group)
         self._peers.send(node, payload(reply))
 
+    def _queue(self, node: str, messages: Iterator[Forward | ForwardReply | Fragment]) -> None:
+        self._queued_chunks.setdefault(node, deque()).append(messages)
+        self._start_sending(node)
+
     def _start_sending(self, node: str) -> None:
         if node not in self._sending:
             self._sending.add(node)
             self._send_next_chunk(node)
 
     def _send_next_chunk(self, node: str) -> None:
-        """Send the next queued part of a large reply to a request that ``node`` forwarded.
+        """Send the next queued part of a large request or reply to ``node``.
 
         This repeats once per event-loop iteration until the queue is empty or the connection's send
         buffer is full.
@@ -325,9 +429,11 @@ class Forwarder:
         if not chunks or node in self._congested:
             self._sending.discard(node)
             return
-        message_id, chunk = chunks.popleft()
-        reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, Results(chunk).encode())
-        self._peers.send(node, payload(reply))
+        message = next(chunks[0], None)
+        if message is None:
+            chunks.popleft()
+        else:
+            self._peers.send(node, payload(message))
         self._runtime.call_soon(self._send_next_chunk, node)
 
     def on_congested(self, node: str, congested: bool) -> None:
@@ -373,17 +479,33 @@ def _limit_results(batch: Batch, results: Results, limit: int) -> Sequence[Resul
     return limited
 
 
-def _split_into_chunks(
+def _reply_in_chunks(
     message_id: int, results: Sequence[Result], max_bytes: int
-) -> Iterator[tuple[int, list[Result]]]:
-    """Split ``results`` into chunks of bounded size, each paired with the message id."""
+) -> Iterator[ForwardReply | Fragment]:
+    """Yield the messages that carry ``results``."""
+    for chunk in _split_into_chunks(results, max_bytes):
+        reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, Results(chunk).encode())
+        if len(reply.results) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
+            yield from _fragments_of(reply.results, message_id)
+            reply.results, reply.fragments = b"", -(-len(reply.results) // FRAGMENT_BYTES)
+        yield reply
+
+
+def _fragments_of(data: bytes, reply_to: int) -> Iterator[Fragment]:
+    for index, start in enumerate(range(0, len(data), FRAGMENT_BYTES)):
+        mark("large message sent in fragments")
+        yield Fragment(index, data[start : start + FRAGMENT_BYTES], reply_to)
+
+
+def _split_into_chunks(results: Sequence[Result], max_bytes: int) -> Iterator[list[Result]]:
+    """Split ``results`` into chunks of bounded size."""
     chunk: list[Result] = []
     size = 0
     for result in results:
         weight = total_value_bytes((result,))
         if chunk and size + weight > max_bytes:
-            yield message_id, chunk
+            yield chunk
             chunk, size = [], 0
         chunk.append(result)
         size += weight
-    yield message_id, chunk
+    yield chunk

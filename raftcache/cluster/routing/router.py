@@ -15,6 +15,10 @@ router resubmits those operations in order and restarts the request's timeout, s
 pipeline of expensive commands completes. If the request has buffered too many bytes of replies by
 then, the remaining operations end as ``PIPELINE_FULL``.
 
+A single large command can take longer than the timeout. While a replica works on one, the timeouts
+of the requests that it holds restart, for up to ``max_command_time``. This does not apply to a
+timeout that the client has specified.
+
 A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
 it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order only
 if the whole pipeline was sent to one group. Otherwise, the script fails.
@@ -52,6 +56,7 @@ from raftcache.cluster.batches import (
     Batch,
     Callers,
     ClientRequest,
+    ExtensibleDeadline,
     FinishCallback,
     SharedRequest,
     final_deadline,
@@ -219,6 +224,7 @@ class Router:
         self.bytes += size
         batch = Batch(group, kind, self._attempt_ended, deadline)
         batch.ops, batch.size = ops, size
+        batch.extensible_until = deadline + self.limits.max_command_time
         batch.idempotent |= ops.idempotent == count
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
@@ -246,10 +252,15 @@ class Router:
             self.operations += count
             self.bytes += size
             batch = Batch(0, _SEQUENCE, self._attempt_ended, deadline)
+            self._allow_extension(batch)
             batch.add(ClientRequest(count, deadline, finish), range(count), ops, size)
             batch.idempotent = count == 1 and type(ops[0]) is Idempotent
             self.outstanding[batch] = None
             self._dispatch(batch)
+
+    def _allow_extension(self, batch: Batch) -> None:
+        if type(batch.deadline) is ExtensibleDeadline:
+            batch.extensible_until = batch.deadline + self.limits.max_command_time
 
     def _full(self, count: int, size: int) -> bool:
         """Return whether ``count`` more operations of ``size`` bytes would exceed the queue limits.
@@ -319,6 +330,7 @@ class Router:
         else:
             batch = Batch(group, kind, self._attempt_ended, request.deadline, max_staleness)
             batch.idempotent = idempotent
+            self._allow_extension(batch)
             self._open[batch_key] = batch
             self.outstanding[batch] = None
             self._schedule()
@@ -469,6 +481,8 @@ class Router:
         if all(type(op) in LIGHT or x != POSTPONED for op, x in zip(ops, results, strict=True)):
             return
         batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
+        if batch.extensible_until:
+            batch.extensible_until = batch.deadline + self.limits.max_command_time
         for request, _, span in batch.parts:
             request.renew(batch.deadline)
             # Values shared with the cache count too: after an overwrite, only the result holds
@@ -580,6 +594,7 @@ class Router:
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
+        rest.extensible_until = batch.extensible_until
         rest.idempotent, rest.maybe_applied = batch.idempotent, batch.maybe_applied
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
         all_ops, pending = [*batch.ops], [*retry]
@@ -678,6 +693,8 @@ class Router:
                 group for group in groups if self.leaders.no_leader_expected(group)
             }
             for batch in list(self.outstanding):
+                if not batch.sent_to and self.forwarder.is_in_progress(batch):
+                    batch.extend(now + self.limits.default_timeout)
                 stranded = batch.group in leaderless_groups and batch.kind is not _SEQUENCE
                 if batch.deadline <= now or stranded:
                     self._give_up(batch)

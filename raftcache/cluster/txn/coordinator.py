@@ -88,6 +88,12 @@ SLICE_S: Final = 0.1
 A transaction with many keys is split into several parts per group. Every part beyond a group's
 first adds this time.
 """
+STAGED_BYTES_PER_S: Final = 1024 * 1024
+"""Size of a part for which a transaction gets one more second."""
+MAX_EXTRA_LIFETIMES: Final = 4.5
+"""Maximum extra time of a large transaction, as a multiple of ``LIFETIME_MS``. The total must stay
+below ``participant.MAX_AHEAD_MS``.
+"""
 TXN_BYTES: Final = 16
 
 _INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
@@ -173,13 +179,14 @@ class Transactions:
 
     # -- group clocks and versions
 
-    def voters(self, groups: Sequence[int]) -> TransactionVoters:
+    def voters(self, groups: Sequence[int], size: int = 0) -> TransactionVoters:
         """Return a (group, voting deadline) pair for each of ``groups``, for a transaction that
         starts now.
 
-        Each deadline is in milliseconds on that Raft group's replicated monotonic clock.
+        Each deadline is in milliseconds on that Raft group's replicated monotonic clock. ``size``
+        is as for ``extra_time_s``.
         """
-        lifetime_ms = LIFETIME_MS + int(extra_time_s(groups) * 1000)
+        lifetime_ms = LIFETIME_MS + int(extra_time_s(groups, size) * 1000)
         return tuple((group, self._now_ms(group) + lifetime_ms) for group in groups)
 
     def _now_ms(self, group: int) -> int:
@@ -321,6 +328,9 @@ class Transactions:
         for vote_id, transaction in replica.machine.participant.prepared.items():
             txn, voters = vote_id[:TXN_BYTES], transaction.groups
             overdue_ms = transaction.since_ms + max(RECOVER_MS, RECOVER_SLICE_MS * len(voters))
+            # In a large transaction, other groups may vote until the extra time has passed.
+            extended_ms = transaction.until_ms - LIFETIME_MS
+            overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)
             if txn in self.coordinated:
                 continue
             if now_ms >= overdue_ms or buggify("transaction recovered early"):
@@ -646,7 +656,7 @@ class Round:
             self._finish([self._results[index] for index in sorted(self._results)])
 
 
-def extra_time_s(groups: Sequence[int]) -> float:
+def extra_time_s(groups: Sequence[int], size: int = 0) -> float:
     """Return the extra timeout, in seconds, for a large transaction.
 
     Such a transaction is split into several parts per group. Each part after a group's first adds
@@ -654,8 +664,10 @@ def extra_time_s(groups: Sequence[int]) -> float:
 
     Args:
         groups: The group of each part.
+        size: Size in bytes of the largest part, which its group may have to log in stages.
     """
-    return SLICE_S * (len(groups) - len(set(groups)))
+    extra_s = SLICE_S * (len(groups) - len(set(groups))) + size // STAGED_BYTES_PER_S
+    return min(extra_s, MAX_EXTRA_LIFETIMES * LIFETIME_MS / 1000)
 
 
 def votes_of(txn: bytes, voters: TransactionVoters) -> list[tuple[int, bytes, int]]:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.execute import reads_other_keys
-from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.engine.fiber import Fiber, checkpoint, checkpointed, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used
@@ -44,7 +44,8 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cache.types.meter import PAUSE_WORK, Meter
+from raftcache.cluster.batches import FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
@@ -63,6 +64,14 @@ from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
 """Time after which an evaluation starts no further operation. The rest get their own commit."""
+
+RENEWAL_WORK: Final = 4 * 1024 * 1024
+"""Amount of work (``Meter.work``, about 15 ms) after which an evaluation restarts its timeout."""
+
+Renew = Callable[[float], float]
+"""A function that restarts the timeout of the operations if their clients allow it, adds a number
+of seconds, and returns the new deadline.
+"""
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
@@ -129,6 +138,7 @@ class CrossGroupEvaluator:
         deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
+        renew: Renew = lambda extra_s: 0.0,
     ) -> None:
         """Evaluate and commit leading operations of ``ops``, each atomically and all in order.
 
@@ -141,7 +151,7 @@ class CrossGroupEvaluator:
         """
 
         def run() -> None:
-            evaluation = _Evaluation(self, ops, deadline)
+            evaluation = _Evaluation(self, ops, deadline, renew)
             try:
                 results = [*map(_without_versions, evaluation.run())]
             except Exception:
@@ -175,7 +185,10 @@ class CrossGroupEvaluator:
 class _Evaluation:
     """The attempts to evaluate and commit operations. All methods but ``end`` run in a fiber."""
 
-    def __init__(self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float) -> None:
+    def __init__(
+        self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
+    ) -> None:
+        self._renew, self._work = renew, 0
         self._owner, self._transactions = owner, owner.transactions
         self._runtime, self._deadline = owner.transactions.runtime, deadline
         first = ops[0]
@@ -194,7 +207,7 @@ class _Evaluation:
         """Return the results of leading operations, after as many attempts as necessary."""
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, self._deadline)
+            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -222,6 +235,16 @@ class _Evaluation:
         self._pending -= 1
         if not self._pending:
             self._on_end()
+
+    def _pause(self) -> None:
+        """Yield to the event loop if necessary, and restart the timeout of a large command."""
+        self._work += PAUSE_WORK
+        if self._work % RENEWAL_WORK == 0:
+            self._extend(0.0)
+        checkpoint()
+
+    def _extend(self, extra_s: float) -> None:
+        self._deadline = max(self._deadline, self._renew(extra_s))
 
     # -- locks
 
@@ -259,6 +282,7 @@ class _Evaluation:
         """Evaluate and commit once. Return None if another attempt is needed."""
         reader.prefetch(self._keys)
         overlay, results, size = self._owner.overlay(reader), list[Result](), 0
+        overlay.cache.meter = Meter(self._pause)
         overlay.unlock, ends_at = self._unlock, self._runtime.now() + SHARED_S
         for op in self._ops:
             try:
@@ -305,7 +329,10 @@ class _Evaluation:
             home: The group that stores the idempotency session, if there is one.
         """
         transactions, groups = self._transactions, [group for group, _ in parts]
-        txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups)
+        size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
+        if extra_s := extra_time_s(groups, size):
+            self._extend(extra_s)
+        txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups, size)
         requests = [
             (group, Prepare(vote_id, voters, until_ms, part))
             for (_, part), (group, vote_id, until_ms) in zip(
@@ -317,7 +344,7 @@ class _Evaluation:
             evaluated = _without_versions(results[0]), fingerprint(op.op)
             prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
             requests[index] = home[0], prepare
-        votes = self._vote(txn, voters, requests)
+        votes = self._vote(txn, voters, requests, extra_s)
         statuses = {vote.status for vote in votes}
         self._pending += 1
         if (
@@ -334,14 +361,17 @@ class _Evaluation:
         return self._rejection(votes)
 
     def _vote(
-        self, txn: bytes, voters: TransactionVoters, requests: Sequence[tuple[int, Prepare]]
+        self,
+        txn: bytes,
+        voters: TransactionVoters,
+        requests: Sequence[tuple[int, Prepare]],
+        extra_s: float,
     ) -> Sequence[Result]:
         """Send the ``Prepare`` operations, each group's first with the release of its locks."""
         transactions, unlocks = self._transactions, dict[int, list[Decide]]()
         if self._lock is not None and self._lock.held is not None:
             for group, vote_id, until_ms in votes_of(*self._lock.held):
                 unlocks.setdefault(group, []).append(Decide(vote_id, until_ms, True))
-        extra_s = extra_time_s([group for group, _ in voters])
         deadline = (
             min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S) + extra_s
         )

@@ -8,20 +8,21 @@ not transferred.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from raftcache.cache.engine.apply import read_entry
-from raftcache.cache.engine.fiber import checkpoint, wait
+from raftcache.cache.engine.fiber import checkpoint, checkpointed, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
 from raftcache.cache.types.collection import Value, unpack
+from raftcache.cache.types.meter import Meter
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn.coordinator import Transactions
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
@@ -53,11 +54,14 @@ class KeyReader:
 
     Args:
         replicas: The local replicas, by group.
-        deadline: Monotonic time at which reads fail.
+        deadline: Returns the monotonic time at which reads fail.
     """
 
     def __init__(
-        self, transactions: Transactions, replicas: Mapping[int, Replica], deadline: float
+        self,
+        transactions: Transactions,
+        replicas: Mapping[int, Replica],
+        deadline: Callable[[], float],
     ) -> None:
         self._runtime, self._router = transactions.runtime, transactions.router
         self._replicas, self._deadline = replicas, deadline
@@ -107,7 +111,9 @@ class KeyReader:
         elif is_string and result.value is not None:
             self.found[key] = result, result.value
         elif type(op) is Export:
-            self.found[key] = result, unpack(result.value or b"")
+            if result.value is not None:
+                collection = Meter(checkpoint).run(unpack, result.value)
+                self.found[key] = replace(result, value=None), collection
         elif (local := self._await_version(key, result.version)) is not None:
             self.found[key] = local
         return key in self.found
@@ -116,7 +122,7 @@ class KeyReader:
         return Get(key) if self.has_replica(key) else Export(key)
 
     def _submit(self, ops: Sequence[Get | Export]) -> Sequence[Result]:
-        return wait(partial(self._router.submit, ops, self._deadline))
+        return wait(partial(self._router.submit, ops, self._deadline()))
 
     def _read_local(self, key: bytes) -> tuple[Result, Value | None] | None:
         """Read ``key`` if this node leads its group and no transaction has locked it."""
@@ -145,7 +151,11 @@ def sleep(runtime: Any, seconds: float) -> None:
 
 
 def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
-    """Read ``key`` from ``replica``. Return None if its expiration is due but not committed."""
+    """Read ``key`` from ``replica``. Return None if its expiration is due but not committed, or if
+    the replica is in the middle of a log entry.
+    """
+    if replica.applying:
+        return None
     cache = replica.machine.cache
     entry, now_ms = cache.table.get(key), max(replica.clock.now_ms(), cache.time_ms)
     if entry is None:
@@ -234,11 +244,11 @@ class ClusterOverlay(Overlay):
         for change in whole.changes:
             size = sum(map(len, (change.value, *change.splices, *(x for _, x in change.edits))))
             assign(change.key, size).fields["changes"].append(change)
-        for read in whole.reads:
+        for read in checkpointed(whole.reads):
             assign(read[0], 0).fields["reads"].append(read)
-        for key in whole.missed:
+        for key in checkpointed(whole.missed):
             assign(key, 0).fields["missed"].append(key)
-        for event in whole.events:
+        for event in checkpointed(whole.events):
             assign(event[1], 0).fields["events"].append(event)
         for lease in whole.leases:
             assign(lease[0], 0).fields["leases"].append(lease)

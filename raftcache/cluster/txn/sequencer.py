@@ -349,9 +349,18 @@ class Sequencer:
                 start += count
             self._schedule()
 
+        def renew(extra_s: float) -> float:
+            deadline = self._runtime.now() + self._router.limits.default_timeout + extra_s
+            for submission in (each.submission for each in pipelines):
+                batch = submission.batch
+                batch.working = True
+                batch.extend(deadline)
+                submission.expires_at = max(submission.expires_at, batch.deadline - EXPIRY_MARGIN_S)
+            return max(each.submission.expires_at for each in pipelines)
+
         deadline = max(each.submission.expires_at for each in pipelines)
         on_end = partial(self._on_unlocked, self._register(members))
-        self._evaluator.begin([each.op for each in members], deadline, finish, on_end)
+        self._evaluator.begin([each.op for each in members], deadline, finish, on_end, renew)
 
     def _run_alone(self, pipeline: _Pipeline) -> None:
         member, submission = pipeline.members[0], pipeline.submission

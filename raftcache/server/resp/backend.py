@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
-from raftcache.cluster.batches import FinishCallback, key_of
+from raftcache.cluster.batches import ExtensibleDeadline, FinishCallback, key_of
 from raftcache.cluster.service import submit_to_groups
 from raftcache.runtime.cluster_version import RELEASES
 from raftcache.runtime.counters import RespCounters
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 _COMMAND_OVERHEAD_BYTES: Final = 64 * 1024
-_MAX_COMMAND_VALUES: Final = 4
+_MAX_COMMAND_VALUES: Final = 8
 """Number of maximum-size key-value pairs that fit in one command. It determines
 ``Backend.max_command_bytes``.
 """
@@ -223,7 +223,8 @@ class Backend:
         Args:
             since: Monotonic clock time at which the command arrived. The default is now.
         """
-        return (self.now() if since is None else since) + self.limits.default_timeout
+        start = self.now() if since is None else since
+        return ExtensibleDeadline(start + self.limits.default_timeout)
 
     def submit(
         self,

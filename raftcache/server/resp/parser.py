@@ -297,7 +297,9 @@ class Parser:
             raise ProtocolError("unauthenticated bulk length")
         if self._too_long:
             return length
-        if length > max(self._max_value_bytes, MAX_LINE_BYTES):
+        # The payload of ``RESTORE`` may hold a whole collection.
+        is_payload = len(self._arguments) == 3 and self._arguments[0].upper() == b"RESTORE"
+        if length > max(self._max_value_bytes, MAX_LINE_BYTES) and not is_payload:
             limit = self._max_value_bytes
             self._too_long = f"ERR value of {length} bytes exceeds max_value_bytes ({limit})"
         elif self._size + length > self._max_command_bytes:

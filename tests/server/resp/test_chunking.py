@@ -11,6 +11,7 @@ import pytest
 from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, MAX_KEYS, MAX_OPTION_BYTES, TABLE
 from raftcache.cache.ops import Clear, Result, Status
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.server.resp import dispatch
 from raftcache.server.resp.plans import CHUNK_KEYS
 from raftcache.server.resp.replies import RedisError
 from tests.support.resp.server import SMALL, Served
@@ -163,12 +164,15 @@ async def test_oversized_pattern_is_rejected(served: Served) -> None:
         assert not (await served.call(*args, "*" * MAX_OPTION_BYTES)).startswith(b"-"), args
 
 
-async def test_transaction_key_count_is_limited(served: Served) -> None:
+async def test_transaction_key_count_is_limited(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "MAX_TRANSACTION_KEYS", 5000)
     wire = await served.connect()
     keys = [f"{{t}}{number}" for number in range(1000)]
-    too_many = MAX_KEYS // len(keys) + 1
+    too_many = 6
     replies = await wire.pipeline(("MULTI",), *[("DEL", *keys)] * too_many, ("EXEC",))
-    assert replies[-2].startswith(b"-ERR transaction exceeds the limit of 131072 keys")
+    assert replies[-2].startswith(b"-ERR transaction exceeds the limit of 5000 keys")
     assert replies[-1].startswith(b"-EXECABORT")
     replies = await wire.pipeline(("MULTI",), *[("DEL", *keys)] * 4, ("EXEC",))
     assert replies[-1] == b"*4\r\n" + b":0\r\n" * 4

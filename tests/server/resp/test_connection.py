@@ -123,7 +123,7 @@ async def test_multi_key_commands_accept_keys_of_any_group(served: Served) -> No
         (b"*1\r\n:1\r\n", b"expected '$', got ':'", False),
         (b"*x\r\n", b"invalid multibulk length", False),
         (b"*2000000000\r\n", b"invalid multibulk length", False),
-        (b"*1048577\r\n", b"invalid multibulk length", False),
+        (b"*8388609\r\n", b"invalid multibulk length", False),
         (b"*1\r\n$x\r\n", b"invalid bulk length", False),
         (b"*1\r\n$-5\r\n", b"invalid bulk length", False),
         (b"*1\r\n$2000000000\r\n", b"invalid bulk length", False),
@@ -183,7 +183,7 @@ async def test_value_survives_split_at_any_offset(served: Served) -> None:
 async def test_oversized_command_is_rejected(served: Served) -> None:
     wire = await served.connect()
     value = b"x" * SMALL.max_value_bytes
-    rejected = await wire.call("MSET", *["k", value] * 6)
+    rejected = await wire.call("MSET", *["k", value] * 12)
     assert rejected.startswith(
         b"-ERR command exceeds %d bytes" % served.server.backend.max_command_bytes
     )

@@ -154,7 +154,7 @@ def check_footer(dump: bytes) -> None:
 class PayloadReader:
     """A reader for an untrusted ``DUMP`` payload whose footer has been checked.
 
-    All methods raise ``RedisError`` if the payload is corrupt, or if it decodes to more than
+    All methods raise ``RedisError`` if the payload is corrupt, or if it has a string of more than
     ``max_bytes`` bytes. Decoding also counts toward ``max_work_bytes``.
     """
 
@@ -163,7 +163,6 @@ class PayloadReader:
         self._max_bytes = max_bytes
         self.version = int.from_bytes(dump[-FOOTER_BYTES:-8], "little")
         self.format = self.take(1)[0]
-        self.decoded_bytes = self.decoded_strings = 0
 
     @property
     def at_end(self) -> bool:
@@ -180,12 +179,9 @@ class PayloadReader:
         Raises:
             RedisError: A limit is exceeded.
         """
-        self.decoded_strings += strings
-        self.decoded_bytes += size
-        if self.decoded_bytes > self._max_bytes:
+        if size > self._max_bytes:
             raise LimitError(
-                f"ERR value of {self.decoded_bytes} bytes exceeds max_value_bytes"
-                f" ({self._max_bytes})"
+                f"ERR value of {size} bytes exceeds max_value_bytes ({self._max_bytes})"
             )
         charge(strings, TEMPORARY_BYTES * strings + size)
 
@@ -228,7 +224,6 @@ class PayloadReader:
         size = self._data[offset - 1]
         if size < 0x40 and offset + size <= self._end:  # fast path for short strings
             self._offset = offset + size
-            self.decoded_bytes += size
             return self._data[offset : offset + size]
         return self.packed().value()
 

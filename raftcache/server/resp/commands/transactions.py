@@ -7,7 +7,6 @@ changed. A key that was created and then deleted again also counts as changed.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
@@ -20,6 +19,7 @@ from raftcache.cache.commands.spec import (
     CommandSpec,
 )
 from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import keys_used, needs_evaluation
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import (
@@ -43,7 +43,6 @@ from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.sequencer import suits_sequencer
-from raftcache.cluster.txn.slices import can_be_split
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
@@ -370,7 +369,8 @@ def _exec_in_chunks(
     ``OpsPlan`` that builds the chunk's reply.
     """
     pairs: list[tuple[bytes, bytes]] = []
-    uses: Counter[bytes] = Counter()
+    slots = session.backend.topology.slots
+    groups = {*slots.groups_of([key for key, _ in watched])}
     after = AfterCommit(session)
     try:
         for command, arguments, last in _split_commands(queue):
@@ -392,24 +392,22 @@ def _exec_in_chunks(
                 parts.append((completed_command, plan))
                 continue
             added = [op for op in getattr(plan, "ops", ()) if isinstance(op, Simple)]
-            if isinstance(plan, PendingPlan) or not can_be_split(added, independent=True):
+            if isinstance(plan, PendingPlan):
                 raise LimitError(
-                    f"{_LARGE_TRANSACTION} cannot contain commands such as RENAME and"
-                    " MSETNX; run them in a separate transaction"
+                    f"{_LARGE_TRANSACTION} cannot contain {command.name}; run it separately"
                 )
             remaining -= keys_and_size(added)[1]
             if remaining < 0:
                 raise _too_large_error(session.backend)
             parts.append((completed_command, (len(ops), plan)))
             ops += added
-            uses.update(command.keys(arguments))
-        if max(uses.values(), default=0) > MAX_ATOMIC_OPERATIONS:
-            raise LimitError(
-                f"more than {MAX_ATOMIC_OPERATIONS} commands use the same key; split the"
-                " transaction into smaller ones"
-            )
+            if len(groups) < 2:
+                groups.update(slots.groups_of([key for op in added for key in keys_used(op)]))
         op = Atomic(tuple(ops), True, watched, reply_limit_for(ops, limits.max_response_bytes))
-        result = (yield AcrossGroups(op))[0] if ops or watched else Result(Status.OK)
+        if len(groups) == 1 and needs_evaluation(op) and not _has_cross_group_script(op):
+            (result,) = yield (op,)  # one evaluation is cheaper than a vote on each slice
+        else:
+            result = (yield AcrossGroups(op))[0] if ops or watched else Result(Status.OK)
         results = _results_of(op, result, (part for _, part in parts), limits.max_response_bytes)
         if results is None:
             session.settings = settings
