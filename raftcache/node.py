@@ -106,7 +106,6 @@ from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator
-from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
@@ -235,7 +234,6 @@ class Node:
         )
         self.users = UserStore(dependencies, settings, file)
         self.controller.awaited_members = self.users.awaited_members
-        self.local = LocalKeys(topology, self.replicas)
         self.names = ServiceNames(peers)
         self.channels = Channels(runtime, peers, topology)
         self.feeds = ChangeFeeds(self, self.reports, self.channels.subscriptions, settings)
@@ -785,11 +783,6 @@ class Node:
     ) -> None:
         self.router.sequence(ops, deadline, finish)
 
-    def read_locked(
-        self, op: Atomic, deadline: float, finish: FinishCallback
-    ) -> Callable[[], None]:
-        return self.transactions.read_locked(op, deadline, finish)
-
     def _attempt_once(self, op: Idempotent, finish: FinishCallback) -> None:
         deadline = self.now() + self.settings.default_timeout
         if isinstance(op.op, Atomic):
@@ -849,9 +842,6 @@ class Node:
         else:
             self.submit(ops, deadline, finish)
         return future
-
-    def leaderless(self, group: int) -> bool:
-        return self.router.leaderless(group)
 
     def is_isolated(self) -> bool:
         groups = self.replicas or range(self.topology.groups)

@@ -83,12 +83,12 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
 
     Args:
         value_of: Returns the value of a key, or None if the key is missing.
-        unix_ms: The current Unix time in milliseconds, used unless ``op`` carries its own time.
+        unix_ms: The current Unix time in milliseconds.
     """
     spec, old = COMMANDS_BY_NAME[op.name], value_of(op.key)
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
-    args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, op.at_ms or unix_ms
+    args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, unix_ms
     if spec.find_keys is not None:
         spec.find_keys(op.args)
     parsed = () if spec.parse is None else (spec.parse(args),)

@@ -796,8 +796,9 @@ class ReferenceModel:
         """Write the changes in ``op`` to ``entries``. The effects must be well formed."""
         old, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
         then_ms = self.time_ms if op.time_ms is None else op.time_ms
-        sources = {each.source: self._value(each.source) for each in op.changes if each.source}
-        sources[b""] = self._value(b"")
+        sources: dict[bytes | None, Any] = {
+            each.source: self._value(each.source) for each in op.changes if each.source is not None
+        }
         for change in op.changes:
             key, before = change.key, old[change.key]
             self._writes[key] = None

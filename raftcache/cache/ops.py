@@ -399,10 +399,6 @@ class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     """Whether to encode the reply as RESP2 instead of RESP3."""
     seed: int = 0
     """Seed for the command's random numbers."""
-    at_ms: int = 0
-    """The Unix time in milliseconds that the command uses as the current time, or 0 to use the
-    timestamp of its log entry.
-    """
 
 
 class Execute(Call, frozen=True, tag=32):

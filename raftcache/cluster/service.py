@@ -33,7 +33,6 @@ from raftcache.cluster.pubsub.channels import Channels
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
-from raftcache.cluster.txn.local_keys import LocalKeys
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
@@ -411,11 +410,6 @@ class Service(Protocol):
         ...
 
     @property
-    def local(self) -> LocalKeys:
-        """Direct access to the keys of local replicas, for scripts that run on this node."""
-        ...
-
-    @property
     def feeds(self) -> ChangeFeeds:
         """The streams of key changes of all groups, for client-side caching and keyspace
         notifications.
@@ -552,10 +546,6 @@ class Service(Protocol):
         """
         ...
 
-    def leaderless(self, group: int) -> bool:
-        """Return whether requests to ``group`` must wait for a leader."""
-        ...
-
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
         """Apply ``op`` atomically, even if its keys span several groups. ``finish`` receives one
         result.
@@ -569,21 +559,6 @@ class Service(Protocol):
 
         The operations go to the sequencer (see ``txn.sequencer``). There must be at least one, and
         each must have a key. ``finish`` receives one result per operation.
-        """
-        ...
-
-    def read_locked(
-        self, op: Atomic, deadline: float, finish: FinishCallback
-    ) -> Callable[[], None]:
-        """Execute the reads in ``op`` atomically, and keep their keys locked if they succeed.
-
-        The locks expire after about 1 s, so a write that depends on the results must still watch
-        the keys.
-
-        Returns:
-            A function that releases the locks once ``finish`` has received its one result. A
-            transaction that is submitted immediately after that call normally gets the keys before
-            the requests that have been waiting for them.
         """
         ...
 

@@ -13,7 +13,6 @@
 - ``fiber``: suspends long-running evaluation, so that the event loop keeps running.
 - ``reply_limit``: limits on the replies of writes, checked before the commit.
 - ``participant``: a group's role in two-phase commit.
-- ``draft``: buffers the writes of a Lua script and converts them to operations for the log.
 - ``snapshot``: encoding and decoding of the whole state.
 - ``records``: keys with complete values of any size, for backups.
 """

@@ -136,7 +136,7 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
 
     Args:
         found: Whether the command's first key exists.
-        unix_ms: The current Unix time, used unless ``op`` specifies its own.
+        unix_ms: The current Unix time.
 
     Raises:
         LookupError: ``op`` does not match any declared command.
@@ -148,7 +148,7 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
         raise LookupError(op.name)
     args = Args(argv)
     args.name, args.resp3, args.found = op.name, not op.resp2, found
-    args.stored_key, args.seed, args.now_ms = op.key, op.seed, op.at_ms or unix_ms
+    args.stored_key, args.seed, args.now_ms = op.key, op.seed, unix_ms
     return declaration, args
 
 
@@ -322,7 +322,6 @@ def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
         value, version = (transaction.live(op.key) or (None, 0))[:2]
         if done := core.execute_command(op.name, op.args, op.resp2, 0, value):
             return Result(_OK, version, done[0])
-    transaction.record_reads(_keys(op))
     return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)
 
 

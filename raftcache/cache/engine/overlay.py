@@ -272,9 +272,6 @@ class Overlay(Transaction):
         entry = self.live(key)
         return 0 if entry is None else size_of(entry)
 
-    def record_reads(self, keys: Sequence[bytes]) -> None:
-        """Do nothing, because every key in the read set counts as read."""
-
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
         if not watched:
             return True
@@ -718,7 +715,8 @@ class Overlay(Transaction):
             source = value.origin
             if source is not None and not self._can_refer(key, source):
                 source = None
-            value, kind, splices = b"", value.number, value.splices(source)
+            kind, splices = value.number, value.splices(source)
+            value = b""
         elif source is not None and self._can_refer(key, source):
             value, edits = b"", _chunks_of(pending.edits)
         else:

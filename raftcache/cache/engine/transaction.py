@@ -118,10 +118,6 @@ class Transaction:
         """The version to give the entries that the transaction's next operation writes."""
         return self._version + 1
 
-    def record_reads(self, keys: Sequence[bytes]) -> None:
-        """Record that ``keys`` were read, so that the commit can update their eviction order."""
-        self._read.update(dict.fromkeys(keys))
-
     def record_miss(self, key: bytes) -> None:
         """Record the deletion of a missing key, so that the commit ends its refresh lease."""
         self._missed[key] = None

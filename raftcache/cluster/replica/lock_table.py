@@ -8,24 +8,20 @@ along with later operations of the same batch that share a client or a key with 
 operations end as ``Status.LOCKED`` when the rest of the batch completes. The router resubmits them,
 and they then wait here until the transactions end. A large batch first waits briefly as a whole,
 which is cheaper than splitting it.
-
-A Lua script that had to be retried reserves its keys with a ``KeyHold``. Writes wait for reserved
-keys as they do for locked keys. Reads do not wait, and neither do cross-group transactions, which
-may have locked keys that the script needs.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Any, Final
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
-from raftcache.cache.ops import Atomic, Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
-from raftcache.cluster.batches import MUTATING_KINDS, Batch, sub_batch
+from raftcache.cache.ops import Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
+from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 
@@ -42,39 +38,6 @@ Locks are normally released within two rounds of replication. If they are still 
 timer call, the batch is split like a smaller one.
 """
 _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
-
-
-class KeyHold:
-    """A reservation of the keys that a Lua script uses.
-
-    Other writes to these keys wait until the script's changes have been applied. The reservation
-    exists only in the leader's memory and affects performance, not correctness.
-    """
-
-    def __init__(self) -> None:
-        self.exempt_watch: Sequence[tuple[bytes, int]] | None = None
-        """The ``Atomic.watched`` value of the write that commits the changes of the Lua script
-        holding this reservation.
-
-        Other writes to the reserved keys must wait. The lock table uses this value to recognize the
-        script's own write and let it proceed.
-        """
-        self._tables: dict[LockTable, None] = {}
-
-    def add(self, table: LockTable, key: bytes) -> None:
-        """Reserve ``key`` in ``table``, the lock table of the key's group."""
-        self._tables[table] = None
-        table.holds.setdefault(self, set()).add(key)
-
-    def release(self) -> None:
-        """Release all keys and resume the writes that were waiting for them."""
-        for table in self._tables:
-            del table.holds[self]
-            table.release()
-
-
-Holder = bytes | KeyHold
-"""What blocks a key: the ID of a cross-group transaction, or a script's key reservation."""
 
 
 class LockTable:
@@ -95,20 +58,12 @@ class LockTable:
         """For each cross-group transaction whose ``Prepare`` is proposed but not yet applied, the
         locks that it will take, in the form of ``Participant.locks``.
         """
-        self.holds: dict[KeyHold, set[bytes]] = {}
-        """The keys of this group that are reserved for Lua scripts, by reservation.
-
-        A script that is being retried reserves its keys, so that other writes wait until its
-        changes have been applied.
-        """
-        self.waiting: list[tuple[Batch, set[Holder]]] = []
-        """The batches that wait for keys, each with the transactions and script reservations that
-        block it.
-        """
+        self.waiting: list[tuple[Batch, set[bytes]]] = []
+        """The batches that wait for keys, each with the IDs of the transactions that block it."""
         self._unsplit: set[Batch] = set()
         """The batches in ``waiting`` that also have operations on keys that are not locked."""
 
-    def _holders(self) -> set[Holder]:
+    def _holders(self) -> set[bytes]:
         """Return all transactions that have locked keys or are about to."""
         prepared = self._machine().participant.prepared.items()
         return {*self.proposed, *(txn for txn, each in prepared if not each.committed)}
@@ -121,8 +76,7 @@ class LockTable:
         returned.
         """
         locks = self._machine().participant.locks
-        holds = self.holds if batch.kind in MUTATING_KINDS else {}
-        if not batch.ops or not (self.proposed or locks or holds):
+        if not batch.ops or not (self.proposed or locks):
             return batch
         if batch.waiting_since and all(isinstance(op, _WHOLE_KEYSPACE_OPS) for op in batch.ops):
             return batch  # do not wait for transactions that began later
@@ -132,13 +86,13 @@ class LockTable:
             for index in find_locked(batch.ops, held)
         }
         count, blocked = len(batch.ops), set[int]()
-        remaining = iter(range(count) if holds else sorted(suspects))
-        holders: set[Holder] = set()
-        ahead: dict[Lockable, set[Holder]] = {}
+        remaining = iter(sorted(suspects))
+        holders: set[bytes] = set()
+        ahead: dict[Lockable, set[bytes]] = {}
         """Keys that an earlier operation of this batch is waiting for or will lock.
 
-        Each key maps to the transactions and Lua scripts that hold or will hold it. Later
-        operations on the key must wait for them too, which preserves the order of operations.
+        Each key maps to the transactions that hold or will hold it. Later operations
+        on the key must wait for them too, which preserves the order of operations.
         """
         while (index := next(remaining, None)) is not None:
             op = batch.ops[index]
@@ -155,16 +109,10 @@ class LockTable:
                 blocked_by = blocked_by.union(*(ahead[key] for key in keys if key in ahead))
                 # A repeated step does not wait for its own transaction.
                 blocked_by.discard(getattr(op, "txn", b""))
-                if holds and _bypasses_holds(op, holds):
-                    blocked_by.difference_update(holds)
-                elif holds:
-                    blocked_by |= {
-                        hold for hold, held in holds.items() if not held.isdisjoint(keys)
-                    }
             holders |= blocked_by
             if blocked_by:
                 blocked.add(index)
-            blockers: set[Holder] = {op.txn} if type(op) is Prepare else blocked_by
+            blockers: set[bytes] = {op.txn} if type(op) is Prepare else blocked_by
             if blockers:
                 ahead |= dict.fromkeys(keys, blockers)
                 if len(keys) > 1:  # later operations may now have to wait for an unlocked key
@@ -209,14 +157,14 @@ class LockTable:
         self.release()
 
     def release(self, *, split: bool = False) -> None:
-        """Resubmit the batches that were waiting for keys, if the transactions and Lua scripts that
-        held those keys have all released them.
+        """Resubmit the batches that were waiting for keys, if the transactions that held those keys
+        have all released them.
 
         If ``split`` is set, also resubmit the batches that have operations on other keys.
         """
         if not self.waiting:
             return
-        held, waiting, self.waiting = self._holders().union(self.holds), self.waiting, []
+        held, waiting, self.waiting = self._holders(), self.waiting, []
         for batch, holders in waiting:
             if held.isdisjoint(holders) or (split and batch in self._unsplit):
                 self._unsplit.discard(batch)
@@ -241,18 +189,6 @@ class LockTable:
             for batch in expired:
                 batch.waiting_since = 0.0
                 batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-
-
-def _bypasses_holds(op: Any, holds: Iterable[KeyHold]) -> bool:
-    """Return whether ``op`` may proceed although Lua scripts have reserved its keys.
-
-    Two operations may proceed: the write that commits such a script's own changes, and the
-    ``Prepare`` of a cross-group transaction. The transaction may already have locked keys that the
-    script needs, so waiting could deadlock.
-    """
-    if type(op) is Atomic:
-        return any(op.watched == hold.exempt_watch for hold in holds)
-    return type(op) is Prepare
 
 
 def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:

@@ -24,12 +24,11 @@ from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
-from raftcache.cache.engine.draft import KeyCopy
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
-from raftcache.cache.ops import POSTPONED, Configure, Eval, Get, Result, Stage, Status
+from raftcache.cache.ops import POSTPONED, Configure, Eval, Result, Stage, Status
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, MUTATING_KINDS, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.evaluation import Evaluator, has_large_effects, is_evaluated
@@ -523,7 +522,7 @@ class Replica:
         batches = self._drop_abandoned(self._next_entry())
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
         # lock. Such batches are always ``heavy``.
-        if self._locked or self.locks.holds or any(batch.ops.heavy for batch in batches):
+        if self._locked or any(batch.ops.heavy for batch in batches):
             return self.locks.admit(batches)
         return batches
 
@@ -939,15 +938,6 @@ class Replica:
             return None
         self._recency.age(self.machine.cache.table)
         return self._recency
-
-    def copy(self, key: bytes) -> KeyCopy:
-        """Return a copy of the local, possibly stale, state of ``key``."""
-        machine = self.machine
-        (read,), _ = machine.query(
-            CommandBatch([Get(key)]), self.clock.now_ms(), self._recency_tracker()
-        )
-        entry = machine.cache.table.get(key) if read.status is Status.WRONG_TYPE else None
-        return KeyCopy.of(read, None if entry is None else entry.value)
 
     def _on_time_committed(
         self, batch: Batch, now_ms: int, _tick: Batch, outcome: ProposalOutcome, _results: Results

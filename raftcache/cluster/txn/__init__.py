@@ -6,5 +6,4 @@
 - ``overlay``: the view of all groups on which those operations are evaluated.
 - ``coordinator``: two-phase commit, and recovery after a coordinator fails.
 - ``slices``: splits a transaction into the parts that each group executes.
-- ``local_keys``: reads and reserves keys of local replicas, for Lua scripts that run on this node.
 """

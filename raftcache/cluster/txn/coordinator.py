@@ -169,14 +169,6 @@ class Transactions:
         """
         Coordinator(self, op, deadline, finish, on_end).begin()
 
-    def read_locked(
-        self, op: Atomic, deadline: float, finish: FinishCallback
-    ) -> Callable[[], None]:
-        """Start a cross-group read that keeps its keys locked. See ``Service.read_locked``."""
-        read = LockingRead(self, op, deadline, finish)
-        read.begin()
-        return read.unlock
-
     # -- group clocks and versions
 
     def voters(self, groups: Sequence[int], size: int = 0) -> TransactionVoters:
@@ -561,31 +553,6 @@ class Coordinator:
     def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
         self._pending += 1
         self._owner.decide(txn, voters, commit=commit, then=self._count_down)
-
-
-class LockingRead(Coordinator):
-    """A read-only transaction that withholds its commit decision, so that its keys stay locked.
-
-    The locks end with ``unlock``, or when a leader recovers the transaction after ``RECOVER_MS``.
-    """
-
-    _commit: Callable[[], None] | None = None
-
-    def _execute(self) -> None:
-        self._prepare(sequential=True)
-
-    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
-        if commit:
-            self._owner.coordinated.discard(txn)
-            self._commit = partial(self._owner.decide, txn, voters, commit=True)
-        else:
-            self._owner.decide(txn, voters, commit=False)
-
-    def unlock(self) -> None:
-        """Release the locks. Does nothing if the read has failed or the locks were released."""
-        commit, self._commit = self._commit, None
-        if commit is not None:
-            commit()
 
 
 class Round:

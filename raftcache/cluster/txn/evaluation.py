@@ -64,6 +64,10 @@ from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
 """Time after which an evaluation starts no further operation. The rest get their own commit."""
+HOLD_FACTOR: Final = 2
+"""Time for which a retry may keep its keys locked, as a multiple of the duration of the previous
+evaluation. It is in addition to ``coordinator.RECOVER_MS``.
+"""
 
 RENEWAL_WORK: Final = 4 * 1024 * 1024
 """Amount of work (``Meter.work``, about 15 ms) after which an evaluation restarts its timeout."""
@@ -283,7 +287,7 @@ class _Evaluation:
         reader.prefetch(self._keys)
         overlay, results, size = self._owner.overlay(reader), list[Result](), 0
         overlay.cache.meter = Meter(self._pause)
-        overlay.unlock, ends_at = self._unlock, self._runtime.now() + SHARED_S
+        overlay.unlock, started = self._unlock, self._runtime.now()
         for op in self._ops:
             try:
                 results.append(overlay.evaluate(op))
@@ -294,10 +298,11 @@ class _Evaluation:
                 return self._attempt(reader)
             size += total_value_bytes(results[-1:])
             checkpoint()
-            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > ends_at:
+            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
                 break
         self._ops = self._ops[: len(results)]
         self._keys = dict.fromkeys(overlay.used_keys)
+        self._evaluation_s = self._runtime.now() - started
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         parts = overlay.parts(home)
         if not home and not any(part.changes or part.missed for _, part in parts):
@@ -412,7 +417,7 @@ class _LockingRead(Coordinator):
     """A read-only transaction that withholds its commit decision, so that its keys stay locked.
 
     The locks end with that decision, or when a leader recovers the transaction after
-    ``RECOVER_MS``.
+    ``RECOVER_MS`` plus ``hold_ms``.
     """
 
     held: tuple[bytes, TransactionVoters] | None = None

@@ -34,7 +34,6 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from tests.support.cache.drafts import workspace_on
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.strategies import configured, logs, simple, snapshot_of
 
@@ -378,12 +377,3 @@ def test_transaction_copy_limit_aborts_the_batch() -> None:
     (result,) = apply_ops(machine, Atomic(edits[:10], independent=True))
     assert result.status is Status.OK
     assert machine.read(b"long").value == bytes(size) + b"x" * 7
-
-
-def test_rollback_discards_all_script_changes() -> None:
-    transaction = workspace_on(Machine(), 1000)
-    savepoint = transaction.savepoint()
-    transaction.run([Delete(b"gone")])
-    assert transaction.as_operations() == (Delete(b"gone"),)
-    transaction.roll_back(savepoint)
-    assert transaction.as_operations() == ()

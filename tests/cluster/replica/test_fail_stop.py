@@ -93,7 +93,6 @@ def test_stopped_replica_serves_no_reads_and_takes_no_snapshots() -> None:
         assert f"group 1 is stopped at entry {index}" in (node.not_ready_reason() or "")
         assert [(each.group, each.index) for each in node.status().stopped] == [(1, index)]
         assert stage.stale(stage.key_of(1), name).status is Status.UNAVAILABLE
-        assert node.local.copy(stage.key_of(1)) is None
         assert not node.replica_manager.replicas[1].raft.fail_stop.may_snapshot
     assert stage.read(stage.key_of(1)).status is Status.UNAVAILABLE
     assert stage.read(stage.key_of(0)).value == b"other"

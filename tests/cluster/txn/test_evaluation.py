@@ -18,10 +18,12 @@ from raftcache.cache.ops import (
     Idempotent,
     Incr,
     Move,
+    ReadUnchanged,
     Result,
     Set,
     SetMany,
     Status,
+    watch_token,
 )
 from raftcache.cluster.txn import overlay as cluster_overlay
 from raftcache.cluster.txn.overlay import KeyReader, sleep
@@ -85,15 +87,16 @@ def test_cross_group_msetnx_fails_alone_in_a_transaction(stage: Stage) -> None:
     assert (parts[0].status, parts[1].number) == (Status.PRECONDITION_FAILED, 1)
 
 
-def test_cross_group_script_is_not_starved_by_writes() -> None:
+@pytest.mark.parametrize("script_s", [0.05, 1.3])
+def test_cross_group_script_is_not_starved_by_writes(script_s: float) -> None:
     def slow_copy(op: Eval, overlay: Overlay) -> Result:
         result = copy_value(op, overlay)
-        sleep(stage.node().runtime, 0.05)
+        sleep(stage.node().runtime, script_s)
         return result
 
     def increment(previous: Sequence[Result]) -> None:
         increments.extend(previous)
-        node.submit((Incr(hot),), node.now() + 5.0, increment)
+        node.runtime.call_later(script_s / 50, node.submit, (Incr(hot),), node.now() + 5, increment)
 
     stage, increments = with_script(slow_copy), list[Result]()
     node, hot, other = stage.node("n2"), stage.key_of(1), stage.key_of(0)
@@ -153,3 +156,20 @@ def test_cross_group_effects_are_split_into_several_votes(
     assert run_transaction(stage, Atomic(ops)).status is Status.OK
     values = [stage.read(key).value for key in (*keys, other)]
     assert values == [None, b"x" * 1000, None, b"3", b"x" * 1000]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_locked_retry_detects_watched_key_that_was_created_and_deleted(writes: bool) -> None:
+    def script(op: Eval, overlay: Overlay) -> Result:
+        overlay.evaluate(Incr(other) if writes else Get(other))
+        node = stage.node()
+        node.submit((Set(watched, b""), Delete(watched)), node.now() + 5.0, lambda results: None)
+        sleep(node.runtime, 0.2)
+        return Result(Status.OK)
+
+    stage = with_script(script)
+    watched, other = stage.key_of(1), stage.key_of(0)
+    token = watch_token(stage.submit(ReadUnchanged((watched,), 0), 1))
+    op = Atomic((Eval(other, b""),), watched=((watched, token),))
+    assert run_transaction(stage, op).status is Status.PRECONDITION_FAILED
+    assert stage.read(other).status is Status.NOT_FOUND

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import pairwise
 from random import Random
 from typing import Any
@@ -158,3 +158,37 @@ def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
         assert 13 < (memory_before - tracemalloc.get_traced_memory()[0]) / count < 13 + 8
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
+    random, originals = Random(seed), (Elements(), PythonElements())
+    for each in originals:
+        each.extend([b"%d" % number for number in range(300)], [bytes(seed * 100)] * 300)
+    versions: list[Any] = [[each.tracked(b"key") for each in originals]]
+    for _ in range(150):
+        pair = [each.copy() for each in random.choice(versions[-3:])]  # as after a rollback
+        name, *args = random_call(random, len(pair[0]), by_key=False)
+        for each in pair:
+            with suppress(IndexError, ValueError):
+                getattr(each, name)(*args)
+        assert pair[0].origin == pair[1].origin
+        assert pair[0].splices(b"key") == pair[1].splices(b"key")
+        versions.append(pair)
+    for splices in map(versions[-1][0].splices, (b"key", None)):
+        for patched in (each.copy() for each in originals):
+            assert patched.patch(splices, patched.patch(splices, 0, 3)) == len(splices)
+            assert patched.items() == versions[-1][0].items() and patched.origin is None
+
+
+def test_malformed_splices_are_rejected_as_in_python() -> None:
+    random = Random(1)
+    for _ in range(2000):
+        splices, outcomes = (
+            bytes(random.choices(b"\0\0\0\1\1\2\x80\xff", k=random.randrange(12))),
+            [],
+        )
+        for elements in (Elements(), PythonElements()):
+            with suppress(ValueError):
+                outcomes.append((elements.patch(splices), elements.items()))
+        assert not outcomes or outcomes[0] == outcomes[1], splices

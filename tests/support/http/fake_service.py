@@ -161,9 +161,6 @@ class FakeService:
     def known_versions(self) -> list[int]:
         return [0] * self.topology.groups
 
-    def leaderless(self, group: int) -> bool:
-        return False
-
     def note_disconnect(self, finish: Callable[[Sequence[Result]], None]) -> None:
         """Do nothing: no operation waits for a leader here."""
 
