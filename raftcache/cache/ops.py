@@ -810,6 +810,10 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """If the group's leader has replaced an ``Atomic`` in ``part`` with its ``Effects``, the result
     and the hash (``sessions.fingerprint``) of that ``Atomic``.
     """
+    hold_ms: int = 0
+    """Time for which the coordinator intends to withhold its decision. The group's leader waits
+    this much longer before it recovers the transaction.
+    """
 
 
 class QueryVote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):

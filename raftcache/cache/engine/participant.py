@@ -78,7 +78,8 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
     """Time of this group's vote, in milliseconds on the group clock (the replicated monotonic clock
     by which keys expire).
 
-    The timeout for recovering an abandoned transaction is measured from this time.
+    The timeout for recovering an abandoned transaction is measured from this time, which
+    ``Prepare.hold_ms`` postpones.
     """
     locked: tuple[bytes, ...]
     result: Result
@@ -176,8 +177,9 @@ class Participant:
         if result.status is not Status.OK:
             return self._vote_no(op, result)
         locked = tuple(dict.fromkeys(all_keys(op.part)))
+        since_ms = now_ms + min(max(op.hold_ms, 0), MAX_AHEAD_MS)
         transaction = self.prepared[op.txn] = PreparedTransaction(
-            op.groups, op.until_ms, now_ms, locked, result, changes, session, cost=cost
+            op.groups, op.until_ms, since_ms, locked, result, changes, session, cost=cost
         )
         self.locks.update(dict.fromkeys(transaction.locks, op.txn))
         self.bytes += cost

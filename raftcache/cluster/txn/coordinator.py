@@ -338,6 +338,9 @@ class Coordinator:
     The transaction is retried until it commits, is permanently rejected or reaches its deadline.
     """
 
+    hold_ms = 0
+    """See ``Prepare.hold_ms``."""
+
     def __init__(
         self,
         owner: Transactions,
@@ -482,7 +485,14 @@ class Coordinator:
             part = Atomic(tuple(each.ops), self._atomic.independent, tuple(each.watched), limit)
             # Only sequential attempts may wait for locks, which prevents deadlock.
             prepare = Prepare(
-                vote_id, voters, until_ms, part, sequential, self._session, limit - share
+                vote_id,
+                voters,
+                until_ms,
+                part,
+                sequential,
+                self._session,
+                limit - share,
+                hold_ms=self.hold_ms,
             )
             requests.append((group, prepare))
         attempt_deadline = min(

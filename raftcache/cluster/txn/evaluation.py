@@ -201,6 +201,8 @@ class _Evaluation:
         self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
         """The declared keys, and those that earlier attempts have used."""
         self._lock: _LockingRead | None = None
+        self._evaluation_s = 0.0
+        """Duration of the last attempt's evaluation."""
         self._pending = 1
         """Number of events that must precede ``on_end``: the delivery of the results, and the end
         of each decision that has been sent.
@@ -262,6 +264,7 @@ class _Evaluation:
 
         def begin(finish: FinishCallback) -> None:
             self._lock = _LockingRead(self._transactions, read, self._deadline, finish)
+            self._lock.hold_ms = int(1000 * HOLD_FACTOR * self._evaluation_s)
             self._lock.begin()
 
         (result,) = wait(begin)
