@@ -282,8 +282,9 @@ class ReferenceModel:
         self._victims: Iterator[bytes] = iter(())
         self._entries_before: int | None = None
         """While the first operation of a log entry runs, the number of keys before any expired."""
-        self._keeps_sessions = False
         self.staged: list[Stage] = []
+        self._evaluated: set[bytes] | None = None
+        """The keys that ``evaluate`` has changed, or None if it has not been called."""
         self.on_valid_effects: Callable[[Effects], None] | None = None
         """Called with each ``Effects`` that passes validation, before it changes the state."""
 
@@ -391,7 +392,7 @@ class ReferenceModel:
         """Apply one operation as the leader evaluates it: at the current time, and without evicting
         keys or dropping idempotency sessions.
         """
-        self._keeps_sessions = True
+        self._evaluated = self._evaluated or set()
         return self._run(op, None)
 
     def read(self, key: bytes) -> Result:
@@ -551,6 +552,9 @@ class ReferenceModel:
             self._next_deadline = min(new.deadline, self._next_deadline or new.deadline)
 
     def _record_removal(self, key: bytes, version: int) -> None:
+        if self._evaluated is not None:  # an evaluation tracks removals by key, not by bucket
+            self._evaluated.add(key)
+            return
         self.removed_versions[cell_of(key)] = max(
             version, self.removed_versions.get(cell_of(key), 0)
         )
@@ -561,6 +565,8 @@ class ReferenceModel:
         The key must be missing now, and has not existed since the counter had that value. The
         result is an upper bound: the key may have been removed earlier.
         """
+        if key in (self._evaluated or ()):
+            return self.version
         return max(self.cleared, self.removed_versions.get(cell_of(key), 0))
 
     def _is_unchanged(self, key: bytes, mark: int) -> bool:
@@ -893,7 +899,7 @@ class ReferenceModel:
     def _store_session(self, name: bytes, session: ReferenceSession) -> None:
         self.sessions.pop(name, None)
         self.sessions[name] = session
-        if not (self._keeps_sessions and self.settings.idempotency_key_ttl_ms):
+        if self._evaluated is None or not self.settings.idempotency_key_ttl_ms:
             self._drop_sessions()
 
     def _apply_idempotent(self, op: Idempotent) -> Result:

@@ -34,6 +34,12 @@ def contents(machine: Machine) -> Any:
     return entries, sessions, cache.refresh_leases.table, cache.table.version, cache.table.used
 
 
+def watches_missing_key(op: Any) -> bool:
+    """Return whether ``op`` depends on removal times, which an overlay tracks more coarsely."""
+    inner = op.op if type(op) is Idempotent else op
+    return type(inner) is Atomic and any(token < 0 for _, token in inner.watched)
+
+
 @pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 2**32), budget=st.sampled_from((0, 700, 1500)))
@@ -51,6 +57,7 @@ def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget:
         commands = [generator.command() for _ in range(rng.randint(1, 8))]
         ops = [op for each in commands for op in each.ops]
         ops = [op for op in ops if isinstance(op, (*get_args(Simple), Atomic, Idempotent))]
+        ops = [op for op in ops if not watches_missing_key(op)]
         if budget:  # an overlay does not drop sessions, so stay within their limit
             ops = [replace(op, session=b"s") if type(op) is Idempotent else op for op in ops]
         command = replace(commands[0], ops=tuple(ops))
