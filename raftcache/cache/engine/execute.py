@@ -224,7 +224,7 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
     old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
     try:
         if cache.native_commands and (
-            done := core.execute_command(op.name, op.args, op.resp2, op.at_ms or unix_ms, old)
+            done := core.execute_command(op.name, op.args, op.resp2, unix_ms, old)
         ):
             return _change_collection(cache, op.key, entry, version, *done)
         declaration, args = _arguments(op, entry is not None, unix_ms)
