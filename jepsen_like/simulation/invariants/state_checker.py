@@ -337,6 +337,12 @@ class _GroupChecker:
         Each item is (operation, version, reply). A result that a client receives must be in this
         set.
         """
+        self._evaluated_reads: set[tuple[Any, int, bytes | None]] = set()
+        """The reads among the operations whose effects were installed, in the form of ``_replies``.
+
+        Such a read may return a version that a later operation replaced before it was stored, so
+        ``Evaluations`` checks it instead. The reply is None if its encoding was deferred.
+        """
         self._stored: dict[tuple[int, bytes], ReferenceEntry] = {}
         """Every cache entry that the model has ever stored, by (version, key)."""
         self._restored: Machine | None = None
@@ -620,8 +626,10 @@ class _GroupChecker:
         for op, result, change in zip(command.ops, results, changes, strict=True):
             self._commits.on_operation(self._group, op, change)
             self._record_result(op, result)
-            for evaluated in self._evaluations.take(op, result):
-                self._record_result(*evaluated)
+            for evaluated, outcome in self._evaluations.take(op, result):
+                self._record_result(evaluated, outcome)
+                if type(evaluated) in (Get, Query):
+                    self._evaluated_reads.add((evaluated, outcome.version, outcome.value))
 
     def _record_result(self, op: Any, result: Result) -> None:
         if effects_in(op) is None:
@@ -642,6 +650,10 @@ class _GroupChecker:
         self._check_deferred(node, partial(self._result_mismatch, op, result))
 
     def _result_mismatch(self, op: Any, result: Result) -> str:
+        if type(op) in (Get, Query) and not self._evaluated_reads.isdisjoint(
+            (op, result.version, value) for value in (result.value, None)
+        ):
+            return ""
         if type(op) is Get:
             entry = self._stored.get((result.version, op.key))
             if entry is None or (entry.value, entry.flags, entry.token) != (
