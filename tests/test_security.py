@@ -135,7 +135,7 @@ def test_password_and_cluster_secret_are_never_exposed(cluster: LocalCluster) ->
 @pytest.mark.integration
 def test_scripts_cannot_access_system_libraries(cluster: LocalCluster) -> None:
     connection = client(cluster)
-    for name in ("os", "io", "require", "package", "dofile", "loadfile", "debug", "coroutine"):
+    for name in ("os", "io", "require", "package", "dofile", "loadfile", "debug", "python"):
         with pytest.raises(redis.ResponseError, match="nonexistent global variable"):
             connection.eval(f"return {name}", 0)
 
