@@ -103,6 +103,6 @@ def test_progressing_pipeline_does_not_time_out() -> None:
     stage, count, timeout_s = Stage(durable=False), 200, 0.05
     client = Client(stage, "n1", front_end(stage, "n1", limits=Limits(default_timeout=timeout_s)))
     started = stage.scheduler.now
-    replies = client.pipeline(*[("EVAL", "return redis.call('INCR', KEYS[1])", "1", "n")] * count)
+    replies = client.pipeline(*[("INCR", "n"), ("DBSIZE",)] * count)[::2]
     assert replies == [b":%d\r\n" % number for number in range(1, count + 1)]
     assert stage.scheduler.now - started > 2 * timeout_s
