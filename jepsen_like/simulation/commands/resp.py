@@ -27,8 +27,13 @@ class Error:
 
     @property
     def code(self) -> bytes:
-        """The error code, which is the first word of the message."""
-        return self.text.split(b" ", 1)[0]
+        """The error code, which is the first word of the message.
+
+        For a transaction that was discarded for a transient reason, it is the code of that reason.
+        """
+        reason = self.text.removeprefix(b"EXECABORT Transaction discarded because of: ")
+        is_transient = reason.startswith((b"TRYAGAIN ", b"CLUSTERDOWN "))
+        return (reason if is_transient else self.text).split(b" ", 1)[0]
 
 
 @dataclass(frozen=True, slots=True)

@@ -171,6 +171,8 @@ def _expire_handler(
 
 
 def _parse_expire_flags(args: list[bytes]) -> Condition | None:
+    if not args:
+        return None
     options = frozenset(arg.upper() for arg in args)
     for arg, name in zip(args, (arg.upper() for arg in args), strict=True):
         if name not in (b"NX", b"XX", b"GT", b"LT"):

@@ -29,6 +29,7 @@ from raftcache.cache.errors import CrossGroupError, LimitError, RedisError
 from raftcache.cache.ops import Eval, KeyUse, Read, Result, Status
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
+from raftcache.runtime.buggify import buggify
 from raftcache.server.acl.rules import unpack
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.resp import permissions
@@ -106,6 +107,8 @@ class ScriptExecutor:
     def _run_script(self, op: Eval, commands: ScriptCommands) -> bytes | None:
         """Return the reply of the script, or None if its source code is not available."""
         source = self._store.available(op.sha)
+        if buggify("script source fetched again") and op.node != self._backend.service.name:
+            source = None
         code: bytes | None
         code = source.code if source else wait(partial(self._store.fetch, op.node, op.sha))
         if code is None:
@@ -126,6 +129,17 @@ class ScriptExecutor:
         raise LimitError(text if _NOT_APPLIED in text else f"{text}; the script was not applied")
 
 
+class _ScriptSession(Session):
+    """The session of a running script, for which time stands still."""
+
+    __slots__ = ("now_ms",)
+    now_ms: int
+    """The Unix time of the evaluation."""
+
+    def wall(self) -> float:
+        return self.now_ms / 1000
+
+
 class ScriptCommands:
     """The executor of the commands that a script calls. Implements ``runner.ScriptHost``.
 
@@ -139,8 +153,12 @@ class ScriptCommands:
 
     def __init__(self, backend: Backend, keyed: dict[bytes, CommandSpec]) -> None:
         self._backend, self._keyed, self._limits = backend, keyed, backend.limits
-        self._session = Session(backend)
-        self._session.in_transaction = True
+        self._session = _ScriptSession(backend)
+        self._max_memory, self._max_keys = (
+            self._limits.max_script_memory,
+            self._limits.max_script_keys,
+        )
+        self._max_published = self._limits.max_payload_bytes // 2
         self._short_bytes = min(backend.max_key_bytes, backend.max_value_bytes, MAX_OPTION_BYTES)
         """Total size of arguments that cannot exceed a limit on keys, values or options."""
 
@@ -150,7 +168,10 @@ class ScriptCommands:
         self._savepoint = overlay.script_savepoint
         self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
         self._restricted = bool(op.user)
-        self._keys_before = overlay.keys_used
+        self._session.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
+        self._last_key = overlay.keys_used + self._max_keys
+        """The highest value of ``Overlay.keys_used`` that the script may cause."""
+        self._declared = op.keys if len(op.keys) <= MAX_OPTIONS else frozenset(op.keys)
         self._reset()
 
     def _reset(self) -> None:
@@ -159,10 +180,9 @@ class ScriptCommands:
         self._outcome: Outcome | None = None
         self._calls = self._published = 0
         self._keyless_s = 0.0
-        self._max_written = overlay.written + self._limits.max_script_memory
+        self._max_written = overlay.written + self._max_memory
         self._use = _DECLARED
         """The keys that the script has used so far."""
-        self._declared = op.keys if len(op.keys) <= MAX_OPTIONS else frozenset(op.keys)
 
     def restart(self) -> None:
         """Roll back the effects of all calls, because the script is about to run again."""
@@ -215,22 +235,27 @@ class ScriptCommands:
             spec = self._check(args)
             if not (spec.keys_at[0] or spec.kind):
                 return self._run_keyless(spec, args)
+            plan = spec.plan(session, args)
         else:
             name = args[1]
             if name not in self._declared:
                 self._note_undeclared(name)
-            if (
-                spec.kind not in (None, bytes, Keys) and name >= b"\1"
-            ):  # the key has no reserved prefix
+            kind, unprefixed = spec.kind, name >= b"\1"
+            if unprefixed and kind is None and not session.database:
+                plan = spec.handler(session, args)
+            elif unprefixed and kind is not None and kind is not bytes and kind is not Keys:
                 seed = session.random_int() if spec.random else 0
                 op = operation_for(spec, args[1:], session.database, version == 3, seed)
                 result = overlay.evaluate(op)
                 if result.status is _OK:
                     return result.value or b""
                 return join_chunks(render_call((result,)))
-        plan = spec.plan(session, args)
+            else:
+                plan = spec.plan(session, args)
         if type(plan) is not OpsPlan:  # a subcommand without keys, such as ``OBJECT HELP``
             return self._run_plan(plan)
+        if plan.confined and self._use is _DECLARED:  # ``SORT`` with patterns
+            self._use = _UNDECLARED
         ops = plan.ops
         reply = plan.render(
             (overlay.evaluate(ops[0]),) if len(ops) == 1 else [*map(overlay.evaluate, ops)]
@@ -317,8 +342,7 @@ class ScriptCommands:
 
     def _time(self) -> bytes:
         """Return the reply to ``TIME``: the time at which all of the script's commands run."""
-        cache = self._overlay.cache
-        seconds, milliseconds = divmod(cache.time_ms + cache.epoch_ms, 1000)
+        seconds, milliseconds = divmod(self._session.now_ms, 1000)
         return array((bulk(b"%d" % seconds), bulk(b"%d" % (milliseconds * 1000))))
 
     def _run_plan(self, plan: Any) -> bytes:
@@ -383,12 +407,12 @@ class ScriptCommands:
 
     def _check_limits(self) -> None:
         """Raise ``LimitError`` if the script has exceeded a limit on its effects."""
-        overlay, limits = self._overlay, self._limits
+        overlay = self._overlay
         if overlay.written > self._max_written:
             reason = "wrote more than max_script_memory allows"
-        elif overlay.keys_used - self._keys_before > limits.max_script_keys:
-            reason = f"used more than {limits.max_script_keys} keys (max_script_keys)"
-        elif self._published > limits.max_payload_bytes // 2:
+        elif overlay.keys_used > self._last_key:
+            reason = f"used more than {self._max_keys} keys (max_script_keys)"
+        elif self._published > self._max_published:
             reason = "published more than 50% of max_batch_bytes"
         else:
             return
