@@ -10,7 +10,6 @@ any other collection. This exposes both aliasing bugs in copies and bugs in the 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -58,8 +57,10 @@ def declaration_of(op: Call) -> CommandSpec | None:
     multi_key = spec.kind is Keys
     kind = Query if "write" not in spec.flags else ExecuteMany if multi_key else Execute
     if spec.reads_other_keys is not None:
-        with suppress(RedisError):  # the call then fails with this error
+        try:
             kind = ExecuteMany if spec.reads_other_keys(op.args) else kind
+        except RedisError:
+            return spec  # the call fails with this error, whatever its type
     count = len(op.args) + (1 if multi_key else 2)
     arity_matches = count == spec.arity or 0 > spec.arity >= -count
     return spec if arity_matches and type(op) is kind else None
@@ -89,6 +90,8 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
     args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, unix_ms
+    if spec.reads_other_keys is not None:
+        spec.reads_other_keys(op.args)
     if spec.find_keys is not None:
         spec.find_keys(op.args)
     parsed = () if spec.parse is None else (spec.parse(args),)
