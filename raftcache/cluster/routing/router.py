@@ -620,10 +620,10 @@ class Router:
         self.bytes -= batch.size - rest.size
         if rest.ops:
             size = total_value_bytes(results)
-            for each in split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,):
-                self.outstanding[each] = None
-                if not self.memory.postpone(each, size, self._dispatch):
-                    self._dispatch(each)
+            for part in split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,):
+                self.outstanding[part] = None
+                if not self.memory.postpone(part, size, self._dispatch):
+                    self._dispatch(part)
         for each in crossing:
             self._call_guarded(partial(self._resume_across_groups, batch, each))
         self._call_guarded(
