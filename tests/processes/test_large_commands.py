@@ -19,6 +19,7 @@ import redis
 from raftcache.cluster.slots import SlotMap
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.resp.wire import command
+from tests.support.waiting import wait_until
 
 GROUPS: Final = 4
 A, B, OTHER = (
@@ -116,19 +117,28 @@ def steps(family: str, size: int, client: Client) -> Iterator[Step]:
         yield "XTRIM", line("XTRIM a:x MAXLEN 1"), b"^:%d\r" % (size // 10 - 1)
 
 
+def metric(url: str, name: bytes) -> float:
+    """Return the sum of a node's metric over all groups."""
+    with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
+        found = re.findall(rb"^raftcache_\w*%b\S* (\S+)" % name, response.read(), re.M)
+    assert found, name
+    return sum(map(float, found))
+
+
 def elections(cluster: LocalCluster) -> float:
     """Return the number of elections that all nodes have started."""
-    total = 0.0
-    for url in cluster.urls:
-        with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
-            found = re.findall(rb"^raftcache_\w*elections_total\S* (\S+)", response.read(), re.M)
-        assert found
-        total += sum(map(float, found))
-    return total
+    return sum(metric(url, b"elections_total") for url in cluster.urls)
+
+
+def leaders_are_spread(cluster: LocalCluster) -> bool:
+    """Return whether the leaders are distributed evenly, so that none is about to be moved."""
+    led = [metric(url, b"group_leader") for url in cluster.urls]
+    return sum(led) == GROUPS and max(led) - min(led) <= 1
 
 
 def run(cluster: LocalCluster, family: str, size: int) -> None:
     """Run the commands of ``family`` through each node in turn, while another group is written."""
+    wait_until(lambda: leaders_are_spread(cluster), "every node leads a group")
     before = elections(cluster)
     clients = [Client(address) for address in cluster.resp]
     other = redis.Redis.from_url(f"redis://{cluster.resp[0]}", socket_timeout=60)

@@ -654,10 +654,15 @@ class Overlay(Transaction):
 
     def _release(self, keep: Savepoint) -> None:
         """Discard the savepoints that are later than ``keep``."""
+        if self._savepoint is keep:
+            return
+        later = []
         while (latest := self._savepoint) is not keep:
-            assert latest is not None and latest.outer is not None, "the savepoint has ended"
-            _merge(latest, latest.outer)
-            self._savepoint = latest.outer
+            assert latest is not None, "the savepoint has ended"
+            later.append(latest)
+            self._savepoint, latest.outer = latest.outer, None
+        for each in checkpointed(later[::-1]):  # oldest first, so that each key is copied once
+            _merge(each, keep)
 
     # -- conversion to effects
 

@@ -475,7 +475,6 @@ class Machine:
             op, self._staged = whole, []
         if self._edited or type(op) not in LIGHT:
             self._charge_edit(op)
-        cache.allow(cache.meter)
         return self._execute_and_evict(op, needed)
 
     def _charge_edit(self, op: Any) -> None:

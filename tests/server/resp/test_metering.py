@@ -16,8 +16,9 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.commands.spec import TABLE
-from raftcache.cache.engine import state_machine
+from raftcache.cache.engine import execute, staging, state_machine
 from raftcache.cache.ops import PIPELINE_FULL
+from raftcache.cache.types import runs
 from raftcache.cache.types.meter import STEP_WORK
 from raftcache.cluster.routing.router import Router
 from raftcache.config.limits import Limits
@@ -307,3 +308,28 @@ async def test_suspended_pipeline_stops_after_permission_change(
     assert {reply[:1] for reply in replies[400:]} == {b"-"}
     assert int((await probe.wire.call("GET", "{a}n")).split()[1]) <= 200
     slow.close()
+
+
+@with_low_limits
+async def test_every_command_has_the_same_outcome_in_steps_and_stages(
+    probe: Probe, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The other commands depend on the time, on random numbers or on another database.
+    lines = [
+        x for x in LINES if not re.match(r"X|[HSZ]RAND|SPOP|H?P?(TTL|EXPIRE)|DUMP|MOVE|B[LRZ]", x)
+    ]
+
+    async def outcome(line: str) -> list[bytes]:
+        await probe.restore(line, "{a}")
+        keys = ["{a}" + key for key in "HLSZD" if key in line.split()]
+        return await probe.wire.pipeline(
+            tuple(expand_line(line, 2, "{a}")), *(("DUMP", key) for key in keys if key != "{a}H")
+        )
+
+    expected = [await outcome(line) for line in lines]
+    monkeypatch.setattr(runs, "RUN_ITEMS", 4)
+    monkeypatch.setattr(execute, "IMMEDIATE_STEPS", 0)
+    monkeypatch.setattr(staging, "STAGE_BYTES", len(LONG) // 2)
+    monkeypatch.setattr(staging, "STAGE_ITEMS", 1)
+    for line, replies in zip(lines, expected, strict=True):
+        assert await outcome(line) == replies, line

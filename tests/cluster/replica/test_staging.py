@@ -1,0 +1,110 @@
+"""Large effects, which span several log entries and are applied in steps, and their timeouts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftcache.cache import Machine
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine import staging
+from raftcache.cache.engine.fiber import wait
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.ops import Atomic, Eval, Get, Result, Set, Status
+from raftcache.cache.types import runs
+from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.replica import replica
+from tests.support.cluster.stage import Stage
+
+MEMBERS = [b"member %d" % number for number in range(100)]
+
+
+@pytest.fixture(autouse=True)
+def small_stages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "STAGE_BYTES", 100)
+    monkeypatch.setattr(staging, "STAGE_ITEMS", 4)
+    monkeypatch.setattr(runs, "RUN_ITEMS", 2)
+    monkeypatch.setattr(replica, "APPLY_STEP_S", 0)
+
+
+def call(name: str, *args: bytes) -> Any:
+    return operation_for(COMMANDS_BY_NAME[name], args)
+
+
+def submit(stage: Stage, via: str, op: Any, deadline_type: type[float] = float) -> list[Result]:
+    node, results = stage.node(via), list[Result]()
+    node.submit((op,), deadline_type(node.now() + 2), results.extend)
+    return results
+
+
+def machines(stage: Stage) -> list[Machine]:
+    return [node.replicas[0].machine for node in stage.cluster.nodes.values()]
+
+
+def test_staged_effects_are_installed_on_every_replica(stage: Stage) -> None:
+    key, leader = stage.key_of(0), stage.leader(0)
+    log = stage.node(leader).replicas[0].raft.log
+    before = log.last_index
+    results = submit(stage, stage.followers(0)[0], call("sadd", key, *MEMBERS))
+    stage.until(lambda: bool(results) and all(len(x.cache) == 1 for x in machines(stage)))
+    assert results[0].value == b":100\r\n" and log.last_index > before + 10
+    assert len({b"".join(each.snapshot()) for each in machines(stage)}) == 1
+
+
+def test_snapshot_includes_staged_effects(stage: Stage) -> None:
+    machine = stage.node(stage.leader(0)).replicas[0].machine
+    submit(stage, stage.leader(0), call("sadd", stage.key_of(0), *MEMBERS))
+    stage.until(lambda: bool(machine.cache.staged))
+    assert Machine.restore(b"".join(machine.snapshot())).cache.staged == machine.cache.staged
+
+
+def test_staged_effects_are_discarded_after_a_leader_change(stage: Stage) -> None:
+    key, leader = stage.key_of(0), stage.leader(0)
+    others = [stage.node(name).replicas[0] for name in stage.followers(0)]
+    submit(stage, leader, call("sadd", key, *MEMBERS, *[b"%d" % n for n in range(3000)]))
+    stage.until(lambda: any(each.machine.cache.staged for each in others))
+    stage.isolate(leader)
+    stage.until(lambda: any(each.raft.leader_ready for each in others))
+    stage.until(lambda: not any(each.machine.cache.staged for each in others))
+    assert not any(len(each.machine.cache) for each in others)
+
+
+def test_read_waits_for_a_partly_applied_entry(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys, leader = [stage.key_of(0, number) for number in range(20)], stage.leader(0)
+    node, seen, advance = stage.node(leader), list[Result](), replica.Replica.advance
+
+    def advance_and_read(self: replica.Replica, *args: Any) -> bool:
+        complete = advance(self, *args)
+        if self is node.replicas[0] and 0 < len(self.machine.cache) < len(keys):
+            reads = [Get(key) for key in keys]
+            node.submit(reads, node.now() + 2, seen.extend, max_staleness=float("inf"))
+        return complete
+
+    monkeypatch.setattr(replica.Replica, "advance", advance_and_read)
+    writes = Atomic((call("sadd", keys[0], b"a"), *(Set(key, b"v") for key in keys)))
+    results = submit(stage, leader, writes)
+    stage.until(lambda: bool(results and seen))
+    assert {each.value for each in seen} == {b"v"}
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: bool) -> None:
+    key, leader = stage.key_of(0), stage.leader(0)
+    via = leader if at_leader else stage.followers(0)[0]
+
+    def slow_script(op: Eval, overlay: Overlay) -> Result:
+        wait(lambda finish: stage.node(leader).runtime.call_later(4, finish, None))
+        return Result(Status.OK)
+
+    stage.node(leader).run_script = slow_script
+    script = submit(stage, via, Eval(key, b""), ExtensibleDeadline)
+    stage.wait(0.1)
+    queued = submit(stage, via, Set(key, b"1"), ExtensibleDeadline)
+    explicit = submit(stage, via, Set(key, b"2"))
+    stage.until(lambda: bool(script and queued))
+    assert (script[0].status, queued[0].status) == (Status.OK, Status.CREATED)
+    assert explicit[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)
+    assert stage.read(key).value == b"1"
