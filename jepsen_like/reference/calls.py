@@ -19,7 +19,7 @@ from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS
 from raftcache.cache.errors import RedisError
-from raftcache.cache.keyspace.table import Entry
+from raftcache.cache.keyspace.table import Edit, Entry
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import Collection
@@ -112,6 +112,24 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     new = deep_copy(spec.kind() if old is None else old)
     reply = spec.handler(new, args, *parsed)
     return CallResult(reply, [(op.key, new if new.exists else None, True)] if new.changed else [])
+
+
+def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:
+    """Return the string ``old`` after a command whose handler returned ``edit``.
+
+    The effects of ``SETRANGE`` and ``SETBIT`` are derived from the arguments instead, as a check of
+    their handlers.
+    """
+    chunks = edit.chunks
+    if op.name == "setrange":
+        chunks = ((int(op.args[0]), op.args[1]),)
+    elif op.name == "setbit":
+        offset, bit = divmod(int(op.args[0]), 8)
+        byte = int.from_bytes(old[offset : offset + 1]) & ~(128 >> bit)
+        chunks = ((offset, bytes([byte | int(op.args[1]) * (128 >> bit)])),)
+    for offset, new in chunks:
+        old = old[:offset].ljust(offset, b"\0") + new + old[offset + len(new) :]
+    return old
 
 
 def time_independent_reply(op: Query, value: Any) -> bytes | None:

@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
     Execute,
     Expire,
     Forget,
+    Get,
     Idempotent,
     Import,
     Incr,
@@ -107,8 +108,8 @@ class EntryGenerator:
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
 
     def _recipe(self, token: int) -> Sequence[Op]:
-        """Generate the steps of a lock, a rate limit or a recomputation, which independent random
-        operations rarely produce.
+        """Generate the steps of a lock, a rate limit, a recomputation or a partial overwrite, which
+        independent random operations rarely produce.
 
         Args:
             token: The version that the group will assign next, which becomes the token of the lock
@@ -123,7 +124,10 @@ class EntryGenerator:
         lock = Set(key, b"1", 500), *events, guarded, Delete(key, held), guarded
         rate_limit = Incr(key, ttl_ms=5), Incr(key, ttl_ms=500)
         refresh = TakeRefreshLease(key, 0, 500), events[0], Set(key, b"1", 5, condition=leased)
-        recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh
+        offset = b"%d" % rng.randrange(12)
+        edit = Execute(rng.choice(("setrange", "setbit")), key, (offset, b"1"))
+        edits = (Atomic((Set(key, b"abcdef", 5), edit, Get(key))),)
+        recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh, edits
         return rng.choice(recipes)
 
     def _one_of(self, kinds: Any) -> Any:

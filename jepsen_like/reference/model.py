@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import mmh3
 from msgspec.structs import astuple, replace
 
-from jepsen_like.reference.calls import call, declaration_of, deep_copy, keys_of_call
+from jepsen_like.reference.calls import call, declaration_of, deep_copy, edited_string, keys_of_call
 from jepsen_like.reference.effects import joined, new_value
 from jepsen_like.reference.sizes import (
     entry_bytes,
@@ -1188,10 +1188,8 @@ class ReferenceModel:
         except HANDLER_BUGS:
             return Result(Status.INVALID)
         if type(outcome) is StringUpdate and isinstance(outcome.value, Edit):
-            edited = bytearray((b"" if old is None else old.value).ljust(outcome.value.size, b"\0"))
-            for offset, chunk in outcome.value.chunks:
-                edited[offset : offset + len(chunk)] = chunk
-            return replace(self._edit(op.key, bytes(edited)), status=Status.OK, value=reply)
+            edited = edited_string(op, b"" if old is None else old.value, outcome.value)
+            return replace(self._edit(op.key, edited), status=Status.OK, value=reply)
         if type(outcome) is StringUpdate:
             done = self._apply_single(_write_of(op.key, old, outcome))
             invalid = done.status is Status.INVALID
