@@ -51,7 +51,7 @@ clients, because the elements would be lost if the node has failed.
 """
 MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
 """Total size of the replies to blocked clients after which an evaluation serves no further client.
-The remaining clients are woken instead.
+The remaining clients are woken instead, as is a reader whose own reply exceeds this size.
 """
 MAX_KEYS_PER_TICK: Final = 256
 """Maximum number of keys whose queues are checked for clients to wake per event-loop tick."""
@@ -226,6 +226,9 @@ class WaitQueues:
         """Remove clients from the wait queues if they have neither finished nor blocked again
         within ``GRACE_S`` of being woken.
 
+        If such a client's node is silent, its other clients are woken and removed as well. They
+        return to their positions when the node registers them again.
+
         Called every half heartbeat.
         """
         cutoff = self._runtime.now() - GRACE_S
@@ -235,6 +238,12 @@ class WaitQueues:
                 break
             mark("woken blocked client did not retry in time")
             self._remove(client)
+            if not self._is_alive(client[0]):
+                # Otherwise, each client of the node would reserve the same elements in turn.
+                for queued in [x for x in self._queued.values() if x.client[0] == client[0]]:
+                    self._wake(queued)
+                    self._remove(queued.client)
+        self._flush()
 
     # -- key changes
 
@@ -425,8 +434,9 @@ class _Serving:
         deferred, overlay.deferred = overlay.deferred, None
         try:
             result = overlay.evaluate(op)
-            if result.status is not Status.OK and not queued.delegated:
-                result = None  # the client's own read has a higher limit on the reply size
+            self._bytes += (size := len(result.value or b""))
+            if not queued.delegated and (result.status is not Status.OK or size > MAX_SERVED_BYTES):
+                result = None  # the client's own read has a higher limit, and is sent in fragments
         except KeyLockedError:
             mark("command of a blocked client needs a locked key")
         finally:
@@ -436,7 +446,6 @@ class _Serving:
                 self._restore(queued)
         if result is not None:
             self._served.append((queued, result))
-            self._bytes += len(result.value or b"")
         checkpoint()
         return True
 

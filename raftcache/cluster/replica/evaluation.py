@@ -526,7 +526,10 @@ class Evaluator:
             for submission in submissions:
                 submission.batch.in_flight_write = True
             ended: AttemptEnded = partial(
-                self._on_entry_ended, pipelines, evaluation.effects.version
+                self._on_entry_ended,
+                pipelines,
+                evaluation.effects.version,
+                bool(evaluation.serving),
             )
             if evaluation.serving:
                 ended = partial(_end_serving, evaluation.serving, ended)
@@ -542,6 +545,7 @@ class Evaluator:
         self,
         pipelines: list[_Pipeline],
         version: int,
+        served: bool,
         _batch: Batch,
         outcome: ProposalOutcome,
         results: Results,
@@ -550,6 +554,7 @@ class Evaluator:
 
         Args:
             version: The group's version counter at the start of the evaluation.
+            served: Whether the effects include the commands of blocked clients.
         """
         if outcome is _APPLIED and results[0].status is Status.OK:
             if results[0].number:
@@ -563,6 +568,8 @@ class Evaluator:
             mark("effects failed validation")
             self._leader.metrics.failed_validations += 1
             self._discard(pipelines)
+        elif outcome is ProposalOutcome.TOO_LARGE and served:
+            self._discard(pipelines)  # the next evaluation leaves those commands to their clients
         elif outcome is ProposalOutcome.TOO_LARGE:
             self._isolate(pipelines, ENCODED_TOO_LARGE)
         else:

@@ -6,8 +6,9 @@ import itertools
 
 import pytest
 
+from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.blocking.wait_queues import GRACE_S, MAX_SILENCE_S
-from raftcache.cluster.messages import RemoveRequest
+from raftcache.cluster.messages import RemoveRequest, Wakeup
 from raftcache.server.resp import RespServer
 from raftcache.server.resp.replies import array, bulk, integer
 from tests.support.cluster.stage import Stage
@@ -208,6 +209,15 @@ def test_blocked_client_precedes_pop_in_pipeline_with_cross_group_write(
     assert client.replies(1) == [resp_array(a, "x")]
 
 
+def test_blocked_client_is_served_by_restore(shared: BlockingCluster) -> None:
+    shared.call(f"RPUSH {shared.a2} x")
+    payload = shared.call(f"DUMP {shared.a2}").split(b"\r\n", 1)[1][:-2]
+    client = shared.blocked_client(f"BLPOP {shared.a} 0", "n2")
+    replies = shared.admin.pipeline(("RESTORE", shared.a, "0", payload), ("LPOP", shared.a))
+    assert replies == [b"+OK\r\n", b"$-1\r\n"]
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
 def test_blocked_moves_form_a_chain_in_one_log_entry(shared: BlockingCluster) -> None:
     popper = shared.blocked_client(f"BLPOP {shared.a2} 0", "n1")
     mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", "n2")
@@ -225,6 +235,24 @@ def test_blocking_xread_receives_entry_that_is_deleted_next(
     client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {getattr(shared, other)} {shared.a} $ $")
     shared.admin.pipeline(("XADD", shared.a, "1-1", "f", "v"), ("XDEL", shared.a, "1-1"))
     assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+
+
+def test_large_reply_to_blocking_xread_is_not_sent_in_a_wakeup(
+    shared: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served: list[object] = []
+    on_wakeup = BlockedClients.on_wakeup
+
+    def record(self: BlockedClients, node: str, wakeup: Wakeup) -> None:
+        served.extend(wakeup.served)
+        on_wakeup(self, node, wakeup)
+
+    monkeypatch.setattr(BlockedClients, "on_wakeup", record)
+    monkeypatch.setattr("raftcache.cluster.blocking.wait_queues.MAX_SERVED_BYTES", len(ENTRY))
+    client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {shared.a} $")
+    shared.call(f"XADD {shared.a} 1-1 f v")
+    assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+    assert not served
 
 
 def test_client_blocked_in_two_groups_receives_one_element(shared: BlockingCluster) -> None:
@@ -279,12 +307,27 @@ def test_client_kill_ends_blocking_command(shared: BlockingCluster) -> None:
 
 def test_unresponsive_node_does_not_stall_wait_queue(cluster: BlockingCluster) -> None:
     cluster.stage.lead(0, "n1")
-    cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    for _ in range(10):
+        cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
     second = cluster.blocked_client(f"BLPOP {cluster.a} 0")
     cluster.stage.isolate("n2")
     cluster.stage.wait(MAX_SILENCE_S)
     cluster.call(f"RPUSH {cluster.a} x")
-    cluster.stage.until(lambda: bool(second.unread), 3 * GRACE_S)
+    cluster.stage.until(lambda: bool(second.unread), 2 * GRACE_S)
+
+
+def test_clients_of_unresponsive_node_resume_waiting_in_order(cluster: BlockingCluster) -> None:
+    cluster.stage.lead(0, "n1")
+    clients = [cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2") for _ in range(4)]
+    cluster.stage.isolate("n2")
+    cluster.stage.wait(MAX_SILENCE_S)
+    replies = cluster.admin.pipeline(("RPUSH", cluster.a, "x"), ("LPOP", cluster.a))
+    assert replies == [integer(1), bulk(b"x")]
+    cluster.stage.cluster.network.heal()
+    cluster.stage.wait(3.0)
+    for client in clients:
+        cluster.call(f"RPUSH {cluster.a} y")
+        assert client.replies(1) == [resp_array(cluster.a, "y")]
 
 
 @pytest.mark.parametrize("command", ["BLPOP {a} 0", "BLMOVE {a} {b} LEFT LEFT 0"])
@@ -451,3 +494,19 @@ def test_pipelined_pops_return_replies_above_response_limit() -> None:
     assert (
         cluster.client(other).pipeline(*[("LPOP", cluster.a)] * 30) == [bulk(element.encode())] * 30
     )
+
+
+def test_oversized_pop_of_blocked_client_does_not_fail_the_push() -> None:
+    size = 64 * 1024
+    cluster = BlockingCluster(
+        max_frame=2 * 1024 * 1024,
+        max_response_bytes=size,
+        max_batch_bytes=2 * size,
+        max_value_bytes=size,
+    )
+    for _ in range(40):
+        cluster.admin.pipeline(("RPUSH", cluster.a2, "x" * 60_000))
+    client = cluster.blocked_client(f"BLMPOP 0 1 {cluster.a} LEFT COUNT 40", "n2")
+    assert cluster.call(f"RENAME {cluster.a2} {cluster.a}") == b"+OK\r\n"
+    assert b"nothing was changed" in client.replies(1)[0]
+    assert cluster.call(f"LLEN {cluster.a}") == integer(40)
