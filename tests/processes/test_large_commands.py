@@ -132,7 +132,7 @@ def elections(cluster: LocalCluster) -> float:
 
 def leaders_are_spread(cluster: LocalCluster) -> bool:
     """Return whether the leaders are distributed evenly, so that none is about to be moved."""
-    led = [metric(url, b"group_leader") for url in cluster.urls]
+    led = [metric(url, b"is_leader") for url in cluster.urls]
     return sum(led) == GROUPS and max(led) - min(led) <= 1
 
 

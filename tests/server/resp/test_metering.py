@@ -17,6 +17,7 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.engine import execute, staging, state_machine
+from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import PIPELINE_FULL
 from raftcache.cache.types import runs
 from raftcache.cache.types.meter import STEP_WORK
@@ -326,6 +327,7 @@ async def test_every_command_has_the_same_outcome_in_steps_and_stages(
             tuple(expand_line(line, 2, "{a}")), *(("DUMP", key) for key in keys if key != "{a}H")
         )
 
+    monkeypatch.setattr(Cache, "allow", lambda cache, meter: None)  # short runs cost more steps
     expected = [await outcome(line) for line in lines]
     monkeypatch.setattr(runs, "RUN_ITEMS", 4)
     monkeypatch.setattr(execute, "IMMEDIATE_STEPS", 0)
