@@ -419,8 +419,8 @@ class Machine:
         cache.meter, self.postponed = Meter(), 0
         self._edited.clear()
         if type(first) is Stage:  # neither time nor cleanup may invalidate the staged effects
-            stored = staging.store(cache.staged, first)
-            return [Result(_OK if stored else Status.PRECONDITION_FAILED)]
+            in_order = staging.store(cache.staged, first)
+            return [Result(_OK if in_order else Status.PRECONDITION_FAILED)]
         self._staged, cache.staged = cache.staged, []
         self._after_stages = bool(self._staged)
         if min_version:
