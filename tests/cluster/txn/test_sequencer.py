@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.ops import Atomic, Condition, Get, Incr, Match, Result, Set, Status
+from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import cause_of
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import SequencerCounters
@@ -223,3 +224,12 @@ def test_mget_in_one_group_waits_as_a_whole_for_a_locked_key(
     for node in stage.cluster.nodes.values():
         node.peers.groups[1] = node.replicas[1].raft.on_message
     assert client.replies(1)[0].startswith(b"*2\r\n$3\r\nnew\r\n")
+
+
+def test_epoch_with_unknown_outcome_is_not_repeated(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
+    one, two = stage.key_of(0), stage.key_of(1)
+    assert run_transaction(stage, increments(one, two)).status is Status.UNKNOWN
+    assert (stage.read(one).value, stage.read(two).value) == (b"1", b"1")
