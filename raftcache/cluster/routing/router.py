@@ -529,6 +529,7 @@ class Router:
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
         ops: list[Any] = [batch.ops[position] for position in span]
         group, maybe_applied = batch.group, batch.maybe_applied
+        as_deadline = ExtensibleDeadline if batch.extensible_until else float
 
         def deliver(indexes: Sequence[int], results: Sequence[Result]) -> None:
             request.renew(final_deadline(results, request.deadline))
@@ -542,10 +543,10 @@ class Router:
                 return
             if len(ops) > 1:
                 request.renew(deadline := self._runtime.now() + self.limits.default_timeout)
-                self.submit(ops[1:], deadline, partial(deliver, indexes[1:]), group)
+                self.submit(ops[1:], as_deadline(deadline), partial(deliver, indexes[1:]), group)
             deliver(indexes[:1], results)
 
-        self.sequence(ops[:1], batch.deadline, on_first)
+        self.sequence(ops[:1], as_deadline(batch.deadline), on_first)
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""

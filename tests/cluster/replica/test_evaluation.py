@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import evaluation, replica
 from raftcache.cluster.replica.replica import Replica
 from raftcache.runtime.counters import GroupMetrics
@@ -254,3 +255,20 @@ def test_cross_group_script_is_rejected_if_its_pipeline_spans_groups(stage: Stag
     results = run(stage, "n1", Incr(key), Eval(key, b""), Incr(key), Incr(remote))
     assert results[1].status is Status.CROSS_GROUP
     assert [each.number for each in results] == [1, 0, 2, 1]
+
+
+def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: Stage) -> None:
+    key, remote = stage.key_of(0), stage.key_of(1)
+    node, results = stage.node(stage.leader(0)), list[Result]()
+
+    def run_script(op: Eval, overlay: Overlay) -> Result:
+        if op.args:
+            wait(lambda finish: node.runtime.call_later(TIMEOUT_S + 1, finish, None))
+        return overlay.evaluate(Incr(key if op.args else remote))
+
+    for each in stage.cluster.nodes.values():
+        each.run_script = run_script
+    ops = Eval(key, b""), Eval(key, b"", args=(b"slow",))
+    node.submit(ops, ExtensibleDeadline(node.now() + TIMEOUT_S), results.extend)
+    stage.until(lambda: bool(results), 2 * TIMEOUT_S)
+    assert [each.status for each in results] == [Status.CREATED] * 2
