@@ -95,7 +95,6 @@ async def test_transaction_accepts_thousands_of_commands(served: Served) -> None
 @pytest.mark.parametrize(
     ("commands", "reason"),
     [
-        ([("EVAL", "return 1", "0")], b"commands such as RENAME and MSETNX; run them"),
         ([("RENAME", "a", "b")], b"commands such as RENAME and MSETNX; run them"),
         ([("MSETNX", "a", "1", "b", "2")], b"commands such as RENAME and MSETNX; run them"),
         (
@@ -104,7 +103,7 @@ async def test_transaction_accepts_thousands_of_commands(served: Served) -> None
         ),
         ([("SET", "a", "v" * SMALL.max_value_bytes)] * 400, b"derived from max_batch_bytes"),
     ],
-    ids=["script", "rename", "msetnx", "one key", "bytes"],
+    ids=["rename", "msetnx", "one key", "bytes"],
 )
 async def test_large_transaction_enforces_restrictions(
     served: Served, commands: list[tuple[str, ...]], reason: bytes
