@@ -61,6 +61,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_HOLD_S": 0.005,
     },
     "cluster.replica.replica": {
+        "APPLY_STEP_S": 0,
         "MAX_ENTRY_BYTES": 200,
         "FREED_PER_TIMER": 64,
         "MAX_ENTRY_WORK": 8_192,

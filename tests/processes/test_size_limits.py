@@ -15,18 +15,14 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-OVERSIZED_SCRIPT: Final = """
+LARGE_SCRIPT: Final = """
 local value = string.rep('x', 1000000)
 for i = 1, 65 do
     redis.call('RPUSH', 'list', value)
-    redis.call('DEL', 'list')
 end
-for i = 1, 3000 do
-    redis.call('EXISTS', string.rep('k', 1000) .. i)
-end
-redis.call('SET', 'applied', 1)
+return redis.call('LLEN', 'list')
 """
-"""The values alone fit into ``max_frame``; with the keys that were read, they do not."""
+"""The script's changes exceed ``max_frame``, so they must span several log entries."""
 
 
 def can_write(client: redis.Redis) -> bool:
@@ -47,9 +43,8 @@ def test_size_limits_keep_a_cluster_with_one_node_down_available(tmp_path: Path)
         for address in cluster.resp[:2]:  # the leader and a follower
             with redis.Redis.from_url(f"redis://{address}", socket_timeout=60) as client:
                 wait_until(lambda: can_write(client), "the group has a leader")
-                with pytest.raises(redis.ResponseError, match="max_frame"):
-                    client.eval(OVERSIZED_SCRIPT, 0)
-                assert client.set("probe", 2) and not client.exists("applied")
+                assert client.eval(LARGE_SCRIPT, 0) == 65
+                assert client.set("probe", 2) and client.delete("list")
                 for _ in range(5):
                     client.rpush("queue", *[b"e" * 100] * 10_000)
                 drain = client.pipeline().lrange("queue", 0, -1).delete("queue")

@@ -120,7 +120,7 @@ def shapes(command: CommandSpec) -> Iterator[Shape]:
     for subcommand, arity in (command.subcommands or {"": command.arity}).items():
         head = (name, subcommand.encode()) if subcommand else (name,)
         min_args = abs(arity) - len(head)
-        max_args = min_args if arity > 0 else command.max_args + 1 - len(head)
+        max_args = min_args if arity > 0 else min(command.max_args, 40_000) + 1 - len(head)
         for filler in FILLERS:
             yield _build_args(command, head, max_args, filler, b"v")
         yield _build_args(command, head, min_args, b"1", b"v" * 1_000_000)

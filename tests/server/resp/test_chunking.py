@@ -93,28 +93,30 @@ async def test_transaction_accepts_thousands_of_commands(served: Served) -> None
 
 
 @pytest.mark.parametrize(
-    ("commands", "reason"),
+    ("commands", "last"),
     [
-        ([("RENAME", "a", "b")], b"commands such as RENAME and MSETNX; run them"),
-        ([("MSETNX", "a", "1", "b", "2")], b"commands such as RENAME and MSETNX; run them"),
-        (
-            [("INCR", "n")] * (MAX_ATOMIC_OPERATIONS + 1),
-            b"commands use the same key; split the transaction",
-        ),
-        ([("SET", "a", "v" * SMALL.max_value_bytes)] * 400, b"derived from max_batch_bytes"),
+        ([("RENAME", "k1", "b")], b"+OK"),
+        ([("MSETNX", "a", "1", "b", "2")], b":1"),
+        ([("INCR", "n")] * (MAX_ATOMIC_OPERATIONS + 1), b":%d" % (MAX_ATOMIC_OPERATIONS + 1)),
     ],
-    ids=["rename", "msetnx", "one key", "bytes"],
+    ids=["rename", "msetnx", "one key"],
 )
-async def test_large_transaction_enforces_restrictions(
-    served: Served, commands: list[tuple[str, ...]], reason: bytes
+async def test_large_transaction_accepts_dependent_commands(
+    served: Served, commands: list[tuple[str, ...]], last: bytes
 ) -> None:
     wire = await served.connect()
     others = [("SET", f"k{number}", "v") for number in range(MAX_ATOMIC_OPERATIONS)]
+    *_, reply = await wire.pipeline(("MULTI",), *others, *commands, ("EXEC",))
+    assert reply.startswith(b"*") and reply.endswith(last + b"\r\n")
+
+
+async def test_large_transaction_size_is_limited(served: Served) -> None:
+    wire = await served.connect()
+    others = [("SET", f"k{number}", "v") for number in range(MAX_ATOMIC_OPERATIONS)]
+    commands = [("SET", "a", "v" * SMALL.max_value_bytes)] * 400
     replies = await wire.pipeline(("MULTI",), *others, *commands, ("EXEC",), ("DBSIZE",))
-    assert replies[-2].startswith(b"-EXECABORT") and any(reason in each for each in replies), {
-        *replies
-    }
-    assert replies[-1] == b":0\r\n"
+    assert replies[-2].startswith(b"-EXECABORT") and replies[-1] == b":0\r\n"
+    assert any(b"derived from max_batch_bytes" in each for each in replies)
 
 
 async def test_watch_of_many_keys_covers_last_key(served: Served) -> None:

@@ -32,6 +32,8 @@ class PeakMemory(ClientMemoryBudget):
 @pytest.fixture(autouse=True)
 def memory(served: Served) -> PeakMemory:
     memory = served.server.context.clients.memory = PeakMemory(BUDGET)
+    backend = served.server.backend
+    backend.limits = backend.limits.model_copy(update={"max_value_bytes": VALUE_BYTES})
     served.server.backend.max_value_bytes = VALUE_BYTES
     served.server.backend.max_command_bytes = 4 * VALUE_BYTES
     return memory

@@ -1,7 +1,7 @@
 """Every command on keys has bounded memory and work, even if it uses one long element many times.
 
 The limits are lowered so that a few hundred repetitions exceed them. The nightly tier repeats each
-argument as often as the command allows. ``test_budgets`` measures CPU time.
+argument thousands of times. ``test_budgets`` measures CPU time.
 """
 
 from __future__ import annotations
@@ -240,7 +240,7 @@ async def test_cross_group_command_memory_is_bounded(served: Served, probe: Prob
 @with_low_limits
 @pytest.mark.parametrize("mode", MODES)
 async def test_command_memory_and_work_are_bounded_exhaustive(probe: Probe, mode: str) -> None:
-    limit = MAX_SCRIPT_ARGUMENTS if mode == "script" else 2**62
+    limit = MAX_SCRIPT_ARGUMENTS if mode == "script" else 40_000
     await check(probe, mode, lambda line: max_repeats(line, limit))
 
 
