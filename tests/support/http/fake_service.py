@@ -43,6 +43,7 @@ from raftcache.cluster.txn.coordinator import split_result
 from raftcache.config import Member
 from raftcache.raft.member_list import BootstrapConfig, NodeProfile
 from raftcache.runtime.effects import AsyncioRuntime
+from tests.support.cache import overlay
 
 NOW_MS = 1_000_000
 NODES = ("n1", "n2", "n3")
@@ -86,7 +87,7 @@ class FakeService:
 
     def apply(self, op: Op) -> Result:
         """Apply one operation immediately."""
-        return self.machine.apply(LogCommand(NOW_MS, (), (op,)))[0]
+        return overlay.apply(self.machine, LogCommand(NOW_MS, (), (op,)))[0]
 
     def now(self) -> float:
         return self._loop.time()
