@@ -38,7 +38,7 @@ from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import WorkLimits
-from raftcache.raft.batching import BatchLimits, InFlight
+from raftcache.raft.batching import LARGE_OPERATIONS, BatchLimits, InFlight
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
@@ -536,7 +536,9 @@ class Replica:
         evaluator = self.evaluator
         if not evaluator.started:
             alone = not buggify("evaluation with log entries in flight")
-            if not self._may_propose(evaluator.operations, alone):
+            # A small batch would wait for the entries in flight in any case.
+            operations = evaluator.operations if alone else LARGE_OPERATIONS
+            if not self._may_propose(operations, alone):
                 return
             evaluator.start()
         if evaluator.suspended:

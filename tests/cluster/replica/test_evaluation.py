@@ -185,8 +185,8 @@ def test_outdated_effects_are_evaluated_again(
     monkeypatch.setattr(replica, "buggify", lambda name: name.startswith("evaluation with"))
     first = submit(stage, leader, call("rpush", key, b"a"))
     stage.until(lambda: leader_of(stage).metrics.evaluated > 0)
-    second = run(stage, leader, *[call("rpush", key, b"b")] * 64)
-    assert values([*first, *second]) == [b":%d\r\n" % n for n in range(1, 66)]
+    second = run(stage, leader, call("rpush", key, b"b"))
+    assert values([*first, *second]) == [b":1\r\n", b":2\r\n"]
     assert leader_of(stage).metrics.failed_validations == 1
 
 
