@@ -24,6 +24,7 @@ import redis
 from msgspec import inspect
 
 from raftcache.cache.engine.state_machine import Machine
+from raftcache.cache.ops import Result, Status
 from raftcache.cluster import messages as payloads
 from raftcache.raft import messages as wire
 from raftcache.raft.log import Log
@@ -64,6 +65,8 @@ CODECS: dict[type, _Codec] = {
 def sample(kind: inspect.Type, numbers: Iterator[int]) -> Any:
     """Return a sample value of type ``kind`` whose fields all have distinct values."""
     match kind:
+        case inspect.StructType(cls=cls) if cls is Result:  # a recursive type
+            return Result(Status.CREATED, next(numbers), b"bytes %d" % next(numbers))
         case inspect.StructType():
             return kind.cls(*(sample(field.type, numbers) for field in kind.fields))
         case inspect.UnionType():

@@ -54,7 +54,7 @@ def test_oversized_operation_is_rejected_with_one_node_down(
     watched = tuple((b"%1000d" % number, 0) for number in range(200))
     for op in (
         Atomic((Set(b"k", bytes(1_000_000)),), watched=watched),
-        Atomic((Set(b"k", b""),) * 100_000),  # almost all of it is encoding
+        Atomic((Set(b"k", bytes(MAX_FRAME // 4000)),) * 3999),  # too large only when encoded
         Set(b"k", b"", condition=Condition(Match.VALUE, value=LARGE)),
         Idempotent(b"session", 1, Import(b"k", LARGE)),
         Restore(b"k", LARGE),

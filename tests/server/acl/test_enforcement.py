@@ -286,7 +286,7 @@ BUGS: Final[dict[str, tuple[Injector, ModelPermissions, str, str]]] = {
         *(ModelPermissions(("RW", "R")), "memcached", "alone"),
     ),
     "C: commands are not checked": (
-        _after(ClientConnection, "update_fastpath", lambda x: setattr(x, "denied", 0)),
+        _after(ClientConnection, "update_fastpath", lambda x: setattr(x, "denied", None)),
         *(ModelPermissions(denied=frozenset({"get"})), "resp", "alone"),
     ),
 }
