@@ -9,6 +9,18 @@ _BOMB = "local t = {} for i = 1, 50 do t = {t, t} end "
 _SPARSE = "local t = {1, 2, 3, 4, " + "".join(f"[{5 * 2**n}] = 1, " for n in range(28)) + "} "
 """A table with 32 elements whose length is more than 600 million."""
 _ZEROS = "local s = ('\\0'):rep(4e6) "
+_COLLIDING = (
+    "local t = {} for i = 1, 7800 do"
+    " t[i] = '\\218\\1\\244' .. ('x'):rep(496) .. string.char(i % 256, i / 256) .. 'yy' end"
+    " local s = table.concat(t) "
+)
+"""A sequence of 7,800 MessagePack strings that have the same hash in Lua."""
+MANY_LOCALS = (
+    f"function f({'a,' * 198}a) " * 150
+    + f"function f() return {{{'1,' * 16_400}{'b,' * 15_000}}} end"
+    + " end" * 150
+)
+"""A source that makes the compiler search 30,000 local variables for each of 15,000 names."""
 
 ENDLESS = {
     "loop": "while true do end",
@@ -96,6 +108,18 @@ SLOW = {
     "longest chain of conditions": "local a return " + "a or " * 1999 + "a",
     "chain of branches": "local a if a then " + "elseif a then " * 4500 + "end",
     "colliding constants": "return {" + ",".join(str(2**52 + 4095 * n) for n in range(3800)) + "}",
+    "local variables": MANY_LOCALS,
+    "weak tables": (
+        "local weak, t = {}, {} for i = 1, 1e4 do t[i] = setmetatable({}, weak) end"
+        " weak.__mode = ('x'):rep(2e6) .. 'k' for i = 1, 3e5 do t[0] = {} end"
+    ),
+    "most weak tables": (
+        "local weak, t = {}, {} for i = 1, 256 do t[i] = setmetatable({}, weak) end"
+        " weak.__mode = ('x'):rep(4e6) .. 'k' for i = 1, 3e5 do t[0] = {} end"
+    ),
+    "colliding struct fields": _COLLIDING + "struct.unpack(('c503'):rep(7800), s)",
+    "colliding MessagePack values": _COLLIDING + "cmsgpack.unpack(s)",
+    "empty captures": "return ('a'):rep(999):gsub('(b?)', ('%1'):rep(4990))",
     "nested source": "return " + "(" * 30_000,
     "deep C stack": "local function f() ('a'):gsub('.', f) end f()",
     "garbage": "local t = {} for i = 1, 2^18 do t[i] = {i} end for i = 1, 1e6 do t[1] = {} end",

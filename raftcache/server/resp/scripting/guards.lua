@@ -4,7 +4,7 @@
 -- A call that may be slow, or that fails, moves the script to a worker process. The script then
 -- gets the result or error of the unmodified function.
 
-local pcall, tonumber, type = pcall, tonumber, type
+local pcall, setmetatable, tonumber, type = pcall, setmetatable, tonumber, type
 local byte, find, match = string.byte, string.find, string.match
 
 local MAX_WORK = 1e7  -- character comparisons in one call; each takes at most about 5 ns
@@ -12,6 +12,8 @@ local MAX_PATTERN_BYTES = 256  -- also bounds the recursion of the matcher
 local MAX_CACHED_PATTERNS = 256
 local MAX_SHIFT = 2^18  -- elements that table.insert or table.remove may move
 local MAX_REPETITIONS = 2^22
+local MAX_METATABLES = 256  -- calls of setmetatable in one script
+local CAPTURE_WORK = 4  -- per byte of a replacement string that refers to captures
 
 local isolate
 
@@ -133,8 +135,9 @@ local function guard_strings(library)
     elseif type(replacement) == 'number' then
       replacement = replacement .. ''
     end
-    if type(replacement) == 'string' and (length_of(text) + 1) * #replacement > MAX_WORK then
-      isolate()
+    if type(replacement) == 'string' then
+      local work = #replacement * (find(replacement, '%', 1, true) and CAPTURE_WORK or 1)
+      if (length_of(text) + 1) * work > MAX_WORK then isolate() end
     end
     return results(pcall(gsub, text, pattern, replacement, limit))
   end
@@ -173,10 +176,21 @@ local function guard_tables(library)
   end
 end
 
+-- In one step, the garbage collector scans the `__mode` string of every weak table. A script can
+-- assign a long string to that field at any time, so the number of such tables must be small.
+local metatables = 0
+
+local function set_metatable(...)
+  metatables = metatables + 1
+  if metatables > MAX_METATABLES then isolate() end
+  return results(pcall(setmetatable, ...))
+end
+
 return {
   check_shift = check_shift,
-  install = function(libraries, move_to_worker)
-    isolate = move_to_worker
+  prepare = function() metatables = 0 end,
+  install = function(globals, libraries, move_to_worker)
+    isolate, globals.setmetatable = move_to_worker, set_metatable
     guard_strings(libraries.string)
     guard_tables(libraries.table)
   end,

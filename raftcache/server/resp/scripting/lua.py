@@ -76,10 +76,13 @@ _IN_PROCESS_JUMPS: Final = 2000
 and takes quadratic time for a chain of conditions.
 """
 _JUMPS: Final = re.compile(rb"(?:and|or|elseif|break)\b")
-_CHUNK_VALUES: Final = 32
-"""Number of values that are passed to Lua at once in the node's process. Lua hashes only a sample
-of a long string, so each value may be compared with many others.
+_IN_PROCESS_LOOKUPS: Final = 50_000_000
+"""Limit on the product of the number of names in such a source and the number of variables that it
+may declare. The compiler compares each name with all local variables in scope.
 """
+_NAMES: Final = re.compile(rb"[A-Za-z_]\w*")
+_DECLARATIONS: Final = re.compile(rb",|local|function|for")
+_CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
 _PYTHON_BYTES: Final = 512 * 1024 * 1024
@@ -389,6 +392,8 @@ class Interpreter:
         if guarded and (
             len(source) > _IN_PROCESS_SOURCE_BYTES
             or len(_JUMPS.findall(source)) > _IN_PROCESS_JUMPS
+            or len(_NAMES.findall(source)) * len(_DECLARATIONS.findall(source))
+            > _IN_PROCESS_LOOKUPS
         ):
             raise IsolationRequiredError
         name = b"@user_function" if library else b"@user_script"
@@ -695,7 +700,7 @@ class Interpreter:
 
     def _register(self, *args: Any) -> None:
         """Implement ``redis.register_function``, which takes a name and a callback, or a table."""
-        new = _parse_named(args[0]) if len(args) == 1 else _parse_positional(args)
+        new = _parse_named(self, args[0]) if len(args) == 1 else _parse_positional(args)
         if not re.fullmatch(rb"\w+", new.name):
             raise _registration_error(
                 "Library names can only contain letters, numbers, or underscores(_) and must be at"
@@ -877,7 +882,7 @@ def _parse_positional(args: Sequence[Any]) -> RegisteredFunction:
     return RegisteredFunction(args[0], None, [])
 
 
-def _parse_named(table: Any) -> RegisteredFunction:
+def _parse_named(context: libraries.Context, table: Any) -> RegisteredFunction:
     if not libraries.is_table(table):
         raise _registration_error(
             "calling redis.register_function with a single argument is only applicable to Lua table"
@@ -885,6 +890,7 @@ def _parse_named(table: Any) -> RegisteredFunction:
         )
     fields: dict[str, Any] = {}
     for key, value in table.items():
+        context.spend(20)  # a name can occur in thousands of spellings, each with a long value
         name = key.lower().decode("latin-1") if isinstance(key, bytes) else ""
         if name not in _NAMED_ARGUMENTS:
             raise _registration_error("unknown argument given to redis.register_function")

@@ -26,6 +26,10 @@ MAX_RESULTS: Final = 7900
 
 IN_PROCESS_FIELDS: Final = 4096
 """Maximum number of keys in the hash part of a table in the node's process."""
+IN_PROCESS_VALUES: Final = 32
+"""Number of values that are passed to Lua at once in the node's process. Lua hashes only a sample
+of a long string, so each value may be compared with many others.
+"""
 _VALUE_STEPS: Final = 50
 """Steps that one encoded or decoded value counts toward ``max_script_steps``."""
 _VALUE_BYTES: Final = 64
@@ -97,6 +101,12 @@ def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int
     context.reserve(size + _VALUE_BYTES)
     context.spend(size // 4 + _VALUE_STEPS)
     return keys, values, highest
+
+
+def _check_results(context: Context, values: Sequence[Any]) -> None:
+    """Move the script to a worker if a function is about to return too many strings."""
+    if len(values) > IN_PROCESS_VALUES:
+        context.check_size(sum(type(value) is bytes for value in values), IN_PROCESS_VALUES)
 
 
 # -- arguments and errors
@@ -516,6 +526,7 @@ def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any
         except (IndexError, struct.error):
             raise located_error("Missing bytes in input.") from None
         values.append(value)
+    _check_results(context, values)
     return tuple(values) if unpack_all else (pos if pos < len(data) else -1, *values)
 
 
@@ -660,6 +671,7 @@ def _struct_unpack(context: Context, *args: Any) -> tuple[Any, ...]:
         elif letter != "x":
             values.append(float(int.from_bytes(field, order, signed=letter.islower())))
         pos += size
+    _check_results(context, values)
     return (*values, pos + 1)
 
 

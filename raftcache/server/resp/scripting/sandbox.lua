@@ -210,17 +210,18 @@ local function compile(text, name)
   return setfenv(chunk, env)
 end
 
-local prepare_worker  -- resets the state that only scripts in a worker process can change
+local prepare  -- resets the state that is specific to the node's process or to a worker process
 
 if guards then
-  guards.install(libraries, node.isolate)
+  guards.install(globals, libraries, node.isolate)
+  prepare = guards.prepare
   sethook(function() node.poll(0) end, '', HOOK_STEPS)
 else
   local function hook() node.poll(HOOK_STEPS) end
   local function coroutine_hook() node.poll(COROUTINE_HOOK_STEPS) end
   local create, resume, threads, tuned = coroutine.create, coroutine.resume, {}, false
 
-  function prepare_worker()
+  function prepare()
     if threads[1] then
       for _, thread in ipairs(threads) do sethook(thread) end
       threads = {}
@@ -417,7 +418,7 @@ end
 -- the error text and the line.
 local function execute(main, name)
   chunk_name, failed_line = name, 0
-  if prepare_worker then prepare_worker() end
+  prepare()
   local ok, value = xpcall(main, note_line)
   globals.KEYS, globals.ARGV = nil, nil
   if not ok then

@@ -39,6 +39,8 @@ async def test_ordinary_scripts_run_in_process(lua: Lua) -> None:
             b":50000\r\n"
         ),
         "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({a = {1}})))": b'$9\r\n{"a":[1]}\r\n',
+        "for i = 1, 200 do setmetatable({}, {}) end": b"$-1\r\n",
+        "for i = 1, 200 do setmetatable({}, nil) end": b"$-1\r\n",
         "local function f(a, b, c, ...) return #{...} end return f(1, 2, 3, 4)": b":1\r\n",
     }.items():
         assert await lua.run(source) == expected, source
@@ -56,6 +58,10 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
         "('x'):rep(5e6)",
         "('a'):rep(5000):find('.-.-.-a')",
         "cjson.decode(('1'):rep(3e5))",
+        "('a'):rep(999):gsub('b', ('%0'):rep(2000))",
+        "struct.unpack(('c1'):rep(33), ('a'):rep(33))",
+        "cmsgpack.unpack(('\\161a'):rep(33))",
+        "(function() for i = 1, 257 do setmetatable({}, {}) end end)()",
         "(function() local t = {} for i = 1, 5000 do t['k' .. i] = 1 end end)()",
     ):
         for catch in ("pcall(f)", "xpcall(f, type)", "pcall(string.gsub, 'a', '.', f)"):
@@ -67,6 +73,12 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
 @in_process
 async def test_variadic_function_with_many_parameters_runs_in_a_worker(lua: Lua) -> None:
     source = "local x = 'a' local function g() return x, function(a, b, c, d, ...) end end return 1"
+    assert (await lua.run(source), lua.host.restarts) == (b":1\r\n", 1)
+
+
+@in_process
+async def test_source_with_many_local_variables_is_compiled_in_a_worker(lua: Lua) -> None:
+    source = f"local function f({'a,' * 198}a) " * 40 + "end " * 40 + "return 1"
     assert (await lua.run(source), lua.host.restarts) == (b":1\r\n", 1)
 
 
