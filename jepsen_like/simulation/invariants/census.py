@@ -27,7 +27,6 @@ GAUGES: Final = frozenset(
         "held_bytes",
         "held_for_snapshots",
         "in_flight",
-        "in_flight_bytes",
         "memory_bytes",
         "pending_operations",
         "pinned_bytes",

@@ -107,16 +107,15 @@ def test_audit_records_user_changes_cluster_changes_and_backups(audited: AuditFi
 def test_audit_records_flush_for_all_protocols(audited: AuditFixture) -> None:
     env = audited.env
     env.run_as_admin(["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"], ["FLUSHDB"])
-    env.run_as_admin(
-        ["MULTI"], ["CONFIG", "SET", "maxmemory-policy", "noeviction"], ["EXEC"]
-    )  # rejected
+    for end in ("DISCARD", "EXEC"):
+        env.run_as_admin(["MULTI"], ["CONFIG", "SET", "maxmemory-policy", "noeviction"], [end])
     env.run_as_admin(["FLUSHALL"])
     http_request(env, "POST /v1/flush", AS_ADMIN)
     for login in (("user", PASSWORD), ("default", ADMIN_PASSWORD)):
         WorldConnection(env, "memcached").exchange(text_login(*login) + b"flush_all\r\n")
     changes = [line for line in audited.lines() if line["event"] == "change"]
     assert [(line["protocol"], line["action"]) for line in changes] == [
-        *(("resp", action) for action in ("config|set", "flushdb", "flushall")),
+        *(("resp", action) for action in ("config|set", "flushdb", "config|set", "flushall")),
         *((port, "flushall") for port in ("http", "memcached")),
     ]
 
