@@ -76,7 +76,9 @@ async def test_long_reply_is_chunked_and_limited(served: Served) -> None:
         await wire.call(*line.split())
     assert await wire.call("EXEC") == b"*2\r\n" + full_range + b":30001\r\n"
     await wire.call("RPUSH", "k", *["x" * 100] * 2000)
-    assert b"max_response_bytes (400000)" in await wire.call("LRANGE", "k", 0, -1)
+    assert len(await wire.call("LRANGE", "k", 0, -1)) > 400_000  # a stored value is always readable
+    await wire.call("SADD", "set", "x" * 100)
+    assert b"max_response_bytes (400000)" in await wire.call("SRANDMEMBER", "set", -5000)
 
 
 async def test_script_keeps_stored_collection_representation(served: Served) -> None:
