@@ -224,7 +224,7 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
     old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
     try:
         if cache.native_commands and (
-            done := core.execute_command(op.name, op.args, op.resp2, unix_ms, old)
+            done := core.execute_command(op.name, op.args, op.resp2, unix_ms, old, True)
         ):
             return _change_collection(cache, op.key, entry, version, *done)
         declaration, args = _arguments(op, entry is not None, unix_ms)
@@ -320,7 +320,7 @@ def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
     cache = transaction.cache
     if cache.native_commands:
         value, version = (transaction.live(op.key) or (None, 0))[:2]
-        if done := core.execute_command(op.name, op.args, op.resp2, 0, value):
+        if done := core.execute_command(op.name, op.args, op.resp2, 0, value, False):
             return Result(_OK, version, done[0])
     return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)
 

@@ -216,13 +216,14 @@ static int has_no_member_ttls(PyObject *collection)
         || (bind_parts(&call, hash, collection) && is_supported_value(&call, HASH_TYPE));
 }
 
-/* ``execute_command(name, args, resp2, unix_ms, value)``: run a command on a copy of ``value``, which is the
- * key's value or None. The CPU cost is charged to the running meter.
+/* ``execute_command(name, args, resp2, unix_ms, value, writes)``: run a command on a copy of ``value``, which is the
+ * key's value or None. The CPU cost is charged to the running meter. ``writes`` is true for an ``Execute`` and false
+ * for a ``Query``. A command of the other kind is left to Python, which rejects it.
  *
  * Returns the encoded reply and the copy, or None if the command requires Python. */
 static PyObject *execute_command(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
-    if (!check_arg_count(5, count))
+    if (!check_arg_count(6, count))
         return NULL;
     const char *name = PyUnicode_AsUTF8(args[0]);
     PyObject *old = args[4] == Py_None ? NULL : args[4];
@@ -232,7 +233,8 @@ static PyObject *execute_command(PyObject *module, PyObject *const *args, Py_ssi
         return NULL;
     while (spec < CALLS + CALL_COUNT && (spec->name[0] != name[0] || strcmp(spec->name, name) != 0))
         spec++;
-    if (spec == CALLS + CALL_COUNT || !PyTuple_Check(args[1]) || PyTuple_GET_SIZE(args[1]) > MAX_ARGS)
+    if (spec == CALLS + CALL_COUNT || (spec->effect == WRITES) != (args[5] == Py_True) || !PyTuple_Check(args[1])
+        || PyTuple_GET_SIZE(args[1]) > MAX_ARGS)
         Py_RETURN_NONE;
     for (call.count = 0; call.count < (size_t)PyTuple_GET_SIZE(args[1]); call.count++)
         if (!as_key(PyTuple_GET_ITEM(args[1], call.count), &call.args[call.count]))

@@ -19,9 +19,11 @@ from raftcache.cache.engine.overlay import evaluate_prepare
 from raftcache.cache.ops import (
     Atomic,
     Configure,
+    Execute,
     Idempotent,
     LogCommand,
     Prepare,
+    Query,
     Result,
     Simple,
     Status,
@@ -83,6 +85,13 @@ def test_invalid_operations_are_rejected_as_in_the_model(log: list[LogCommand]) 
     model, machine = ReferenceModel(), Machine()
     for command in log:
         apply_and_compare(model, machine, command)
+
+
+@pytest.mark.parametrize(
+    "op", [Execute("hget", b"k", (b"f",)), Query("hset", b"k", (b"f", b"v"))], ids=["read", "write"]
+)
+def test_command_in_wrong_operation_type_is_invalid(op: Execute | Query) -> None:
+    assert Machine().overlay(0).evaluate(op) == Result(Status.INVALID)
 
 
 def test_every_operation_type_matches_the_model() -> None:
