@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, shifted
@@ -134,7 +135,9 @@ def as_logged(machine: state_machine.Machine, command: LogCommand) -> LogCommand
 
 
 def _identity(effects: Effects) -> Any:
-    return effects.version, effects.steps, effects.time_ms, effects.unix_ms, *keys_of(effects)
+    """Return what identifies ``effects``. Several overlays may start from the same state."""
+    times = effects.time_ms, effects.unix_ms
+    return effects.version, effects.steps, times, encode(effects.changes), *keys_of(effects)
 
 
 def _has_script(op: Any) -> bool:
