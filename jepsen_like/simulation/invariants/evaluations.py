@@ -17,7 +17,7 @@ from unittest.mock import patch
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, shifted
+from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, locks_of, shifted
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
 from raftcache.cache.engine.overlay import Overlay, evaluate_prepare
@@ -84,21 +84,13 @@ class Evaluations:
         same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
             return ""
-        replayed, installed = model.copy(), model.copy()
-        replayed.on_valid_effects = installed.on_valid_effects = None
-        for op, result in evaluation:
-            # Expired entries use memory until a log entry removes them.
-            if result.status is Status.OUT_OF_MEMORY and model.changed:
-                continue
-            expected = replayed.evaluate(op)
-            if not _same_result(result, expected):
-                return f"the leader evaluated {op} to {result}, expected {expected}"
-        installed.evaluate(effects)
-        for key in (*keys_of(effects), *replayed.changed):
-            found, entry = installed.entries.get(key), replayed.entries.get(key)
-            if found != entry:
-                return f"the effects of {evaluation} leave {key!r} as {found}, expected {entry}"
-        return ""
+        locked = {key for transaction in model.prepared.values() for key in transaction.locked}
+        if not any(locked & locks_of(op) for op, _ in evaluation):
+            return _replay(model, evaluation, effects)
+        # An operation may end before it reads a locked key, for example at an earlier key of the
+        # wrong type. Its result must then be correct for either outcome of the transaction.
+        aborted, committed = _unlocked(model, commit=False), _unlocked(model, commit=True)
+        return _replay(aborted, evaluation, effects) or _replay(committed, evaluation, effects)
 
     def take(self, op: Any, result: Result) -> Evaluation:
         """Return the evaluated operations that took effect when ``op`` was applied."""
@@ -132,6 +124,43 @@ def as_logged(machine: state_machine.Machine, command: LogCommand) -> LogCommand
                 overlay.evaluate(op)
                 evaluated = True
     return replace(command, ops=(overlay.effects(), *ops) if evaluated else tuple(ops))
+
+
+def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> str:
+    """Describe how ``effects`` differs from ``evaluation`` on a copy of ``model``, if it does."""
+    replayed, installed = model.copy(), model.copy()
+    replayed.on_valid_effects = installed.on_valid_effects = None
+    for op, result in evaluation:
+        # Expired entries use memory until a log entry removes them.
+        if result.status is Status.OUT_OF_MEMORY and model.changed:
+            continue
+        expected = replayed.evaluate(op)
+        if not _same_result(result, expected):
+            return f"the leader evaluated {op} to {result}, expected {expected}"
+    installed.evaluate(effects)
+    for key in (*keys_of(effects), *replayed.changed):
+        found, entry = installed.entries.get(key), replayed.entries.get(key)
+        if found != entry:
+            return f"the effects of {evaluation} leave {key!r} as {found}, expected {entry}"
+    return ""
+
+
+def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
+    """Return a copy of ``model`` in which no key is locked. Idempotency sessions remain locked.
+
+    Args:
+        commit: Whether the keys have the values that the undecided transactions would write.
+    """
+    other = model.copy()
+    for txn, transaction in model.prepared.items():
+        if transaction.committed:
+            continue
+        other.prepared[txn] = transaction._replace(op=replace(transaction.op, part=Atomic(())))
+        for key, entry in transaction.writes.items() if commit else ():
+            other.entries.pop(key, None)
+            if entry is not None and not 0 < entry.deadline <= model.time_ms:
+                other.entries[key] = entry
+    return other
 
 
 def _identity(effects: Effects) -> Any:
