@@ -70,6 +70,8 @@ class Marks:
         """Callback invoked with the name of a coverage mark (a named probe placed with ``mark()``)
         whenever a node reaches it.
         """
+        self.last_reached_at: dict[str, float] = {}
+        """Simulated time at which the run most recently reached each coverage mark."""
         self.boosted: dict[str, float] = {}
         """Minimum firing probabilities that active faults have set for buggify points (rare code
         paths that the simulator takes at random).
@@ -118,6 +120,7 @@ class Marks:
         """Record that the code under test reached the probe ``mark(name)``."""
         self.counts[name] += 1
         self.reached_at.setdefault(name, self._now())
+        self.last_reached_at[name] = self._now()
         if self.on_mark is not None:
             self.on_mark(name)
 

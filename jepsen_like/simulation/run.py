@@ -294,6 +294,7 @@ class SimRun:
     def execute(self) -> None:
         """Execute all phases of the run except the history check."""
         scheduler, cluster = self.scheduler, self.cluster
+        self.target.last_reached_at = self.marks.last_reached_at
         injector = Injector(cluster, self.faults, self.marks)
         cluster.start_all()
         self._check()

@@ -29,6 +29,7 @@ from jepsen_like.simulation.cluster import (
     Cluster,
 )
 from jepsen_like.simulation.env.process import Process
+from raftcache.cluster.replica.evaluation import BUSY_S
 from raftcache.cluster.slots import SlotMap
 
 HANG_S: Final = REQUEST_TIMEOUT_S + 0.2
@@ -78,6 +79,8 @@ class SimTarget:
         """Number of running client tasks that issue requests."""
         self.paused_until = 0.0
         """Simulated time until which all clients are paused and start no new requests."""
+        self.last_reached_at: Mapping[str, float] = {}
+        """Simulated time at which the run most recently reached each coverage mark."""
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
         self._processes: dict[str, Process | None] = {}
         self.by_token: dict[bytes, Operation] = {}
@@ -162,11 +165,18 @@ class SimTarget:
             since = self._scheduler.now - error.seconds
             # Each command of a pipeline has its own timeout.
             overdue = error.seconds >= HANG_S * error.requests
-            if overdue and self.is_healthy(node, since):
+            if overdue and self.is_healthy(node, since) and not self._may_be_extended():
                 self._scheduler.violation(
                     "request hung", f"{description} on {node}, pending since {since:.6f}"
                 )
             raise
+
+    def _may_be_extended(self) -> bool:
+        """Return whether a large command made progress so recently that a timeout that it extended
+        may not have expired yet. Timeouts restart for up to ``BUSY_S`` after each of its stages.
+        """
+        progress_at = self.last_reached_at.get("long evaluation proposes a stage")
+        return progress_at is not None and self._scheduler.now < progress_at + BUSY_S + HANG_S
 
     def reapplied_operations(self) -> list[Operation]:
         """Return an extra history operation for each idempotent write that was legitimately applied

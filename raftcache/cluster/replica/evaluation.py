@@ -46,6 +46,10 @@ from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
 
+BUSY_S: Final = 0.25
+"""Time after which an evaluation or a log entry counts as a large command. Timeouts are extended
+while it continues.
+"""
 MAX_EVALUATION_S: Final = 0.02
 MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
 MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
@@ -200,6 +204,7 @@ class _Evaluation:
         "pipelines",
         "prepared",
         "serving",
+        "stage_proposed",
         "staged",
         "started",
     )
@@ -211,6 +216,8 @@ class _Evaluation:
         self.operations = self.bytes = 0
         self.staged = False
         """Whether log entries with a part of the effects have been proposed."""
+        self.stage_proposed: float | None = None
+        """Monotonic time since which the evaluation has been waiting for a stage to be stored."""
         self.pipelines: dict[_Pipeline, None] = {}
         self.effects: Effects | None = None
         """The effects of ``pipelines``; None if there are no operations or an error occurred."""
@@ -263,9 +270,16 @@ class Evaluator:
         return self._evaluation is not None
 
     @property
-    def started_at(self) -> float | None:
-        """Monotonic time at which the current evaluation began, or None if there is none."""
-        return None if self._evaluation is None else self._evaluation.started
+    def busy(self) -> bool:
+        """Whether an evaluation has made progress for longer than ``BUSY_S``, and still does.
+
+        Waiting for a stage to be stored is not progress, because the leader may have no quorum.
+        """
+        evaluation, now = self._evaluation, self._runtime.now()
+        if evaluation is None or not evaluation.fiber.suspended:
+            return False
+        progress_at = now if evaluation.stage_proposed is None else evaluation.stage_proposed
+        return now - progress_at <= BUSY_S < progress_at - evaluation.started
 
     @property
     def suspended(self) -> bool:
@@ -368,7 +382,12 @@ class Evaluator:
         mark("effects logged in stages")
         evaluation.staged = True
         for stage in staging.split(effects, self._runtime.random.getrandbits(63)):
-            if not wait(partial(self._leader.propose_stage, stage)):
+            evaluation.stage_proposed = self._runtime.now()
+            if evaluation.stage_proposed - evaluation.started > BUSY_S:
+                mark("long evaluation proposes a stage")
+            stored = wait(partial(self._leader.propose_stage, stage))
+            evaluation.stage_proposed = None
+            if not stored:
                 return staging.remainder(effects, replace(stage, index=-1))
         return staging.remainder(effects, stage)
 

@@ -31,7 +31,7 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import POSTPONED, Configure, Eval, Result, Stage, Status
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, MUTATING_KINDS, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
-from raftcache.cluster.replica.evaluation import Evaluator, has_large_effects, is_evaluated
+from raftcache.cluster.replica.evaluation import BUSY_S, Evaluator, has_large_effects, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.scans import Scans
@@ -78,10 +78,6 @@ in the log (``Cache.epoch_ms``) instead.
 """
 MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
-BUSY_S: Final = 0.25
-"""Time after which an evaluation or a log entry counts as a large command. Timeouts are extended
-while it continues.
-"""
 PAUSE_POLL_S: Final = 0.01
 """Interval at which staging checks whether a backup has resumed proposals."""
 APPLY_STEP_S: Final = 0.005
@@ -582,8 +578,9 @@ class Replica:
     @property
     def busy(self) -> bool:
         """Whether this replica has been evaluating or applying one large command for a while."""
-        started = self._steps_since if self.applying else self.evaluator.started_at
-        return started is not None and self._runtime.now() - started > BUSY_S
+        if self.applying:
+            return self._runtime.now() - self._steps_since > BUSY_S
+        return self.evaluator.busy
 
     def _owns(self, key: bytes) -> bool:
         return self._topology.slots.group_of(key) == self.id

@@ -108,3 +108,23 @@ def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: 
     assert (script[0].status, queued[0].status) == (Status.OK, Status.CREATED)
     assert explicit[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)
     assert stage.read(key).value == b"1"
+
+
+def test_staging_extends_timeouts_only_while_stages_are_stored(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, leader = stage.key_of(0), stage.leader(0)
+    node, propose = stage.node(leader), replica.Replica.propose_stage
+
+    def propose_slowly(self: replica.Replica, *args: Any) -> None:
+        node.runtime.call_later(0.15, propose, self, *args)
+
+    monkeypatch.setattr(replica.Replica, "propose_stage", propose_slowly)
+    results = submit(stage, leader, call("sadd", key, *MEMBERS), ExtensibleDeadline)
+    assert stage.until(lambda: bool(results), 60) > 2
+    assert results[0].value == b":100\r\n"
+
+    monkeypatch.setattr(replica.Replica, "propose_stage", lambda *_: None)
+    results = submit(stage, leader, call("sadd", stage.key_of(0, 1), *MEMBERS), ExtensibleDeadline)
+    stage.until(lambda: bool(results), 2.2)
+    assert results[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)
