@@ -257,6 +257,7 @@ def count_bits(value: bytes, first: int, stop: int) -> int:
     if first == stop:
         return 0
     begin, end = first // 8, (stop + 7) // 8
+    charge(0, end - begin)
     leading, trailing = value[begin] >> 8 - first % 8, value[end - 1] & (1 << -stop % 8) - 1
     return _count(value, begin, end) - leading.bit_count() - trailing.bit_count()
 
@@ -268,6 +269,7 @@ def find_bit(value: bytes, bit: int, first: int, stop: int) -> int:
     end = (stop + 7) // 8
     for begin in range(first // 8, end, _CHUNK_BYTES):
         chunk = value[begin : min(begin + _CHUNK_BYTES, end)]
+        charge(0, len(chunk))
         if chunk == _UNIFORM_CHUNKS[bit][: len(chunk)]:
             continue
         size = 8 * len(chunk)

@@ -27,6 +27,7 @@ from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import CrossGroupError, LimitError, RedisError
 from raftcache.cache.ops import Eval, KeyUse, Read, Result, Status
+from raftcache.cache.types.meter import charge
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
 from raftcache.runtime.buggify import buggify
@@ -159,6 +160,7 @@ class ScriptCommands:
             self._limits.max_script_keys,
         )
         self._max_published = self._limits.max_payload_bytes // 2
+        self._max_duration_s = self._limits.default_timeout + self._limits.max_command_time
         self._short_bytes = min(backend.max_key_bytes, backend.max_value_bytes, MAX_OPTION_BYTES)
         """Total size of arguments that cannot exceed a limit on keys, values or options."""
 
@@ -166,6 +168,7 @@ class ScriptCommands:
         """Prepare for the script ``op``."""
         self._op, self._overlay, self.read_only = op, overlay, op.read_only
         self._savepoint = overlay.script_savepoint
+        self._deadline: float | None = None
         self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
         self._restricted = bool(op.user)
         self._session.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
@@ -223,6 +226,7 @@ class ScriptCommands:
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
+            self._check_duration()
             checkpoint()
         spec = self._keyed.get(args[0])
         if (
@@ -262,7 +266,11 @@ class ScriptCommands:
         )
         if spec.writes and overlay.written > self._max_written:
             self._check_limits()
-        return reply if type(reply) is bytes else join_chunks(reply)
+        if type(reply) is bytes:
+            return reply
+        joined = join_chunks(reply)
+        charge(0, len(joined))  # a long value, which other clients receive without a copy
+        return joined
 
     def _check(self, args: list[bytes]) -> CommandSpec:
         """Return the command that ``args`` invokes, if the script may run it.
@@ -404,6 +412,20 @@ class ScriptCommands:
             self._use = _UNDECLARED
         if self._overlay.all_groups and not self._backend.in_one_group((self._op.key, name)):
             self._use = KeyUse.CROSS_GROUP
+
+    def _check_duration(self) -> None:
+        """Raise ``LimitError`` if the script has outlasted the longest timeout of its request.
+
+        The time counts from the first check, so that a short script does not read the clock.
+        """
+        now = self._backend.now()
+        if self._deadline is None:
+            self._deadline = now + self._max_duration_s
+        elif now > self._deadline:
+            raise LimitError(
+                "ERR the script ran for longer than default_timeout plus max_command_time"
+                f" ({self._max_duration_s:g} s); {_NOT_APPLIED}"
+            )
 
     def _check_limits(self) -> None:
         """Raise ``LimitError`` if the script has exceeded a limit on its effects."""
