@@ -425,6 +425,7 @@ class BlockWriter:
     def write(self, file: int, block: bytes, offset: int, /) -> None: ...
     def take(self) -> int: ...
 
+@final
 class LuaWatchdog:
     """Limits the memory of a Lua state, and the time between calls of its hook.
 
