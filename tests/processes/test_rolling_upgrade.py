@@ -139,14 +139,14 @@ async def test_rolling_upgrade_allows_rollback_until_version_advances(
         await operator.restart(0, NEW)
         await operator.restart(1, NEW)
 
-        # A mixed cluster rejects the new command. A script may run on the node with the old
-        # release, which does not know the command at all.
+        # A mixed cluster rejects the new command, also in scripts. The script declares no key, so
+        # that it is not forwarded to a leader with the old release, which lacks the command.
         operator.execute(0, "SET", "word", "abc")
         rejection = f"'reverse' requires release 99.1 on all nodes: .*n3 runs {OLD}"
-        with pytest.raises(redis.ResponseError, match=rejection):
-            operator.execute(0, "REVERSE", "word")
-        with pytest.raises(redis.ResponseError, match=f"{rejection}|Unknown Redis command"):
-            operator.execute(0, "EVAL", SCRIPT, "1", "word")
+        script = "return redis.call('REVERSE', 'word')"
+        for arguments in (("REVERSE", "word"), ("EVAL", script, "0")):
+            with pytest.raises(redis.ResponseError, match=rejection):
+                operator.execute(0, *arguments)
         assert operator.execute(2, "GET", "word") == b"abc"
 
         # All running nodes have the new release, but one with the old release is down.
