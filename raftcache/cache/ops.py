@@ -413,23 +413,11 @@ class Query(Call, frozen=True, tag=34):
     """An invocation of a read-only Redis command on keys in one group."""
 
 
-class KeyUse(enum.IntEnum):
-    """The keys that a script accesses, as far as its earlier calls have shown."""
-
-    UNKNOWN = 0
-    DECLARED = 1
-    """Only the keys in ``KEYS``."""
-    UNDECLARED = 2
-    """Also other keys of the same group."""
-    CROSS_GROUP = 3
-    """Also undeclared keys of other groups, or the whole keyspace."""
-
-
 class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=43):
     """An invocation of a Lua script (``EVAL``, ``EVALSHA``) or function (``FCALL``).
 
-    The result's ``value`` is the encoded reply. Its ``number`` is the ``KeyUse`` of this call if
-    that updates ``key_use``, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
+    The result's ``value`` is the encoded reply. Its ``number`` is 1 if ``crosses_groups`` did not
+    predict this call correctly, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
     denials (see ``server.resp.scripting.outcomes``).
     """
 
@@ -442,7 +430,8 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     """
     node: str = ""
     """The client's node, from which the source code can be fetched."""
-    key_use: KeyUse = KeyUse.UNKNOWN
+    crosses_groups: bool = False
+    """Whether the previous call used undeclared keys of other groups, or the whole keyspace."""
     keys: tuple[bytes, ...] = ()
     """The declared keys (``KEYS``), without a database prefix."""
     args: tuple[bytes, ...] = ()

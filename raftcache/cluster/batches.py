@@ -113,10 +113,6 @@ class Callers(Protocol):
         """Return the number of operations of each client, in the order of the batch."""
         ...
 
-    def is_confined(self, index: int, /) -> bool:
-        """Return whether the pipeline of the operation at ``index`` was sent to a single group."""
-        ...
-
 
 def final_deadline(results: Sequence[Result], deadline: float) -> float:
     """Return the effective deadline of the request that produced ``results``.
@@ -145,7 +141,6 @@ class ClientRequest:
         "disconnected",
         "finish",
         "held_bytes",
-        "spans_groups",
     )
 
     def __init__(self, count: int, deadline: float, finish: FinishCallback) -> None:
@@ -160,7 +155,6 @@ class ClientRequest:
         Replies are buffered when a replica postpones the request's remaining operations
         (``Status.POSTPONED``), because the results are delivered only once all have arrived.
         """
-        self.spans_groups = False
         self._renewed = False
         self._results: dict[int, Result] = {}
         """Results received so far, by operation index. Used if the request spans several groups."""
@@ -173,10 +167,6 @@ class ClientRequest:
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         """Return, for each operation at ``indexes``, whether its client has disconnected."""
         return [self.disconnected] * len(indexes)
-
-    def is_confined(self, index: int) -> bool:
-        """Return whether the pipeline of the operation at ``index`` was sent to a single group."""
-        return not self.spans_groups
 
     def renew(self, deadline: float) -> None:
         """Extend the deadline."""
@@ -220,9 +210,6 @@ class SharedRequest(ClientRequest):
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         disconnected = self.callers.disconnected()
         return [disconnected[index] for index in indexes]
-
-    def is_confined(self, index: int) -> bool:
-        return self.callers.is_confined(index)
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
         self._delivered += len(indexes)

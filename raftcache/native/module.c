@@ -27,7 +27,6 @@ static PyMemberDef callers_members[] = {
 static PyMethodDef callers_methods[] = {
     {"disconnected", (PyCFunction)callers_disconnected, METH_NOARGS, NULL},
     {"pipeline_lengths", (PyCFunction)callers_pipeline_lengths, METH_NOARGS, NULL},
-    {"is_confined", (PyCFunction)callers_is_confined, METH_O, NULL},
     {"select", (PyCFunction)callers_select, METH_O, NULL},
     {"pipelines", (PyCFunction)callers_pipelines, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},

@@ -54,7 +54,7 @@ for first = 1, #ARGV, 2 do
     reply = token == '' and redis.call('XRANGE', key, '-', '+') or redis.call('XADD', key, '*', 't', token)
   end
   replies[#replies + 1] = reply
-  if token:find('7%%D*$') then loadstring('') end  -- forces a rerun in a worker process
+  if token:find('7%%D*$') then newproxy() end  -- forces a rerun in a worker process
 end
 return replies"""  # noqa: E501
 DECLARING_SCRIPT: Final = _BODY % b"KEYS[(first + 1) / 2]"

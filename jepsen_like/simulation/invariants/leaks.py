@@ -160,7 +160,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (
         eviction.LFU_MAX_COUNT + 1
     ),
-    "_SourceCache.sources|ScriptStore._referenced|Source.key_use": lambda *_: (
+    "_SourceCache.sources|ScriptStore._referenced|Source.crossing": lambda *_: (
         script_cache.MAX_BYTES
     ),
     "_SourceCache.bytes": lambda _, cache: sum(len(each.code) for each in cache.sources.values()),

@@ -111,8 +111,6 @@ ERRORS: Final = {
     Status.INVALID: "ERR internal error: the operation was rejected as invalid",
     Status.ABORTED: "ERR aborted",
     Status.RESPONSE_TOO_LARGE: VALUES_TOO_LARGE,
-    Status.CROSS_GROUP: "TRYAGAIN The command used an undeclared key of another group while its"
-    " pipeline was running in several groups; it was not applied",
     Status.LIMIT_EXCEEDED: "ERR the command exceeds a limit; nothing was changed",
 }
 

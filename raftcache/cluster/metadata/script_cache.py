@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftcache.cache.ops import KeyUse
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import ScriptReply, ScriptRequest, ScriptUpdate, broadcast, payload
 from raftcache.raft.transport.peers import Peers
@@ -45,12 +44,14 @@ class Source:
     Other nodes can fetch it for as long as this object is referenced.
     """
 
-    __slots__ = ("__weakref__", "code", "key_use", "sha")
+    __slots__ = ("__weakref__", "code", "crossing", "declares_keys", "sha")
 
     def __init__(self, sha: bytes, code: bytes) -> None:
         self.sha, self.code = sha, code
-        self.key_use: dict[bytes, KeyUse] = {}
-        """The keys that earlier calls have used, by function name. A script has no name."""
+        self.declares_keys: bool | None = None
+        """Whether the code can use only declared keys, or None if that has not been checked."""
+        self.crossing: set[bytes] = set()
+        """The functions for which ``Eval.crosses_groups`` holds. A script has the empty name."""
 
 
 class _SourceCache:

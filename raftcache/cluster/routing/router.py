@@ -20,8 +20,8 @@ of the requests that it holds restart, for up to ``max_command_time``. This does
 timeout that the client has specified.
 
 A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
-it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order only
-if the whole pipeline was sent to one group. Otherwise, the script fails.
+it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order
+because such a pipeline is sent to one group at a time (see ``OpsPlan.confined``).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
@@ -193,7 +193,6 @@ class Router:
         if max_staleness is not None:
             read_kind = _STALE_READ
         parts = self._indexes_by_group(keys, request) if group is None else {group: range(count)}
-        request.spans_groups = len(parts) > 1
         for group_id, indexes in parts.items():
             group_ops: Sequence[Op] = ops
             if len(indexes) < count:
@@ -445,11 +444,8 @@ class Router:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:
                     self._note_progress(batch, result_list)
-                crossing = (
-                    self._find_crossing(batch, result_list) if batch.kind in PIPELINED_KINDS else ()
-                )
                 retry = [x.status is _LOCKED for x in result_list]
-                self._finish_some(batch, result_list, retry, crossing)
+                self._finish_some(batch, result_list, retry, _find_crossing(batch, result_list))
             else:
                 self._finish(batch, results)
         elif outcome is ProposalOutcome.FULL:
@@ -498,28 +494,6 @@ class Router:
                 else:
                     # An earlier attempt with an unknown outcome may have applied the operation.
                     results[index] = _UNKNOWN if batch.maybe_applied else PIPELINE_FULL
-
-    def _find_crossing(self, batch: Batch, results: list[Result]) -> list[range]:
-        """Return the ranges of ``batch`` that ended as ``CROSS_GROUP`` and can be resumed in order.
-
-        In a pipeline that cannot be resumed, only the first such operation keeps that result. The
-        later ones are changed to ``POSTPONED`` in ``results``.
-        """
-        crossing = []
-        owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
-        for stop, length in zip(accumulate(batch.pipelines), batch.pipelines, strict=True):
-            start = stop
-            while start > stop - length and results[start - 1].status is Status.CROSS_GROUP:
-                start -= 1
-            if start == stop:
-                continue
-            request, index = owners[start]
-            if request.is_confined(index):
-                crossing.append(range(start, stop))
-            else:
-                mark("cross-group script rejected to preserve pipeline order")
-                results[start + 1 : stop] = [POSTPONED] * (stop - start - 1)
-        return crossing
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
         """Send the first operation of ``batch`` in ``span`` to the sequencer, and then submit the
@@ -706,3 +680,16 @@ class Router:
         """Fail all outstanding requests."""
         while self.outstanding:
             self._give_up(next(iter(self.outstanding)))
+
+
+def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:
+    """Return the ranges of ``batch`` that ended as ``CROSS_GROUP``, each the end of a pipeline."""
+    crossing = []
+    lengths = batch.pipelines if batch.kind in PIPELINED_KINDS else ()
+    for stop, length in zip(accumulate(lengths), lengths, strict=True):
+        start = stop
+        while start > stop - length and results[start - 1].status is Status.CROSS_GROUP:
+            start -= 1
+        if start < stop:
+            crossing.append(range(start, stop))
+    return crossing

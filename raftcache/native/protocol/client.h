@@ -101,8 +101,6 @@ typedef struct {
     uint8_t protocol, database, last_command;
     /* See ``Pipeline.snapshot_read``. ``attempts`` counts consecutive snapshot reads that conflicted with a write. */
     uint8_t snapshot_read, attempts;
-    /* Whether the pipeline in flight has operations in more than one group. */
-    uint8_t spans_groups;
     /* Raw bytes of the pipeline in flight and the list of its plans, or NULL. */
     PyObject *pipeline_data, *plans;
     Command *commands;

@@ -148,11 +148,9 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     int idempotent = pipeline->session.key.length > 0;
     fastpath->tick_operations += pipeline->operation_count;
-    client->spans_groups = 0;
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
         evaluated[op->group] |= op->evaluated;
-        client->spans_groups |= op->group != pipeline->operations[0].group;
         client->pending_operations++;
     }
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {

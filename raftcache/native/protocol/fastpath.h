@@ -139,15 +139,6 @@ static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
     return lengths;
 }
 
-/* ``is_confined(index)``: return whether the pipeline of the operation at ``index`` was sent to a single group. */
-static PyObject *callers_is_confined(Callers *callers, PyObject *number)
-{
-    size_t index = PyLong_AsSize_t(number);
-    if (index >= callers->count)
-        return PyErr_Format(PyExc_IndexError, "caller index out of range");
-    return PyBool_FromLong(!callers->callers[index].client->spans_groups);
-}
-
 /* ``select(indexes)``: return the callers of the operations at ``indexes`` in the batch. */
 static PyObject *callers_select(Callers *callers, PyObject *iterable)
 {

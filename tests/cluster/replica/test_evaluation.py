@@ -249,14 +249,6 @@ def test_idempotent_command_is_applied_once(stage: Stage) -> None:
     assert values([*run(stage, "n1", pop), *run(stage, "n2", pop)]) == [b"$1\r\na\r\n"] * 2
 
 
-def test_cross_group_script_is_rejected_if_its_pipeline_spans_groups(stage: Stage) -> None:
-    key, remote = stage.key_of(0), stage.key_of(1)
-    stage.node(stage.leader(0)).run_script = lambda op, overlay: overlay.evaluate(Incr(remote))
-    results = run(stage, "n1", Incr(key), Eval(key, b""), Incr(key), Incr(remote))
-    assert results[1].status is Status.CROSS_GROUP
-    assert [each.number for each in results] == [1, 0, 2, 1]
-
-
 def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: Stage) -> None:
     key, remote = stage.key_of(0), stage.key_of(1)
     node, results = stage.node(stage.leader(0)), list[Result]()

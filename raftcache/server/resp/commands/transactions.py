@@ -29,7 +29,6 @@ from raftcache.cache.ops import (
     Delete,
     Eval,
     Get,
-    KeyUse,
     Move,
     ReadUnchanged,
     Result,
@@ -605,7 +604,7 @@ def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
     """Return whether a command that must be atomic has keys in several groups."""
     op = ops_plan.ops[0] if ops_plan.ops else None
     if type(op) is Eval and len(op.keys) < 2:
-        return op.key_use is KeyUse.CROSS_GROUP
+        return op.crosses_groups
     if isinstance(op, Atomic | Move | SetMany | Call | Eval):
         if ops_plan.confined and _has_cross_group_script(op):
             return True
@@ -622,7 +621,7 @@ def _has_cross_group_script(op: Simple | Atomic) -> bool:
     groups.
     """
     ops = op.ops if isinstance(op, Atomic) else (op,)
-    return any(type(each) is Eval and each.key_use is KeyUse.CROSS_GROUP for each in ops)
+    return any(type(each) is Eval and each.crosses_groups for each in ops)
 
 
 def _reads(ops_plan: OpsPlan) -> list[Get]:

@@ -26,7 +26,7 @@ from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import CrossGroupError, LimitError, RedisError
-from raftcache.cache.ops import Eval, KeyUse, Read, Result, Status
+from raftcache.cache.ops import Eval, Read, Result, Status
 from raftcache.cache.types.meter import charge
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
@@ -63,8 +63,6 @@ _NO_SOURCE: Final = Result(
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
 _OK: Final = Status.OK
-_DECLARED: Final = KeyUse.DECLARED
-_UNDECLARED: Final = KeyUse.UNDECLARED
 
 
 class ScriptExecutor:
@@ -184,8 +182,8 @@ class ScriptCommands:
         self._calls = self._published = 0
         self._keyless_s = 0.0
         self._max_written = overlay.written + self._max_memory
-        self._use = _DECLARED
-        """The keys that the script has used so far."""
+        self._crosses = False
+        """Whether the script has used an undeclared key of another group, or the whole keyspace."""
 
     def restart(self) -> None:
         """Roll back the effects of all calls, because the script is about to run again."""
@@ -195,8 +193,7 @@ class ScriptCommands:
     def result(self, reply: bytes) -> Result:
         """Return the result of the script, whose reply is ``reply``."""
         self._check_limits()
-        known, use = self._op.key_use, self._use
-        learned = 0 if use == known or (use < known == _UNDECLARED) else int(use)
+        learned = int(self._crosses != self._op.crosses_groups)
         if self._outcome is None:
             return Result(_OK, 0, reply, -1, 0, learned)
         return Result(_OK, 0, reply, number=learned, parts=self._outcome.to_parts())
@@ -258,8 +255,6 @@ class ScriptCommands:
                 plan = spec.plan(session, args)
         if type(plan) is not OpsPlan:  # a subcommand without keys, such as ``OBJECT HELP``
             return self._run_plan(plan)
-        if plan.confined and self._use is _DECLARED:  # ``SORT`` with patterns
-            self._use = _UNDECLARED
         ops = plan.ops
         reply = plan.render(
             (overlay.evaluate(ops[0]),) if len(ops) == 1 else [*map(overlay.evaluate, ops)]
@@ -395,7 +390,7 @@ class ScriptCommands:
     def _keyspace(self) -> KeyspaceView:
         if not self._overlay.all_groups:
             raise CrossGroupError(self._op.key)
-        self._use = KeyUse.CROSS_GROUP
+        self._crosses = True
         self._overlay.unlock()
         return KeyspaceView(self._session, self._overlay, self._check_limits)
 
@@ -408,10 +403,8 @@ class ScriptCommands:
 
     def _note_undeclared(self, name: bytes) -> None:
         """Record that the script uses the key ``name``, which is not in its ``KEYS``."""
-        if self._use is _DECLARED:
-            self._use = _UNDECLARED
         if self._overlay.all_groups and not self._backend.in_one_group((self._op.key, name)):
-            self._use = KeyUse.CROSS_GROUP
+            self._crosses = True
 
     def _check_duration(self) -> None:
         """Raise ``LimitError`` if the script has outlasted the longest timeout of its request.

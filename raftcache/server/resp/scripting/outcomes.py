@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcache.cache.ops import Atomic, Eval, KeyUse, Result, RevokeRefreshLeases, Status
+from raftcache.cache.ops import Atomic, Eval, Result, RevokeRefreshLeases, Status
 from raftcache.cluster.messages import Publication
 from raftcache.server.acl import Denial
 from raftcache.server.resp import permissions
@@ -51,28 +51,17 @@ def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Resu
     ``session.script_outcomes``. The caller must then run ``complete_outcomes``.
     """
     for op, result in zip(ops, results, strict=False):
-        if result.status is Status.CROSS_GROUP:  # rejected; a retry must succeed
-            for each in op.ops if type(op) is Atomic else (op,):
-                if type(each) is Eval:
-                    _learn(session, each, KeyUse.UNDECLARED)
-        elif not (result.number or result.parts) or result.status is not Status.OK:
+        if not (result.number or result.parts) or result.status is not Status.OK:
             continue
-        elif type(op) is Eval:
+        if type(op) is Eval:
             _record(session, op, result)
         elif type(op) is Atomic and Eval in map(type, op.ops):
             record_outcomes(session, op.ops, result.parts)
 
 
-def _learn(session: Session, op: Eval, use: KeyUse) -> None:
-    if (source := session.backend.service.scripts.available(op.sha)) is not None:
-        known = source.key_use.get(op.function, KeyUse.UNKNOWN)
-        # A script that has once used an undeclared key may do so again.
-        source.key_use[op.function] = max(use, min(known, KeyUse.UNDECLARED))
-
-
 def _record(session: Session, op: Eval, result: Result) -> None:
-    if result.number:
-        _learn(session, op, KeyUse(result.number))
+    if result.number and (source := session.backend.service.scripts.available(op.sha)) is not None:
+        (source.crossing.discard if op.crosses_groups else source.crossing.add)(op.function)
     if not result.parts:
         return
     outcome = _decode(result.parts[0].value or b"")

@@ -15,7 +15,7 @@ from raftcache.cache.commands.plans import stored_key
 from raftcache.cache.commands.spec import MAX_ELEMENT_ARGS, MAX_KEYS, MAX_NAMES, CommandSpec
 from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import LimitError
-from raftcache.cache.ops import Eval, KeyUse, Result, Status
+from raftcache.cache.ops import Eval, Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.script_cache import Source, sha_of
 from raftcache.server.acl import User
@@ -32,6 +32,7 @@ from raftcache.server.resp.replies import (
     checked,
     integer,
 )
+from raftcache.server.resp.scripting.declared_keys import uses_only_declared_keys
 from raftcache.server.resp.scripting.runner import LuaRunner, Script
 from raftcache.server.resp.session import Session
 
@@ -42,10 +43,8 @@ _FLAGS: Final = frozenset(
 )
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 
-# Module-level aliases: looking up an enum member is about 10 times slower.
+# Module-level alias: looking up an enum member is about 10 times slower.
 _OK: Final = Status.OK
-_UNKNOWN: Final = KeyUse.UNKNOWN
-_DECLARED: Final = KeyUse.DECLARED
 
 
 def parse_script(source: bytes, sha: bytes) -> Script:
@@ -143,12 +142,13 @@ def plan_eval(
         if count > 1 and not database and min(keys) < b"\1":
             for each in keys:
                 stored_key(database, each)
-    use = source.key_use.get(function, _UNKNOWN)
+    if source.declares_keys is None:
+        source.declares_keys = uses_only_declared_keys(source.code, bool(function))
     op = Eval(
         key,
         source.sha,
         session.backend.service.name,
-        use,
+        function in source.crossing,
         keys,
         tuple(args[3 + count :]),
         database,
@@ -158,7 +158,7 @@ def plan_eval(
         b"" if user.unrestricted else _rules_of(user),
     )
     # The reference to ``source`` lets the leader fetch it until the call has completed.
-    return OpsPlan((op,), partial(_render, source), confined=use != _DECLARED)
+    return OpsPlan((op,), partial(_render, source), confined=not source.declares_keys)
 
 
 def plan_keyspace_command(session: Session, args: list[bytes]) -> OpsPlan:
@@ -170,7 +170,7 @@ def plan_keyspace_command(session: Session, args: list[bytes]) -> OpsPlan:
     op = Eval(
         b"",
         b"",
-        key_use=KeyUse.CROSS_GROUP,
+        crosses_groups=True,
         args=tuple(args),
         database=session.database,
         resp3=session.resp3,

@@ -79,16 +79,14 @@ def test_script_with_undeclared_key_of_another_group_keeps_its_order(
     assert client.pipeline(*commands * 4) == numbers(*range(1, 9))
 
 
-def test_script_that_first_crosses_groups_mid_pipeline_is_rejected_once(
+def test_script_that_first_crosses_groups_mid_pipeline_keeps_its_order(
     setup: tuple[Stage, Client],
 ) -> None:
     stage, client = setup
     own, other = stage.key_of(1), stage.key_of(2)
     assert client.pipeline(("EVAL", INCR_UNDECLARED, "1", own, own)) == numbers(1)
     commands = [("EVAL", INCR_UNDECLARED, "1", own, other), ("INCR", other), ("INCR", own)]
-    rejected, *others = client.pipeline(*commands)
-    assert rejected.startswith(b"-TRYAGAIN") and others == numbers(1, 2)
-    assert client.pipeline(*commands) == numbers(2, 3, 3)
+    assert client.pipeline(*commands) == numbers(1, 2, 2)
 
 
 def test_new_script_can_be_called_by_hash_in_the_same_pipeline(setup: tuple[Stage, Client]) -> None:

@@ -143,8 +143,8 @@ RESP_CODES: Final = {
     " node. After `CONFIG SET`, some groups may have applied the change; repeat the command.",
     "UNCERTAIN": "The leader failed or the timeout expired after the command was submitted. If you"
     " repeat a command that is not idempotent, it may be applied twice.",
-    "TRYAGAIN": "The command conflicted with concurrent writes, a pipelined script used an"
-    " undeclared key of another group, or too many authentication attempts are pending. Retry.",
+    "TRYAGAIN": "The command conflicted with concurrent writes, or too many authentication"
+    " attempts are pending. Retry.",
     "MISCONF": "The disks of the group are full. Free disk space. Writes resume automatically.",
     "OOM": "The group is full of keys that cannot be evicted, or the value exceeds the budget of"
     " the group. Delete keys, raise `max_memory` or change the policy.",
