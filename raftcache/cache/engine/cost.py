@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.engine import staging
 from raftcache.cache.engine.registry import OPERATIONS, copies
 from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare
 
@@ -89,7 +90,8 @@ class WorkEstimator:
                     return ENTRY_WORK * (len(op.watched) + len(op.ops))
                 return ENTRY_WORK * len(op.watched) + sum(map(self.estimate, op.ops))
             case Effects():
-                return ENTRY_WORK * (1 + len(op.changes))
+                staged = 0 if op.staged is None else op.staged[1] * staging.STAGE_ITEMS
+                return ENTRY_WORK * (1 + len(op.changes) + staged)
             case Idempotent():
                 return self.estimate(op.op)
             case Prepare():

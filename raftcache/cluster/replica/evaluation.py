@@ -36,7 +36,7 @@ from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import POSTPONED, Atomic, Effects, Op, Prepare, Result, Stage, Status
-from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch
+from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
@@ -374,10 +374,10 @@ class Evaluator:
     def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
         """If ``effects`` is large, log most of it in advance. Return what remains to be logged.
 
-        Replicas hold one transfer at a time, so only the first large effects of an evaluation are
-        staged. If a stage is not stored, the returned effects fail validation.
+        The returned effects must start the next log entry. If a stage is not stored, they fail
+        validation.
         """
-        if evaluation.staged or not staging.is_large(effects):
+        if not staging.is_large(effects):
             return effects
         mark("effects logged in stages")
         evaluation.staged = True
@@ -473,10 +473,22 @@ class Evaluator:
                         overlay = leader.overlay()
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
-                    if type(logged) is Prepare and type(logged.part) is Effects:
+                    if _has_large_part(logged):
+                        if prepared or len(evaluation.prepared) > 1:
+                            self._postpone_rest(evaluation, batch)  # it must start a log entry
+                            return
                         logged = replace(logged, part=self._stage(evaluation, logged.part))
                     prepared.append(logged)
                     checkpoint()
+
+    def _postpone_rest(self, evaluation: _Evaluation, batch: Batch) -> None:
+        """Leave the ``Prepare`` operations of ``batch`` that have no effects yet for later."""
+        prepared = evaluation.prepared.pop(batch)
+        evaluation.operations -= len(batch.ops) - len(prepared)
+        if prepared:
+            evaluation.prepared[sub_batch(batch, range(len(prepared)), POSTPONED)] = prepared
+        else:
+            self._prepares.appendleft(batch)
 
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
         """Return the operation to log for ``op``. If the evaluation fails, it is a no vote.
@@ -780,10 +792,11 @@ def _end_serving(
 
 def has_large_effects(batch: Batch) -> bool:
     """Return whether ``batch`` has a ``Prepare`` whose effects should be logged in stages."""
-    return bool(batch.ops.heavy) and any(
-        type(op) is Prepare and type(op.part) is Effects and staging.is_large(op.part)
-        for op in batch.ops
-    )
+    return bool(batch.ops.heavy) and any(map(_has_large_part, batch.ops))
+
+
+def _has_large_part(op: object) -> bool:
+    return type(op) is Prepare and type(op.part) is Effects and staging.is_large(op.part)
 
 
 def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:

@@ -9,10 +9,12 @@ from msgspec.structs import fields
 
 from raftcache.cache import ops
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
+from raftcache.cache.engine.staging import STAGE_ITEMS
 from raftcache.cache.ops import (
     Append,
     Atomic,
     Decide,
+    Effects,
     Get,
     Idempotent,
     Incr,
@@ -45,6 +47,7 @@ def test_first_edit_and_edit_after_read_are_charged_for_a_copy() -> None:
         (Prepare(b"t", (), 0, Atomic((Incr(b"a"),) * 7)), 7),
         (SetMany(((b"a", b""), (b"b", b""))), 2),
         (Decide(b"t", 0, commit=True), 6),
+        (Effects(0, 0, 0, 0, staged=(7, 2)), 1 + 2 * STAGE_ITEMS),
     ],
     ids=lambda each: type(each).__name__,
 )

@@ -11,7 +11,7 @@ from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.overlay import Overlay
-from raftcache.cache.ops import Atomic, Eval, Get, Result, Set, Status
+from raftcache.cache.ops import Atomic, Eval, Get, Prepare, Result, Set, Status
 from raftcache.cache.types import runs
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import replica
@@ -50,6 +50,17 @@ def test_staged_effects_are_installed_on_every_replica(stage: Stage) -> None:
     stage.until(lambda: bool(results) and all(len(x.cache) == 1 for x in machines(stage)))
     assert results[0].value == b":100\r\n" and log.last_index > before + 10
     assert len({b"".join(each.snapshot()) for each in machines(stage)}) == 1
+
+
+def test_large_prepare_behind_other_prepares_keeps_its_stages(stage: Stage) -> None:
+    node, results = stage.node(stage.leader(0)), list[Result]()
+    until_ms = node.replicas[0].clock.now_ms() + 5000
+    for number, members in enumerate((MEMBERS[:1], MEMBERS, MEMBERS)):
+        part = Atomic((call("sadd", stage.key_of(0, number), *members),))
+        vote = Prepare(b"txn %d" % number, ((0, until_ms),), until_ms, part)
+        node.router.submit((vote,), node.now() + 2, results.extend, group=0)
+    stage.until(lambda: len(results) == 3)
+    assert [each.status for each in results] == [Status.OK] * 3
 
 
 def test_snapshot_includes_staged_effects(stage: Stage) -> None:
