@@ -56,7 +56,7 @@ def declaration_of(op: Call) -> CommandSpec | None:
         return None
     multi_key = spec.kind is Keys
     kind = Query if "write" not in spec.flags else ExecuteMany if multi_key else Execute
-    if spec.reads_other_keys is not None:
+    if kind is Query and spec.reads_other_keys is not None:
         try:
             kind = ExecuteMany if spec.reads_other_keys(op.args) else kind
         except RedisError:
@@ -90,7 +90,7 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
     args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, unix_ms
-    if spec.reads_other_keys is not None:
+    if kind is Query and spec.reads_other_keys is not None:
         spec.reads_other_keys(op.args)
     if spec.find_keys is not None:
         spec.find_keys(op.args)
