@@ -90,7 +90,7 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
     args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, unix_ms
-    if kind is Query and spec.reads_other_keys is not None:
+    if spec.reads_other_keys is not None:
         spec.reads_other_keys(op.args)
     if spec.find_keys is not None:
         spec.find_keys(op.args)
