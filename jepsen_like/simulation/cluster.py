@@ -76,6 +76,8 @@ SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
 DEFAULT_MEMORY: Final = 256 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
+MAX_SCRIPT_STEPS: Final = 2_000_000
+"""Limit that stops an endless script. Simulated time does not advance while a script runs."""
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
 """Value of the ``recovery_grace`` setting, which limits how long a node delays its shutdown to
@@ -110,6 +112,7 @@ def node_settings(
         else "/".join(f"{node}:{port}" for port in _ALL_PORTS),
         "replication": replication,
         "recovery_grace": RECOVERY_GRACE_S,
+        "max_script_steps": MAX_SCRIPT_STEPS,
         "max_memory": SMALL_MEMORY if small_memory else DEFAULT_MEMORY,
         "no_evict_prefixes": (KeyKind.PROTECTED.prefix,) if small_memory else (),
         **dict(overrides),
