@@ -17,6 +17,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
   translates into operations; ``snapshot_read.h`` reads keys of several groups atomically.
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
   ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them;
+  ``overlay.h`` evaluates them at the leader; ``effects.h`` installs the outcome;
   ``table_type.h`` exposes the table to Python. See ``cache.engine``.
 - ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
   and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python

@@ -26,6 +26,10 @@ def set_change_type(kind: type, /) -> None:
     """Do nothing, since only the C extension needs the layout of ``ops.Change``."""
 
 
+def set_overlay_types(*types_and_names: object) -> None:
+    """Do nothing, since only the C extension needs the layout of an overlay."""
+
+
 def set_knob(name: str, value: int, /) -> int:
     """Return ``value`` without storing it. Tunable limits exist only in the C extension."""
     return value

@@ -4,6 +4,7 @@
 
 #include "types/elements.h"
 #include "protocol/dispatch.h"
+#include "engine/overlay.h"
 #include "engine/table_type.h"
 #include "keyspace/glob.h"
 #include "types/bitops.h"
@@ -225,7 +226,9 @@ static PyMethodDef functions[] = {
     {"set_operations", set_operations, METH_VARARGS, NULL},
     {"declare_command", declare_command, METH_VARARGS, NULL},
     {"set_change_type", set_change_type, METH_O, NULL},
-    {"execute_command", FAST(execute_command), NULL},
+    {"set_overlay_types", set_overlay_types, METH_VARARGS, NULL},
+    {"evaluate", FAST(evaluate_on_overlay), NULL},
+    {"change_of", FAST(change_of), NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},
     {"set_limit_error", set_limit_error, METH_O, NULL},
     {"charge", FAST(charge_function), NULL},

@@ -58,7 +58,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import Value, length_of, pack, unpack
 from raftcache.cache.types.meter import Meter, charge
-from raftcache.native import core
 
 MAX_BYTES: Final = 2**30
 """Maximum size in bytes of a value that a command may produce.
@@ -223,10 +222,6 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
     old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
     try:
-        if cache.native_commands and (
-            done := core.execute_command(op.name, op.args, op.resp2, unix_ms, old, True)
-        ):
-            return _change_collection(cache, op.key, entry, version, *done)
         declaration, args = _arguments(op, entry is not None, unix_ms)
         args.max_value_bytes = cache.limits.value_bytes
         outcome, value = _call(declaration, args, old)
@@ -318,10 +313,6 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
 @operation(Query, multi_key=True, reads=True, keys=_keys)
 def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
     cache = transaction.cache
-    if cache.native_commands:
-        value, version = (transaction.live(op.key) or (None, 0))[:2]
-        if done := core.execute_command(op.name, op.args, op.resp2, 0, value, False):
-            return Result(_OK, version, done[0])
     return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)
 
 

@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.commands.replies import LongReplies
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
@@ -38,18 +39,26 @@ from raftcache.cache.keyspace.table import Chunks, Edit, Entry, Table, new_entry
 from raftcache.cache.ops import (
     Atomic,
     Change,
+    Delete,
     Effects,
     Eval,
+    Execute,
     Expire,
+    Get,
     Idempotent,
+    Incr,
+    Inspect,
     Move,
     Prepare,
+    Query,
     Result,
     SessionUse,
+    Set,
     Status,
 )
 from raftcache.cache.types.meter import STEP_WORK, Meter, charge
 from raftcache.cache.types.runs import paced
+from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
 """Maximum number of unchanged keys that an ``Effects`` validates individually.
@@ -110,8 +119,6 @@ class _CacheView(Cache):
         self.__dict__.update(cache.__dict__)
         self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
         self.meter, self.reply_bytes = Meter(checkpoint), 0
-        # The C extension does not record keyspace notifications.
-        self.native_commands = type(cache.table) is not Table and not cache.notifies
 
 
 class _Leases:
@@ -140,6 +147,13 @@ class Overlay(Transaction):
         version: The value of the group's version counter after which new versions start.
         owns: Returns whether a key belongs to the group.
     """
+
+    # The C extension accesses these attributes (see ``native/engine/overlay.h``).
+    __slots__ = (
+        "_any_needs_memory", "_entries", "_hits", "_key_bytes", "_missed", "_misses", "_native",
+        "_needs_memory", "_operation_base", "_pending", "_pinned_bytes", "_running", "_savepoint",
+        "_stored", "_total_cost", "_version", "cache", "changed", "cost", "written",
+    )  # fmt: skip
 
     all_groups = False
     """Whether the overlay covers the keys of all groups."""
@@ -194,6 +208,12 @@ class Overlay(Transaction):
         """Memory of the group's non-evictable entries after the changes. It is tracked only once
         the changes may exceed the memory budget.
         """
+        self._native: tuple[Any, ...] | None = None
+        """The constants with which the C extension evaluates operations, or None if it may not."""
+        if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
+            leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
+            test = None if self.all_groups else owns  # None makes C read keys through ``live``
+            self._native = cache.table, leases, locks, test, version, time_ms, epoch_ms, steps, size
 
     @property
     def work(self) -> int:
@@ -296,6 +316,8 @@ class Overlay(Transaction):
             KeyLockedError: A cross-group transaction has locked one of the operation's keys.
             CrossGroupError: The operation uses a key of another group.
         """
+        if self._native and (result := core.evaluate(self, op)) is not None:
+            return result
         cache = self.cache
         if not self._running:
             cache.allow(cache.meter)
@@ -673,9 +695,11 @@ class Overlay(Transaction):
             list_reads: Whether to list every key that was read, even beyond ``MAX_LISTED_READS``.
         """
         cache, pending = self.cache, self._pending
-        changes = []
+        changes, in_c = [], self._native and not self.all_groups
+        stored, base, time_ms = self._stored, self._base, cache.time_ms
         for key, state in pending.items():
-            changes.append(self._change_of(key, state))
+            change = core.change_of(key, stored[key], state, base, time_ms) if in_c else None
+            changes.append(change or self._change_of(key, state))
             if len(changes) % 64 == 0:
                 checkpoint()
         reads = (
@@ -735,6 +759,15 @@ class Overlay(Transaction):
     def _can_refer(self, key: bytes, source: bytes) -> bool:
         """Return whether the change of ``key`` may refer to the stored value of ``source``."""
         return True
+
+
+core.set_overlay_types(
+    Overlay,
+    _Pending,
+    Entry,
+    frozenset(name for name, spec in COMMANDS_BY_NAME.items() if "denyoom" in spec.flags),
+    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect),
+)
 
 
 def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:

@@ -135,10 +135,6 @@ class Cache:
 
         It is opaque to the state machine (see ``cluster.metadata.users``).
         """
-        self.native_commands = False
-        """Whether the C extension may run the Redis commands that it implements. Only an overlay
-        enables this.
-        """
         self.staged: list[Stage] = []
         """The parts of large effects that the latest log entries hold (see ``engine.staging``)."""
         self.notifies = False

@@ -310,6 +310,19 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
         && !(standalone && record->code == EXPIRE && record->number && has_no_member_ttls(object_of(entry)));
 }
 
+/* Return whether ``leases``, which is ``RefreshLeases.table``, has a lease for ``key``. An error counts as a lease. */
+static int may_have_refresh_lease(PyObject *leases, Span key)
+{
+    if (PyDict_GET_SIZE(leases) == 0)
+        return 0;
+    PyObject *hash = PyLong_FromUnsignedLongLong(murmur_hash(key.data, key.length));
+    int found = hash == NULL ? -1 : PyDict_Contains(leases, hash);
+    Py_XDECREF(hash);
+    if (found < 0)
+        PyErr_Clear();
+    return found != 0;
+}
+
 /* Return whether a command may end a refresh lease, which only Python does (see ``refresh_leases.py``). */
 static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
@@ -319,15 +332,8 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
                 return 1;
         return 0;
     }
-    if (reads_keys(record->code) || record->code == EXPIRE)
-        return 0;
-    Span key = span_in(batch, record->key_offset, record->key_bytes);
-    PyObject *hash = PyLong_FromUnsignedLongLong(murmur_hash(key.data, key.length));
-    int found = hash == NULL ? -1 : PyDict_Contains(ctx->refresh_leases, hash);
-    Py_XDECREF(hash);
-    if (found < 0)
-        PyErr_Clear();
-    return found != 0;
+    return !reads_keys(record->code) && record->code != EXPIRE
+        && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
 }
 
 /* Apply an ``Atomic`` or ``SetMany`` operation. This function is defined in

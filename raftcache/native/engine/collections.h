@@ -112,22 +112,32 @@ static PyObject *collection_splices(PyObject *self, PyObject *origin)
     return all;
 }
 
+static size_t size_of_collection(PyObject *collection, const CollectionType *kind)
+{
+    size_t size = 0;
+    for (size_t i = 0; i < kind->slots; i++)
+        size += part_of(collection, kind, i)->tree.bytes + ELEMENT_BYTES * part_of(collection, kind, i)->tree.count;
+    return size;
+}
+
 static PyObject *collection_size(PyObject *self, void *unused)
 {
     const CollectionType *kind = kind_of(self);
-    size_t size = 0;
-    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
-        size += part_of(self, kind, i)->tree.bytes + ELEMENT_BYTES * part_of(self, kind, i)->tree.count;
-    return kind == NULL ? inherited(self, "size") : PyLong_FromSize_t(size);
+    return kind == NULL ? inherited(self, "size") : PyLong_FromSize_t(size_of_collection(self, kind));
+}
+
+static int has_changed(PyObject *collection, const CollectionType *kind)
+{
+    for (size_t i = 0; i < kind->slots; i++)
+        if (part_of(collection, kind, i)->changed)
+            return 1;
+    return 0;
 }
 
 static PyObject *collection_changed(PyObject *self, void *unused)
 {
     const CollectionType *kind = kind_of(self);
-    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
-        if (part_of(self, kind, i)->changed)
-            Py_RETURN_TRUE;
-    return kind == NULL ? inherited(self, "changed") : Py_NewRef(Py_False);
+    return kind == NULL ? inherited(self, "changed") : PyBool_FromLong(has_changed(self, kind));
 }
 
 static PyObject *collection_origin(PyObject *self, void *unused)
@@ -216,47 +226,46 @@ static int has_no_member_ttls(PyObject *collection)
         || (bind_parts(&call, hash, collection) && is_supported_value(&call, HASH_TYPE));
 }
 
-/* ``execute_command(name, args, resp2, unix_ms, value, writes)``: run a command on a copy of ``value``, which is the
- * key's value or None. The CPU cost is charged to the running meter. ``writes`` is true for an ``Execute`` and false
- * for a ``Query``. A command of the other kind is left to Python, which rejects it.
- *
- * Returns the encoded reply and the copy, or None if the command requires Python. */
-static PyObject *execute_command(PyObject *module, PyObject *const *args, Py_ssize_t count)
+/* Return the item of ``CALLS`` for the command with the lowercase ``name``, or NULL. */
+static const CallSpec *find_command(PyObject *name)
 {
-    if (!check_arg_count(6, count))
+    if (!PyUnicode_Check(name) || !PyUnicode_IS_COMPACT_ASCII(name))
         return NULL;
-    const char *name = PyUnicode_AsUTF8(args[0]);
-    PyObject *old = args[4] == Py_None ? NULL : args[4];
-    const CallSpec *spec = CALLS;
-    Call call;
-    if (name == NULL)
+    const char *text = PyUnicode_DATA(name);
+    size_t length = (size_t)PyUnicode_GET_LENGTH(name);
+    for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)
+        if (spec->name[0] == text[0] && strcmp(spec->name, text) == 0)
+            return strlen(text) == length ? spec : NULL;
+    return NULL;
+}
+
+/* Run a command with the tuple ``args`` on ``old``, which is the key's value or NULL. The caller sets ``call->now_ms``
+ * and ``call->resp2``, and must charge ``call->cost``.
+ *
+ * Returns the resulting collection, which is a copy if the command writes, and sets ``reply`` to the encoded reply.
+ * Returns NULL if the command requires Python, and on a Python error. */
+static PyObject *run_command(Call *call, const CallSpec *spec, PyObject *args, PyObject *old, PyObject **reply)
+{
+    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) > MAX_ARGS)
         return NULL;
-    while (spec < CALLS + CALL_COUNT && (spec->name[0] != name[0] || strcmp(spec->name, name) != 0))
-        spec++;
-    if (spec == CALLS + CALL_COUNT || (spec->effect == WRITES) != (args[5] == Py_True) || !PyTuple_Check(args[1])
-        || PyTuple_GET_SIZE(args[1]) > MAX_ARGS)
-        Py_RETURN_NONE;
-    for (call.count = 0; call.count < (size_t)PyTuple_GET_SIZE(args[1]); call.count++)
-        if (!as_key(PyTuple_GET_ITEM(args[1], call.count), &call.args[call.count]))
+    for (call->count = 0; call->count < (size_t)PyTuple_GET_SIZE(args); call->count++)
+        if (!as_key(PyTuple_GET_ITEM(args, call->count), &call->args[call->count]))
             return NULL;
     const CollectionType *kind = &collection_types[spec->type];
-    if (kind->type == NULL || !spec->is_supported(&call) || (old != NULL && kind_of(old) != kind))
-        Py_RETURN_NONE;
-    call.now_ms = PyLong_AsUnsignedLongLong(args[3]), call.resp2 = args[2] == Py_True;
-    call.cost = (Cost){call.count / ARGUMENTS_PER_STEP, 0}, call.reply = call.scratch = (Buffer){0};
-    PyObject *value = PyErr_Occurred() ? NULL : copy_parts(kind, old, NULL), *result = NULL;
+    if (kind->type == NULL || !spec->is_supported(call) || (old != NULL && kind_of(old) != kind))
+        return NULL;
+    call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0}, call->reply = call->scratch = (Buffer){0};
+    PyObject *value = old != NULL && spec->effect == READS ? Py_NewRef(old) : copy_parts(kind, old, NULL);
     if (value == NULL)
         return NULL;
-    call.declined = !bind_parts(&call, kind, value) || !is_supported_value(&call, spec->type)
-        || (spec->is_short != NULL && !spec->is_short(&call));
-    if (!call.declined && !spec->execute(&call) && !PyErr_Occurred())
+    call->declined = !bind_parts(call, kind, value) || !is_supported_value(call, spec->type)
+        || (spec->is_short != NULL && !spec->is_short(call));
+    if (!call->declined && !spec->execute(call) && !PyErr_Occurred())
         PyErr_NoMemory();
-    if (!PyErr_Occurred() && call.declined)
-        result = Py_NewRef(Py_None);
-    else if (!PyErr_Occurred() && charge(call.cost.steps, call.cost.bytes + call.reply.used))
-        result = Py_BuildValue("NO", as_bytes(span_of(&call.reply)), value);
-    Py_DECREF(value);
-    free_buffer(&call.reply);
-    free_buffer(&call.scratch);
-    return result;
+    if (PyErr_Occurred() || call->declined || (*reply = as_bytes(span_of(&call->reply))) == NULL)
+        Py_CLEAR(value);
+    call->cost.bytes += call->reply.used;
+    free_buffer(&call->reply);
+    free_buffer(&call->scratch);
+    return value;
 }
