@@ -28,6 +28,9 @@
  * in several event-loop iterations if necessary. */
 #define MAX_RANGE_ELEMENTS 128
 #define MAX_RANGE_BYTES 16384
+#define MAX_HMGET_FIELDS 8
+/* Length of the longest list that C searches for an element. */
+#define MAX_SEARCHED_ELEMENTS 1024
 
 /* Values of ``Collection.number``. */
 enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
@@ -254,6 +257,22 @@ static int call_hget(Call *call)
     return find_member(call, call->args[0], &value) && reply_bulk(call, value);
 }
 
+static int call_hmget(Call *call)
+{
+    Span value;
+    int ok = reply_header(call, "*", call->count);
+    for (size_t i = 0; ok && i < call->count; i++)
+        ok = find_member(call, call->args[i], &value) && reply_bulk(call, value);
+    return ok;
+}
+
+/* Return whether the reply to ``HMGET`` is certain to be short. The command may repeat a field. */
+static int is_short_hmget(const Call *call)
+{
+    size_t bytes = call->parts[SMALL_PART]->bytes + call->parts[LARGE_PART]->bytes;
+    return call->count <= MAX_HMGET_FIELDS && bytes <= MAX_RANGE_BYTES;
+}
+
 static int call_hmset(Call *call)
 {
     if (!call_hset(call))
@@ -372,6 +391,12 @@ static int call_sismember(Call *call)
                        number_key(call->args[0], key) && search_tree(numbers, (Span){key, 8}, &rank).data != NULL);
 }
 
+static int call_scard(Call *call)
+{
+    Tree *const *parts = call->parts;
+    return reply_count(call, parts[SMALL_PART]->count + parts[LARGE_PART]->count + parts[NUMBERS_PART]->count);
+}
+
 /* -- lists */
 
 /* Reply with the number of elements of a list or sorted set. */
@@ -393,30 +418,102 @@ static int parse_ranks(const Call *call, size_t *start, size_t *stop)
     return 1;
 }
 
-static int is_short_range(const Call *call)
+/* Return whether C may process the elements of a list or sorted set that have the ranks from ``start`` to ``stop``. */
+static int is_short_span(const Call *call, size_t start, size_t stop)
 {
-    size_t start, stop, bytes = 0;
-    if (!parse_ranks(call, &start, &stop) || stop - start > MAX_RANGE_ELEMENTS)
+    size_t bytes = 0;
+    if (stop - start > MAX_RANGE_ELEMENTS)
         return 0;
     for (size_t rank = start; call->parts[0]->bytes > MAX_RANGE_BYTES && rank < stop; rank++)
         bytes += element_at(call->parts[0], rank).key.length;
     return bytes <= MAX_RANGE_BYTES;
 }
 
-/* Reply with a range of a list or sorted set that satisfies ``is_short_range``. The first ``skip`` bytes of each tree
- * key are not part of the element. */
-static int reply_range(Call *call, size_t skip)
+static int is_short_range(const Call *call)
 {
     size_t start, stop;
-    int ok = parse_ranks(call, &start, &stop) && reply_header(call, "*", stop - start);
+    return parse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
+}
+
+/* Reply with the elements of a list or sorted set that have the ranks from ``start`` to ``stop``. The first ``skip``
+ * bytes of each tree key are not part of the element. */
+static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
+{
+    int ok = reply_header(call, "*", stop - start);
     for (; ok && start < stop; start++)
         ok = reply_bulk(call, without_prefix(element_at(call->parts[0], start).key, skip));
     return ok;
 }
 
+/* Like ``reply_span``, for a range that satisfies ``is_short_range``. */
+static int reply_range(Call *call, size_t skip)
+{
+    size_t start, stop;
+    return parse_ranks(call, &start, &stop) && reply_span(call, start, stop, skip);
+}
+
 static int call_lrange(Call *call)
 {
     return reply_range(call, 0);
+}
+
+/* Set ``element`` to the list element that ``LINDEX`` selects. Returns false if the index is not an integer. */
+static int find_indexed(const Call *call, Span *element)
+{
+    int64_t index, count = (int64_t)call->parts[0]->count;
+    if (!parse_int64(call->args[0], &index))
+        return 0;
+    *element = index < -count || index >= count ? (Span){NULL, 0}
+                                                : element_at(call->parts[0], (size_t)((index + count) % count)).key;
+    return 1;
+}
+
+static int is_short_element(const Call *call)
+{
+    Span element;
+    return find_indexed(call, &element) && element.length <= MAX_RANGE_BYTES;
+}
+
+static int call_lindex(Call *call)
+{
+    Span element;
+    return find_indexed(call, &element) && reply_bulk(call, element);
+}
+
+static int call_ltrim(Call *call)
+{
+    Tree *items = call->parts[0];
+    size_t start, stop;
+    if (!parse_ranks(call, &start, &stop))
+        return call->declined = 1;
+    add_cost(&call->cost, 2, 0);
+    return splice_part(items, stop, items->count, NULL) && splice_part(items, 0, start, NULL)
+        && put_text(&call->reply, "+OK\r\n");
+}
+
+static int is_short_list(const Call *call)
+{
+    return call->parts[0]->count <= MAX_SEARCHED_ELEMENTS && call->args[1].length <= SMALL_BYTES;
+}
+
+static int call_lrem(Call *call)
+{
+    Tree *items = call->parts[0];
+    int64_t limit;
+    if (!parse_int64(call->args[0], &limit) || limit == INT64_MIN)
+        return call->declined = 1;
+    size_t start = 0, stop = items->count, removed = 0;
+    add_cost(&call->cost, 1 + items->count / 32, 0);
+    for (; limit == 0 || removed < (size_t)llabs(limit); removed++) {
+        Py_ssize_t rank = find_in_tree(items, call->args[1], start, stop, limit < 0);
+        if (rank < 0)
+            break;
+        add_cost(&call->cost, ELEMENT_STEPS + 2, call->args[1].length);
+        if (!splice_part(items, (size_t)rank, (size_t)rank + 1, NULL))
+            return 0;
+        start = limit < 0 ? 0 : (size_t)rank, stop = limit < 0 ? (size_t)rank : items->count;
+    }
+    return reply_count(call, removed);
 }
 
 static int push_args(Call *call, int left)
@@ -609,6 +706,98 @@ static int is_short_zrange(const Call *call)
     return ok;
 }
 
+/* Like ``parse_ranks``, for ranks that count from the highest score. */
+static int parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
+{
+    size_t first, end, count = call->parts[ORDER_PART]->count;
+    return parse_ranks(call, &first, &end) && (*start = count - end, *stop = count - first, 1);
+}
+
+static int is_short_reverse_range(const Call *call)
+{
+    size_t start, stop;
+    return parse_reverse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
+}
+
+static int call_zrevrange(Call *call)
+{
+    size_t start, stop;
+    int ok = parse_reverse_ranks(call, &start, &stop) && reply_header(call, "*", stop - start);
+    for (; ok && start < stop; stop--)
+        ok = reply_bulk(call, without_prefix(element_at(call->parts[ORDER_PART], stop - 1).key, SCORE_BYTES));
+    return ok;
+}
+
+/* Return whether ``arg`` is the lowercase ``word``, in any case. */
+static inline int is_word(Span arg, const char *word)
+{
+    return arg.length == strlen(word) && PyOS_strnicmp((const char *)arg.data, word, (Py_ssize_t)arg.length) == 0;
+}
+
+/* Set ``rank`` to the number of members before the minimum of a range of scores, or up to its maximum. Returns false
+ * if the bound has an unsupported form. */
+static int parse_score_bound(const Call *call, Span arg, int is_maximum, size_t *rank)
+{
+    int exclusive = arg.length > 0 && arg.data[0] == '(';
+    uint8_t packed[SCORE_BYTES];
+    arg = without_prefix(arg, (size_t)exclusive);
+    if (!(is_plain_score(arg) || is_word(arg, "-inf") || is_word(arg, "+inf")) || !pack_score(arg, packed))
+        return 0;
+    write_big_endian((char *)packed, read_big_endian(packed) + (exclusive != is_maximum), SCORE_BYTES);
+    search_tree(call->parts[ORDER_PART], (Span){packed, SCORE_BYTES}, rank);
+    return 1;
+}
+
+/* Convert the arguments ``min max [LIMIT offset count]`` to a half-open range of ranks. Returns false if they have an
+ * unsupported form. */
+static int parse_scores(const Call *call, size_t *start, size_t *stop)
+{
+    int64_t offset = 0, count = -1;
+    if (!parse_score_bound(call, call->args[0], 0, start) || !parse_score_bound(call, call->args[1], 1, stop)
+        || (call->count > 2 && !(parse_int64(call->args[3], &offset) && parse_int64(call->args[4], &count))))
+        return 0;
+    *start = offset < 0 || *start + (size_t)offset > *stop ? *stop : *start + (size_t)offset;
+    if (count >= 0 && (size_t)count < *stop - *start)
+        *stop = *start + (size_t)count;
+    return 1;
+}
+
+static int is_short_score_range(const Call *call)
+{
+    size_t start, stop;
+    return parse_scores(call, &start, &stop) && is_short_span(call, start, stop);
+}
+
+static int call_zrangebyscore(Call *call)
+{
+    size_t start, stop;
+    return parse_scores(call, &start, &stop) && reply_span(call, start, stop, SCORE_BYTES);
+}
+
+/* Remove the members that have the ranks from ``start`` to ``stop``, and reply with their number. */
+static int remove_span(Call *call, size_t start, size_t stop)
+{
+    Tree *order = call->parts[ORDER_PART];
+    for (size_t rank = start; rank < stop; rank++) {
+        Span member = without_prefix(element_at(order, rank).key, SCORE_BYTES);
+        if (remove_key(call, call->parts[SCORES_PART], hashed_key(call, member)) == FAILED)
+            return 0;
+    }
+    return splice_part(order, start, stop, NULL) && reply_count(call, stop - start);
+}
+
+static int call_zremrangebyrank(Call *call)
+{
+    size_t start, stop;
+    return parse_ranks(call, &start, &stop) && remove_span(call, start, stop);
+}
+
+static int call_zremrangebyscore(Call *call)
+{
+    size_t start, stop;
+    return parse_scores(call, &start, &stop) && remove_span(call, start, stop);
+}
+
 /* Execute ``ZRANGE key start stop [WITHSCORES]``. */
 static int call_zrange(Call *call)
 {
@@ -646,17 +835,24 @@ static inline int is_char(Span arg, uint8_t character)
     return arg.length == 1 && arg.data[0] == character;
 }
 
-static XaddOptions parse_xadd_options(const Call *call)
+/* Parse ``MAXLEN [~] number`` if the arguments start with it. */
+static XaddOptions parse_maxlen(const Call *call)
 {
     const Span *args = call->args;
     XaddOptions options = {0, -1, 0};
-    size_t i = 0;
-    if (call->count >= 5 && args[0].length == 6 && PyOS_strnicmp((const char *)args[0].data, "maxlen", 6) == 0) {
-        options.approximate = is_char(args[1], '~');
-        i = 2 + (size_t)options.approximate;
-        if (!parse_int64(args[i - 1], &options.maxlen) || options.maxlen < 0)
-            return options;
-    }
+    if (call->count < 2 || !is_word(args[0], "maxlen"))
+        return options;
+    options.approximate = call->count > 2 && is_char(args[1], '~');
+    if (parse_int64(args[1 + options.approximate], &options.maxlen) && options.maxlen >= 0)
+        options.count = 2 + (size_t)options.approximate;
+    return options;
+}
+
+static XaddOptions parse_xadd_options(const Call *call)
+{
+    const Span *args = call->args;
+    XaddOptions options = parse_maxlen(call);
+    size_t i = options.count;
     options.count = i < call->count && is_char(args[i], '*') ? i + 1 : 0;
     return options;
 }
@@ -673,6 +869,13 @@ static int trim_stream(Call *call, XaddOptions options)
         count -= count % (node < 1 ? 1 : node < NODE_ENTRIES ? node : NODE_ENTRIES);
     }
     return splice_part(entries, 0, count, NULL);
+}
+
+static int call_xtrim(Call *call)
+{
+    size_t before = call->parts[ENTRIES_PART]->count;
+    add_cost(&call->cost, 1, 0);
+    return trim_stream(call, parse_maxlen(call)) && reply_count(call, before - call->parts[ENTRIES_PART]->count);
 }
 
 static int call_xadd(Call *call)
@@ -720,9 +923,17 @@ static int has_two_args(const Call *call)
 
 static int has_ranks(const Call *call)
 {
-    return call->count == 2
-        || (call->count == 3 && call->args[2].length == 10
-            && PyOS_strnicmp((const char *)call->args[2].data, "withscores", 10) == 0);
+    return call->count == 2 || (call->count == 3 && is_word(call->args[2], "withscores"));
+}
+
+static int has_scores(const Call *call)
+{
+    return call->count == 2 || (call->count == 5 && is_word(call->args[2], "limit"));
+}
+
+static int has_maxlen(const Call *call)
+{
+    return call->count > 0 && parse_maxlen(call).count == call->count;
 }
 
 static int has_args(const Call *call)
@@ -798,6 +1009,16 @@ static const CallSpec CALLS[] = {
     {"zadd", ZSET_TYPE, WRITES, has_scored_members, call_zadd, NULL},
     {"zrem", ZSET_TYPE, WRITES, has_args, call_zrem, NULL},
     {"xadd", STREAM_TYPE, WRITES, has_stream_entry, call_xadd, NULL},
+    {"xtrim", STREAM_TYPE, WRITES, has_maxlen, call_xtrim, NULL},
+    {"hmget", HASH_TYPE, READS, has_args, call_hmget, is_short_hmget},
+    {"scard", SET_TYPE, READS, has_no_args, call_scard, NULL},
+    {"lindex", LIST_TYPE, READS, has_one_arg, call_lindex, is_short_element},
+    {"ltrim", LIST_TYPE, WRITES, has_two_args, call_ltrim, NULL},
+    {"lrem", LIST_TYPE, WRITES, has_two_args, call_lrem, is_short_list},
+    {"zrevrange", ZSET_TYPE, READS, has_two_args, call_zrevrange, is_short_reverse_range},
+    {"zrangebyscore", ZSET_TYPE, READS, has_scores, call_zrangebyscore, is_short_score_range},
+    {"zremrangebyrank", ZSET_TYPE, WRITES, has_two_args, call_zremrangebyrank, is_short_range},
+    {"zremrangebyscore", ZSET_TYPE, WRITES, has_two_args, call_zremrangebyscore, is_short_score_range},
     // clang-format on
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)

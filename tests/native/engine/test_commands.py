@@ -58,6 +58,16 @@ NATIVE_COMMANDS = {
     "zrange": "0 9 WITHSCORES",
     "zrem": "a",
     "xadd": "MAXLEN ~ 1000 * f v",
+    "xtrim": "MAXLEN ~ 1000",
+    "hmget": "f g",
+    "scard": "",
+    "lindex": "-1",
+    "ltrim": "0 9",
+    "lrem": "-1 a",
+    "zrevrange": "0 9",
+    "zrangebyscore": "-inf (5 LIMIT 0 10",
+    "zremrangebyrank": "0 -101",
+    "zremrangebyscore": "0 +inf",
 }
 """Commands implemented in C, each with arguments in a supported form."""
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
@@ -107,6 +117,18 @@ class OperationGenerator:
             return [self.member(), random.choice((b"1", b"-3", b"%d" % 2**62, self.member()))]
         if name == "xadd":
             return [*random.choice(TRIMS).split(), random.choice(IDS), b"f", self.member()]
+        if name == "xtrim":
+            return random.choice([*TRIMS[5:], b"MAXLEN ~", b"MINID 5", b"MAXLEN 1 x"]).split()
+        if name == "lindex":
+            return [random.choice(RANKS)]
+        if name == "lrem":
+            return [random.choice(RANKS), self.member()]
+        if name in ("ltrim", "zremrangebyrank"):
+            return random.choices(RANKS, k=2)
+        if name.endswith("byscore"):
+            scores = random.choices([*SCORES.split(), b"-inf", b"-INF", b"+inf", b""], k=2)
+            bounds = [random.choice((b"", b"", b"(")) + score for score in scores]
+            return [*bounds, *random.choice(((), (b"limit", *random.choices(RANKS, k=2))))]
         if name.endswith("range"):
             return [*random.choices(RANKS, k=2), *random.choice(((), (b"withScores",), (b"REV",)))]
         if not COMMANDS_BY_NAME[name].writes or name.endswith("pop"):
@@ -125,7 +147,9 @@ class OperationGenerator:
             expiry = call("hpexpire", key, b"%d" % ttl_ms, b"FIELDS", b"1", self.member())
             others = Delete(key), Set(key, b"v", 5), Set(b"%d" % random.randrange(50), bytes(200))
             return random.choice((Expire(key, ttl_ms), Expire(key, ttl_ms), expiry, *others))
-        name = random.choice([*NATIVE_COMMANDS, "hset", "sadd", "zadd", "xadd"])
+        name = random.choice(
+            [*NATIVE_COMMANDS, *["hset", "sadd", "rpush", "zadd", "zadd", "xadd"] * 2]
+        )
         key = self.key(name[0].replace("r", "l"))
         return call(name, key, *self.args_for(name), resp3=random.random() < 0.5)
 
