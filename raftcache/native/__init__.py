@@ -14,7 +14,8 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 - ``protocol/``: the fast path. ``resp.h``, ``memcached.h`` and ``http.h`` parse common requests;
   ``dispatch.h`` turns them into batches and results into replies; ``client.h`` is one connection
   and ``fastpath.h`` the batches of one listener; ``fallback.h`` interleaves commands that Python
-  translates into operations; ``snapshot_read.h`` reads keys of several groups atomically.
+  translates into operations; ``snapshot_read.h`` reads keys of several groups atomically;
+  ``script_calls.h`` parses the commands that scripts call.
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
   ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them;
   ``overlay.h`` evaluates them at the leader; ``effects.h`` installs the outcome;
@@ -30,6 +31,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 - ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
 - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
 - ``lua_watchdog.h``: limits for Lua scripts in the node's process (``server.resp.scripting``).
+- ``lua_bridge.h``: ``redis.call``, ``cmsgpack.unpack`` and the reply encoding for those scripts.
 """
 
 from __future__ import annotations

@@ -54,6 +54,23 @@ def evaluate(overlay: object, op: object, /) -> Result | None: ...
 def change_of(
     key: bytes, stored: object, pending: object, base: int, time_ms: int, /
 ) -> Change | None: ...
+def call_command(
+    evaluate: Callable[[Any], Result],
+    args: list[bytes],
+    resp3: bool,
+    database: int,
+    read_only: bool,
+    max_key_bytes: int,
+    max_value_bytes: int,
+    /,
+) -> bytes | Results | None:
+    """Run a command for a script, by passing each of its operations to ``evaluate``.
+
+    Returns:
+        The reply, or the results if Python must render them. None if nothing was evaluated, because
+        the fast path does not support the command, or the command must be rejected.
+    """
+
 def declare_collection(
     kind: type[Collection], number: int, queue: bool, slots: list[MemberDescriptorType], /
 ) -> None: ...
@@ -432,6 +449,35 @@ class BlockWriter:
     def fileno(self) -> int: ...
     def write(self, file: int, block: bytes, offset: int, /) -> None: ...
     def take(self) -> int: ...
+
+@final
+class LuaBridge:
+    """C versions of the most frequently called Lua functions, for a state that has a watchdog.
+
+    The constructor defines the Lua table ``bridge`` (see ``sandbox.lua``). The object must remain
+    referenced while the state runs scripts. See ``LuaWatchdog`` for the arguments.
+    """
+
+    script_resp3: bool
+    """Whether the script has selected RESP3, which leaves all replies to Python."""
+
+    def __new__(cls, library: str, thread: int, watchdog: LuaWatchdog, /) -> LuaBridge: ...
+    def begin(
+        self,
+        call_node: Callable[[int, list[bytes]], bytes],
+        on_error: Callable[[BaseException], bytes | None],
+        client_resp3: bool,
+        /,
+    ) -> None:
+        """Prepare for a script.
+
+        Args:
+            on_error: Converts an exception of ``call_node`` to an error reply, or returns None if
+                the script must stop.
+        """
+
+    def end(self) -> None:
+        """Release the references to the script's objects."""
 
 @final
 class LuaWatchdog:

@@ -5,11 +5,12 @@
 #include "types/elements.h"
 #include "protocol/dispatch.h"
 #include "engine/overlay.h"
+#include "protocol/script_calls.h"
 #include "engine/table_type.h"
 #include "keyspace/glob.h"
 #include "types/bitops.h"
 #include "types/replies.h"
-#include "lua_watchdog.h"
+#include "lua_bridge.h"
 #include "wal_writer.h"
 
 /* Checksum of the C sources at build time, defined by ``setup.py``. ``raftcache.native``
@@ -225,6 +226,7 @@ static PyMethodDef functions[] = {
     {"find_locked", find_locked, METH_VARARGS, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
     {"declare_command", declare_command, METH_VARARGS, NULL},
+    {"call_command", FAST(call_command), NULL},
     {"set_change_type", set_change_type, METH_O, NULL},
     {"set_overlay_types", set_overlay_types, METH_VARARGS, NULL},
     {"evaluate", FAST(evaluate_on_overlay), NULL},
@@ -273,6 +275,7 @@ PyMODINIT_FUNC PyInit__core(void)
         {"Elements", &ElementsType},
         {"Meter", &MeterType},
         {"LuaWatchdog", &LuaWatchdogType},
+        {"LuaBridge", &LuaBridgeType},
         {"ReplyEncoder", &ReplyEncoderType},
     };
     PyObject *module = PyModule_Create(&definition), *redis = PyList_New(0), *memcached = PyList_New(0);

@@ -17,6 +17,9 @@ _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNT
 
 /* -- from input to batches */
 
+/* Number of operations that one operation counts as toward ``max_tick_operations`` if Python has planned it. */
+#define PLANNED_WEIGHT 8
+
 /* Return whether the lowercase ``name`` is that of a command on a list, a sorted set or a stream. */
 static int is_queue_command(const char *name)
 {
@@ -147,7 +150,7 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     int idempotent = pipeline->session.key.length > 0;
-    fastpath->tick_operations += pipeline->operation_count;
+    fastpath->tick_operations += pipeline->operation_count * (pipeline->plans == NULL ? 1 : PLANNED_WEIGHT);
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
         evaluated[op->group] |= op->evaluated;
@@ -461,7 +464,7 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
     for (uint16_t i = 0; ok && i < completed; i++) {
         Command *command = &client->commands[i];
         const ResultRef *refs = &client->result_refs[command->first];
-        if (command->plan != NULL) {
+        if (command->plan != NULL && !has_plain_reply(client, command)) {
             ok = put_planned_reply(fastpath, client, command, &output);
             continue;
         }

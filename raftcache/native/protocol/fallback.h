@@ -23,8 +23,9 @@ static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
 }
 
 /* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple
- * of the object that renders the reply, the operations, and ``OpsPlan.confined``. */
-static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command)
+ * of the object that renders the reply, the operations, and ``OpsPlan.confined``. ``kind`` is the
+ * result of ``script_kind``. */
+static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command, uint8_t kind)
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
     uint32_t first = pipeline->operation_count;
@@ -36,7 +37,9 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
         op.value = i == 0 ? command : (Span){command.data, 0};
         int ok = name != NULL && as_key(name, &op.key);
         Py_XDECREF(name); /* the operation holds a reference */
-        PyObject *evaluated = ok ? PyObject_CallOneArg(fastpath->needs_evaluation, object) : NULL;
+        PyObject *evaluated = !ok ? NULL
+            : kind != UINT8_MAX   ? Py_NewRef(Py_True)
+                                  : PyObject_CallOneArg(fastpath->needs_evaluation, object);
         if (evaluated == NULL)
             return FALLBACK;
         op.evaluated = evaluated == Py_True;
@@ -48,7 +51,7 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
         return pipeline_full(pipeline);
     pipeline->confined |= PyTuple_GET_ITEM(plan, 2) == Py_True;
     pipeline->commands[pipeline->command_count++] = (Command){
-        .kind = UINT8_MAX,
+        .kind = PyTuple_GET_SIZE(ops) == 1 ? kind : UINT8_MAX,
         .first = (uint16_t)first,
         .count = (uint16_t)PyTuple_GET_SIZE(ops),
         .offset = (uint32_t)(command.data - pipeline->begin),
@@ -65,6 +68,27 @@ static int has_reply(PyObject *args, uint8_t reply)
         return 0;
     uint8_t slot = *command_slot(name);
     return slot && RESP_COMMANDS[slot - 1].reply == reply;
+}
+
+/* Return the index in ``RESP_COMMANDS`` if ``args`` calls a script, and otherwise ``UINT8_MAX``. */
+static uint8_t script_kind(PyObject *args)
+{
+    Span name;
+    uint8_t slot = as_key(PyList_GET_ITEM(args, 0), &name) && name.length <= MAX_NAME_BYTES ? *command_slot(name) : 0;
+    return slot && RESP_COMMANDS[slot - 1].arguments == ARGS_SCRIPT ? slot - 1 : UINT8_MAX;
+}
+
+/* Return whether a planned command is a script whose result consists of nothing but a successful reply. */
+static int has_plain_reply(const Client *client, const Command *command)
+{
+    if (command->kind == UINT8_MAX)
+        return 0;
+    const ResultRef *ref = &client->result_refs[command->first];
+    const OpResult *res = deref_result(ref);
+    if (res->status != OK || res->number || res->part_count || !res->has_value)
+        return 0;
+    Span reply = result_value(ref->results, res);
+    return reply.length > 0 && reply.data[0] != '-';
 }
 
 /* Parse the next command, or all commands from ``MULTI`` to ``EXEC``, and append the arguments of each to the list
@@ -99,7 +123,8 @@ static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipel
             || PyList_Append(pipeline->plans, plan) < 0)
             outcome = FALLBACK;
         else
-            outcome = add_planned(fastpath, pipeline, plan, (Span){begin, (size_t)(input->pos - begin)});
+            outcome = add_planned(fastpath, pipeline, plan, (Span){begin, (size_t)(input->pos - begin)},
+                                  script_kind(PyList_GET_ITEM(commands, 0)));
     }
     Py_XDECREF(commands);
     Py_XDECREF(plan);

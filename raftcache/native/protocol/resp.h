@@ -24,7 +24,7 @@ enum {
 };
 
 /* Argument syntaxes of commands. A value selects how the arguments after the key are parsed.
- * ``ARGS_NO_KEY`` marks a command that has no key. */
+ * ``ARGS_NO_KEY`` marks a command that has no key. Python plans a command with ``ARGS_SCRIPT``. */
 enum {
     ARGS_NONE,
     ARGS_NO_KEY,
@@ -37,7 +37,8 @@ enum {
     ARGS_PEXPIRE,
     ARGS_SETEX,
     ARGS_PSETEX,
-    ARGS_CALL
+    ARGS_CALL,
+    ARGS_SCRIPT
 };
 
 /* Capacity of ``RESP_COMMANDS``. An index must fit into ``Command.kind``, where ``UINT8_MAX`` is reserved. */
@@ -74,6 +75,8 @@ static struct {
     {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0},
     {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0},
     {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0},
+    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
+    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
     // clang-format on
 };
 static size_t resp_command_count;
@@ -331,7 +334,7 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
     size_t kind = *command_slot(name);
     if (kind-- == 0 || (argc == 1) != (RESP_COMMANDS[kind].arguments == ARGS_NO_KEY))
         return FALLBACK;
-    if (is_denied(pipeline->client, kind))
+    if (is_denied(pipeline->client, kind) || RESP_COMMANDS[kind].arguments == ARGS_SCRIPT)
         return FALLBACK;
     if (pipeline->snapshot_read && RESP_COMMANDS[kind].code != GET)
         return DEFERRED;

@@ -83,6 +83,7 @@ from raftcache.server.resp.scripting.outcomes import (
     complete_outcomes,
     record_outcomes,
 )
+from raftcache.server.resp.scripting.scripts import plan_cached_script
 from raftcache.server.resp.session import Session
 
 MAX_BATCH_OPERATIONS: Final = 4096
@@ -101,6 +102,7 @@ REJECTIONS: Final = {
 _OVER_REPLY_LIMIT: Final = error(
     "ERR the total reply size exceeds max_response_bytes; this command was not applied"
 )
+_EVALSHA: Final = (b"EVALSHA", b"evalsha")
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 """Command names that reveal an HTTP request sent to the Redis port.
 
@@ -453,7 +455,10 @@ class Connection(ClientConnection):
             the commands must be handled entirely in Python, or if this event-loop iteration has
             used up its time budget.
         """
-        session, counters, names = self.session, self._backend.counters, []
+        session, first = self.session, commands[0]
+        if first[0] in _EVALSHA and (cached := plan_cached_script(session, first)):
+            return (["evalsha"], cached, self.user, self), cached.ops, cached.confined
+        counters, names = self._backend.counters, []
         if self._tick.exhausted:
             return None
         for index, args in enumerate(commands):
@@ -467,7 +472,7 @@ class Connection(ClientConnection):
                 return None  # the Python path rejects it, so the denial is logged only once
             names.append(command.name)
         routed = counters.routed  # the fast path counts the operations of cluster-aware clients
-        plan = plan_of(session, commands[0])[1] if len(names) == 1 else self._plan_exec(commands)
+        plan = plan_of(session, first)[1] if len(names) == 1 else self._plan_exec(commands)
         counters.routed, session.last_command = routed, names[-1]
         if isinstance(plan, OpsPlan):
             return (names, plan, self.user, self), plan.ops, plan.confined

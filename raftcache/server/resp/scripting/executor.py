@@ -2,7 +2,8 @@
 sequencer if they use several groups.
 
 ``redis.call`` evaluates a command directly on the ``Overlay``, so a script sees its own writes and
-those of the operations before it.
+those of the operations before it. C parses and renders the commands that the fast path supports
+(``native/protocol/script_calls.h``).
 """
 
 from __future__ import annotations
@@ -11,17 +12,8 @@ from collections.abc import Generator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftcache.cache.commands.context import Keys
-from raftcache.cache.commands.plans import render_call
 from raftcache.cache.commands.rendering import join_chunks
-from raftcache.cache.commands.spec import (
-    MAX_OPTION_BYTES,
-    MAX_OPTIONS,
-    ONE_KEY,
-    TABLE,
-    CommandSpec,
-    operation_for,
-)
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
@@ -30,6 +22,7 @@ from raftcache.cache.ops import Eval, Read, Result, Status
 from raftcache.cache.types.meter import charge
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
+from raftcache.native import ENABLED, core
 from raftcache.runtime.buggify import buggify
 from raftcache.server.acl.rules import unpack
 from raftcache.server.acl.user import DEFAULT_USER
@@ -74,14 +67,6 @@ class ScriptExecutor:
         self._max_reply_bytes = backend.limits.max_payload_bytes
         self._idle: ScriptCommands | None = None
         """An instance for the next script. Scripts of several groups may be in progress at once."""
-        self._keyed = {
-            spelling: spec
-            for name, spec in TABLE.items()
-            if spec.keys_at == ONE_KEY and "noscript" not in spec.flags
-            if not (spec.subcommands or spec.cluster_version)
-            for spelling in (name, name.lower())
-        }
-        """The commands on one key that scripts may call, by uppercase and lowercase name."""
 
     def run(self, op: Eval, overlay: Overlay) -> Result:
         """Run a script on ``overlay``, in a fiber, and return its result.
@@ -90,7 +75,7 @@ class ScriptExecutor:
             LimitError: The script exceeded a limit. The overlay rolls it back.
             KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
         """
-        commands, self._idle = self._idle or ScriptCommands(self._backend, self._keyed), None
+        commands, self._idle = self._idle or ScriptCommands(self._backend), None
         commands.begin(op, overlay)
         try:
             reply = self._run_script(op, commands) if op.sha else commands.run_alone()
@@ -140,18 +125,13 @@ class _ScriptSession(Session):
 
 
 class ScriptCommands:
-    """The executor of the commands that a script calls. Implements ``runner.ScriptHost``.
-
-    Args:
-        keyed: Commands on one key, by name, which need no further checks if their arguments are
-            short.
-    """
+    """The executor of the commands that a script calls. Implements ``runner.ScriptHost``."""
 
     _op: Eval
     _overlay: Overlay
 
-    def __init__(self, backend: Backend, keyed: dict[bytes, CommandSpec]) -> None:
-        self._backend, self._keyed, self._limits = backend, keyed, backend.limits
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._limits = backend, backend.limits
         self._session = _ScriptSession(backend)
         self._max_memory, self._max_keys = (
             self._limits.max_script_memory,
@@ -159,8 +139,7 @@ class ScriptCommands:
         )
         self._max_published = self._limits.max_payload_bytes // 2
         self._max_duration_s = self._limits.default_timeout + self._limits.max_command_time
-        self._short_bytes = min(backend.max_key_bytes, backend.max_value_bytes, MAX_OPTION_BYTES)
-        """Total size of arguments that cannot exceed a limit on keys, values or options."""
+        self._max_key_bytes, self._max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
 
     def begin(self, op: Eval, overlay: Overlay) -> None:
         """Prepare for the script ``op``."""
@@ -168,11 +147,12 @@ class ScriptCommands:
         self._savepoint = overlay.script_savepoint
         self._deadline: float | None = None
         self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
-        self._restricted = bool(op.user)
+        self._native = ENABLED and not (op.user or overlay.all_groups)
+        """Whether C may run commands. It checks neither permissions nor the groups of keys."""
         self._session.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
         self._last_key = overlay.keys_used + self._max_keys
         """The highest value of ``Overlay.keys_used`` that the script may cause."""
-        self._declared = op.keys if len(op.keys) <= MAX_OPTIONS else frozenset(op.keys)
+        self._declared = frozenset(op.keys) if overlay.all_groups else ()
         self._reset()
 
     def _reset(self) -> None:
@@ -218,49 +198,39 @@ class ScriptCommands:
         """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
         if version == ACL_CHECK:
             return self._acl_check(args)
-        session, overlay, count = self._session, self._overlay, len(args)
-        session.resp3 = version == 3
+        overlay, session = self._overlay, self._session
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
             self._check_duration()
             checkpoint()
-        spec = self._keyed.get(args[0])
-        if (
-            spec is None
-            or self._restricted
-            or (count != spec.arity and not 0 < -spec.arity <= count <= spec.max_args)
-            or (spec.writes and self.read_only)
-            or sum(map(len, args)) > self._short_bytes
-        ):
-            spec = self._check(args)
-            if not (spec.keys_at[0] or spec.kind):
-                return self._run_keyless(spec, args)
-            plan = spec.plan(session, args)
-        else:
-            name = args[1]
-            if name not in self._declared:
-                self._note_undeclared(name)
-            kind, unprefixed = spec.kind, name >= b"\1"
-            if unprefixed and kind is None and not session.database:
-                plan = spec.handler(session, args)
-            elif unprefixed and kind is not None and kind is not bytes and kind is not Keys:
-                seed = session.random_int() if spec.random else 0
-                op = operation_for(spec, args[1:], session.database, version == 3, seed)
-                result = overlay.evaluate(op)
-                if result.status is _OK:
-                    return result.value or b""
-                return join_chunks(render_call((result,)))
-            else:
-                plan = spec.plan(session, args)
+        outcome = None
+        if self._native:
+            outcome = core.call_command(
+                overlay.evaluate, args, version == 3, session.database, self.read_only,
+                self._max_key_bytes, self._max_value_bytes,
+            )  # fmt: skip
+        reply = outcome if type(outcome) is bytes else self._call_in_python(version, args, outcome)
+        if overlay.written > self._max_written:
+            self._check_limits()
+        return reply
+
+    def _call_in_python(
+        self, version: int, args: list[bytes], results: Sequence[Result] | None
+    ) -> bytes:
+        """Run a command, and return its reply.
+
+        Args:
+            results: The results of the command's operations, if they have been evaluated.
+        """
+        self._session.resp3 = version == 3
+        spec = self._check(args)
+        if not (spec.keys_at[0] or spec.kind):
+            return self._run_keyless(spec, args)
+        plan = spec.plan(self._session, args)
         if type(plan) is not OpsPlan:  # a subcommand without keys, such as ``OBJECT HELP``
             return self._run_plan(plan)
-        ops = plan.ops
-        reply = plan.render(
-            (overlay.evaluate(ops[0]),) if len(ops) == 1 else [*map(overlay.evaluate, ops)]
-        )
-        if spec.writes and overlay.written > self._max_written:
-            self._check_limits()
+        reply = plan.render(results or [*map(self._overlay.evaluate, plan.ops)])
         if type(reply) is bytes:
             return reply
         joined = join_chunks(reply)
@@ -295,9 +265,9 @@ class ScriptCommands:
                 self._record().denials.append(denial)
             text = permissions.denial_message(session.user, denial)
             raise RedisError(f"ERR ACL failure in script: {text}")
-        for key in keys:
-            if key not in self._declared:
-                self._note_undeclared(key)
+        if self._overlay.all_groups and not self._crosses:
+            undeclared = [key for key in keys if key not in self._declared]
+            self._crosses = not self._backend.in_one_group([self._op.key, *undeclared])
         return spec
 
     def _require_cluster_version(self, spec: CommandSpec) -> None:
@@ -400,11 +370,6 @@ class ScriptCommands:
         if self._outcome is None:
             self._outcome = Outcome()
         return self._outcome
-
-    def _note_undeclared(self, name: bytes) -> None:
-        """Record that the script uses the key ``name``, which is not in its ``KEYS``."""
-        if self._overlay.all_groups and not self._backend.in_one_group((self._op.key, name)):
-            self._crosses = True
 
     def _check_duration(self) -> None:
         """Raise ``LimitError`` if the script has outlasted the longest timeout of its request.

@@ -199,12 +199,14 @@ class Interpreter:
         )
         self._table = lua.table_from
         self._watchdog: Any = None
+        self._bridge: Any = None
         self._max_memory = limits.memory_bytes
         text = lua.execute("thread = coroutine.create(function() end) return tostring(thread)")
         state = lua51.__file__, int(text.removeprefix(b"thread: "), 16)
         if in_process:
             self._max_memory = min(limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
             self._watchdog = extension.LuaWatchdog(*state, environment.clock is not None)
+            self._bridge = extension.LuaBridge(*state, self._watchdog)
         if extension is not None:
             with contextlib.suppress(OSError):
                 extension.LuaWatchdog.define_dispatch(*state)
@@ -330,6 +332,7 @@ class Interpreter:
             if watchdog.used > _GC_THRESHOLD_BYTES:
                 self.collect_garbage()
             watchdog.arm(self._max_memory)
+            self._bridge.begin(call_node, self._on_command_error, resp3)
         self._call_node, self._resp3 = call_node, resp3
         self._steps, self._poll_at_steps = 0, _POLL_STEPS
         try:
@@ -358,6 +361,7 @@ class Interpreter:
                 self._lua.set_max_memory(0)
             else:
                 watchdog.armed = False
+                self._bridge.end()
             if self._needs_reset:
                 self._reset()
 
@@ -574,7 +578,7 @@ class Interpreter:
     def _command_callback(self, *, raises: bool, acl_check: bool = False) -> Callable[..., Any]:
         """Return ``redis.call``, ``redis.pcall`` or ``redis.acl_check_cmd``.
 
-        These functions dominate the cost of most scripts, so their common paths call no helpers.
+        In the node's process, ``native/lua_bridge.h`` handles most calls of the first two.
         """
         clock, table = self._clock, self._table
         ok = {b"ok": b"OK"}
@@ -595,9 +599,8 @@ class Interpreter:
                             version = ACL_CHECK if acl_check else self._resp_version
                             reply = self._call_node(version, command)  # type: ignore[misc]
                     except Exception as error:
-                        reply = self._environment.error_reply(error) or b""
+                        reply = self._on_command_error(error) or b""
                         if not reply:
-                            self._abort = error
                             raise
                     ended = clock()
                     self._node_s += ended - started
@@ -621,6 +624,13 @@ class Interpreter:
             raise _FAILURE.with_traceback(None)
 
         return call
+
+    def _on_command_error(self, error: BaseException) -> bytes | None:
+        """Return the error reply for an exception of a ``CallNode``, or abort the script."""
+        reply = self._environment.error_reply(error)
+        if reply is None:
+            self._abort, self._needs_reset = self._abort or error, True
+        return reply
 
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
         """Convert the RESP value at ``offset`` to a Lua value, and return it with its end."""
@@ -667,6 +677,8 @@ class Interpreter:
         if args[0] not in (2, 3):
             raise libraries.LuaLibraryError(b"RESP version must be 2 or 3.")
         self._resp_version, self._needs_reset = int(args[0]), True
+        if self._bridge is not None:
+            self._bridge.script_resp3 = args[0] == 3
 
     def _status(self, name: bytes, args: Sequence[Any]) -> Any:
         """Implement ``redis.status_reply`` and ``redis.error_reply``."""
@@ -744,6 +756,9 @@ class Interpreter:
             return b"_\r\n" if self._resp3 else b"$-1\r\n"
         if type(result) is not tuple:
             return self._encode_tokens((result,))
+        if result[1] == b"=":
+            encoded: bytes = result[2]
+            return encoded
         if result[1] == b"!":
             chunk_name = b"@user_function" if library else b"@user_script"
             return _line(

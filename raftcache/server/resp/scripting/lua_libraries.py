@@ -3,6 +3,8 @@
 Redis implements them in C, and each has had a vulnerability (CVE-2018-11218, CVE-2020-14147,
 CVE-2022-24834, CVE-2024-31449). These Python implementations are memory-safe. They count their work
 toward the script's limits, and reach a checkpoint every few milliseconds (see ``Context``).
+
+In the node's process, ``native/lua_bridge.h`` handles ``cmsgpack.unpack`` of a small, valid value.
 """
 
 from __future__ import annotations

@@ -34,12 +34,15 @@ end
 local node = libraries.node  -- callbacks that scripts cannot reach
 libraries.node, libraries.cjson.null = nil, null
 
--- Pass long argument lists in chunks. The C extension defines `dispatch_by_count`.
+-- Pass long argument lists in chunks. The C extension defines `dispatch_by_count`. In the node's
+-- process, `bridge` holds variants of it that handle the common calls of a function in C.
+local bridge = bridge or {}
+local encode_reply = bridge.encode_reply and bridge.encode_reply()
 for name in pairs(dispatch_by_count and functions or {}) do
   local library, key = name:match('(.*)%.(.*)')
   local fields = libraries[library] or (key == 'call_json' or key == 'register_function') and node
   if fields then
-    fields[key] = dispatch_by_count(fields[key], function(...)
+    fields[key] = (bridge[name] or dispatch_by_count)(fields[key], function(...)
       local values, count = {...}, select('#', ...)
       for first = 1, count, MAX_TOKENS do
         node.push(first, unpack(values, first, min(first + MAX_TOKENS - 1, count)))
@@ -415,7 +418,7 @@ local function note_line(err)
 end
 
 -- Call `main`, and return its result as the last tokens of the reply. If it fails, return nil, '!',
--- the error text and the line.
+-- the error text and the line. If C has encoded the reply, return nil, '=' and the reply.
 local function execute(main, name)
   chunk_name, failed_line = name, 0
   prepare()
@@ -434,6 +437,8 @@ local function execute(main, name)
   local kind = type(value)
   if kind == 'number' or kind == 'string' or kind == 'boolean' then return value end
   if kind ~= 'table' then return nil end
+  local encoded = encode_reply and encode_reply(value)
+  if encoded then return nil, '=', encoded end
   local result = {nil, nil, nil, nil, nil, nil, nil, nil}
   tokens, count, size = result, 0, 0
   flatten(value, 0)

@@ -41,6 +41,8 @@ _CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _FLAGS: Final = frozenset(
     (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 )
+_COUNTS: Final = {b"%d" % count: count for count in range(64)}
+"""The usual values of ``numkeys``."""
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 
 # Module-level alias: looking up an enum member is about 10 times slower.
@@ -159,6 +161,28 @@ def plan_eval(
     )
     # The reference to ``source`` lets the leader fetch it until the call has completed.
     return OpsPlan((op,), partial(_render, source), confined=not source.declares_keys)
+
+
+def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
+    """Build the plan for the usual form of ``EVALSHA`` from a client on the fast path.
+
+    This is several times faster than ``dispatch.plan``, and has the same result.
+
+    Returns:
+        The plan, or None if the call is invalid, needs an ACL or routing check, or spans groups.
+    """
+    backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
+    if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
+        return None
+    source, keys = backend.service.scripts.find(args[1]), args[3 : 3 + count]
+    if source is None or source.crossing or not backend.cluster_version:
+        return None
+    for key in keys:
+        if key < b"\1" or len(key) > backend.max_key_bytes:
+            return None
+    if count > 1 and not backend.in_one_group(keys):
+        return None
+    return plan_eval(session, source, args, count, False)
 
 
 def plan_keyspace_command(session: Session, args: list[bytes]) -> OpsPlan:
