@@ -10,6 +10,8 @@ A package may import only those listed after it; ``make lint`` enforces the orde
 - ``testing``: local clusters and the pytest plugin.
 - ``tools``: client-side administration, such as backup, migration and load generation.
 - ``node``: assembles one node from the packages below.
+- ``django``: the cache backend for Django.
+- ``client``: the Python client, whose names this package exports. It imports no server code.
 - ``server``: the HTTP, Redis and memcached front ends.
 - ``cluster``: sharding, routing and cluster management.
 - ``storage``: the data directory, with the write-ahead log and snapshots.
@@ -20,4 +22,87 @@ A package may import only those listed after it; ``make lint`` enforces the orde
 - ``runtime``: time, randomness, network and disk, which the simulator replaces.
 """
 
+from typing import TYPE_CHECKING
+
 __version__ = "0.1.0"
+__all__ = [
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncNamespace",
+    "AsyncTransaction",
+    "AsyncWatch",
+    "CachedFunction",
+    "Changed",
+    "Client",
+    "Codec",
+    "CommandFailed",
+    "Conflict",
+    "Entry",
+    "Error",
+    "Forbidden",
+    "InvalidRequest",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Namespace",
+    "NotApplied",
+    "OutOfMemory",
+    "OutcomeUnknown",
+    "PartiallyApplied",
+    "Removed",
+    "Resync",
+    "TooLarge",
+    "Transaction",
+    "Unavailable",
+    "Unreachable",
+    "Watch",
+    "WrongType",
+]
+
+if TYPE_CHECKING:
+    from raftcache.client import (
+        AsyncClient,
+        AsyncLock,
+        AsyncNamespace,
+        AsyncTransaction,
+        AsyncWatch,
+        CachedFunction,
+        Changed,
+        Client,
+        Codec,
+        CommandFailed,
+        Conflict,
+        Entry,
+        Error,
+        Forbidden,
+        InvalidRequest,
+        Lock,
+        LockLost,
+        LockTimeout,
+        Namespace,
+        NotApplied,
+        OutcomeUnknown,
+        OutOfMemory,
+        PartiallyApplied,
+        Removed,
+        Resync,
+        TooLarge,
+        Transaction,
+        Unavailable,
+        Unreachable,
+        Watch,
+        WrongType,
+    )
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the client on first use, so that a node does not load it."""
+        if name not in __all__:
+            raise AttributeError(f"module 'raftcache' has no attribute {name!r}")
+        from raftcache import client
+
+        globals()[name] = value = getattr(client, name)
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -203,5 +203,11 @@ def describe_failure(error: ssl.SSLError, other: str = "the peer", own: str = "o
     )
 
 
+def rejects_certificate(error: ssl.SSLError) -> bool:
+    """Return whether ``error`` is an alert with which the peer rejected the local certificate."""
+    reason = getattr(error, "reason", None) or ""
+    return re.search("ALERT_.*(CERTIFICATE|_CA|DECRYPT_E)", reason) is not None
+
+
 def _format_reason(error: ssl.SSLError) -> str:
     return (getattr(error, "reason", None) or "malformed").lower().replace("_", " ")

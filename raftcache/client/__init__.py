@@ -1,0 +1,76 @@
+"""The Python client. Applications import its names from ``raftcache``.
+
+The package imports no server code. Members with a leading underscore are private to the package.
+
+- ``blocking``: ``Client`` and ``Namespace``.
+- ``asynchronous``: ``AsyncClient`` and ``AsyncNamespace``.
+- ``caching``: ``get_or_compute`` and ``cached``.
+- ``transactions``: optimistic transactions.
+- ``locks``: locks with fencing tokens.
+- ``watch``: streams of key changes.
+- ``operations``: the operations on keys.
+- ``dispatcher``: failover, retries, discovery and the connection pool.
+- ``connection``: HTTP/1.1 on a non-blocking socket.
+- ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
+- ``options``: the arguments of a client.
+- ``errors``: the exceptions.
+"""
+
+from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
+from raftcache.client.blocking import Client, Namespace
+from raftcache.client.caching import CachedFunction
+from raftcache.client.errors import (
+    CommandFailed,
+    Conflict,
+    Error,
+    Forbidden,
+    InvalidRequest,
+    LockLost,
+    LockTimeout,
+    NotApplied,
+    OutcomeUnknown,
+    OutOfMemory,
+    PartiallyApplied,
+    TooLarge,
+    Unavailable,
+    Unreachable,
+    WrongType,
+)
+from raftcache.client.locks import AsyncLock, Lock
+from raftcache.client.operations import Codec, Entry
+from raftcache.client.transactions import AsyncTransaction, Transaction
+from raftcache.client.watch import AsyncWatch, Changed, Removed, Resync, Watch
+
+__all__ = [
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncNamespace",
+    "AsyncTransaction",
+    "AsyncWatch",
+    "CachedFunction",
+    "Changed",
+    "Client",
+    "Codec",
+    "CommandFailed",
+    "Conflict",
+    "Entry",
+    "Error",
+    "Forbidden",
+    "InvalidRequest",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Namespace",
+    "NotApplied",
+    "OutOfMemory",
+    "OutcomeUnknown",
+    "PartiallyApplied",
+    "Removed",
+    "Resync",
+    "TooLarge",
+    "Transaction",
+    "Unavailable",
+    "Unreachable",
+    "Watch",
+    "WrongType",
+]

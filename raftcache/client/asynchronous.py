@@ -1,0 +1,238 @@
+"""``AsyncClient`` and ``AsyncNamespace``. The blocking classes execute the same coroutines."""
+
+from __future__ import annotations
+
+import binascii
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
+
+from raftcache.client import caching
+from raftcache.client.caching import CachedFunction
+from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.drivers import Driver
+from raftcache.client.errors import InvalidRequest
+from raftcache.client.locks import AsyncLock
+from raftcache.client.operations import Codec, Key, Operations, json_request, to_base64, to_bytes
+from raftcache.client.options import Duration, Options, seconds
+from raftcache.client.transactions import AsyncTransaction, transact
+from raftcache.client.watch import AsyncWatch
+
+V = TypeVar("V")
+T = TypeVar("T")
+R = TypeVar("R")
+P = ParamSpec("P")
+
+
+class AsyncNamespace(Operations[V]):
+    """A `Namespace` whose operations are awaited."""
+
+    @overload
+    def namespace(self, prefix: Key = "", *, ttl: Duration | None = None) -> AsyncNamespace[V]: ...
+    @overload
+    def namespace(
+        self, prefix: Key = "", *, codec: Codec[T], ttl: Duration | None = None
+    ) -> AsyncNamespace[T]: ...
+    def namespace(
+        self, prefix: Key = "", *, codec: Codec[Any] | None = None, ttl: Duration | None = None
+    ) -> AsyncNamespace[Any]:
+        """Return a view of the keys with a prefix, which shares the client's connections.
+
+        Args:
+            prefix: Added to every key, after the prefix of this namespace.
+            codec: Encodes and decodes the values. Defaults to the codec of this namespace.
+            ttl: Default time to live of the values. Defaults to that of this namespace.
+        """
+        child = AsyncNamespace[Any](self._dispatcher, self._driver)
+        return child._narrow(self, prefix, codec, ttl)
+
+    async def keys(self, prefix: Key = "") -> AsyncIterator[str]:
+        """Iterate over the keys with a prefix, in no particular order.
+
+        A key that exists throughout is returned. Bytes that are not valid UTF-8 become surrogates,
+        which all methods accept.
+        """
+        cursor: str | None = ""
+        while cursor is not None:
+            page, cursor = await self._list(prefix, cursor)
+            for key in page:
+                yield key
+
+    async def get_or_compute(
+        self,
+        key: Key,
+        function: Callable[[], Any],
+        *,
+        ttl: Duration | None = None,
+        refresh: Duration | None = None,
+        lease: Duration | None = None,
+        codec: Codec[Any] | None = None,
+    ) -> Any:
+        """Return the value of a key, or compute it with `function()` and store it.
+
+        Among all clients, one computes the value. The others return the old value, or wait if
+        there is none. If the cluster is unavailable or full, the value is computed and not stored.
+        The result always passes through the codec, so it has the same type on a hit and a miss.
+        An exception is not cached.
+
+        Args:
+            ttl: Time to live. Defaults to that of the namespace.
+            refresh: Recompute the value when it expires within this time.
+            lease: Maximum time for the computation. After that, another client takes over, and the
+                result is not stored. Defaults to `refresh`, or else to 30 seconds.
+            codec: Defaults to the codec of the namespace.
+        """
+        keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
+        return await caching.Recaching(keys, refresh, lease).get(key, function)
+
+    def cached(
+        self,
+        key: str | Callable[..., Key],
+        *,
+        ttl: Duration | None = None,
+        refresh: Duration | None = None,
+        lease: Duration | None = None,
+        codec: Codec[Any] | None = None,
+    ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
+        """Return a decorator that caches the results of a function with `get_or_compute`.
+
+        Both clients can decorate `def` and `async def` functions, and methods.
+
+        Args:
+            key: A format string with the function's parameters, such as `"user:{self.id}:{year}"`,
+                or a function that takes the same arguments and returns the key.
+        """
+        keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
+        return caching.decorator(keys, key, refresh, lease)
+
+    def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> AsyncLock:
+        """Return a lock, which is not acquired yet.
+
+        Args:
+            key: The lock's key. Including the namespace, it should start with `lock:`, so that the
+                default eviction policy never evicts it.
+            ttl: Time after which the lock expires if this process stops renewing it.
+            timeout: Maximum time to wait for another holder. 0 tries once. None has no limit.
+        """
+        return AsyncLock(self, key, ttl, timeout)
+
+    def transaction(
+        self, function: Callable[Concatenate[AsyncTransaction[V], P], Awaitable[R]]
+    ) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate a function so that its reads and writes form one serializable transaction.
+
+        The function receives a transaction as its first argument. It is called again whenever
+        another client has changed a key that it read, so it must not have other side effects. If
+        it raises an exception, nothing is written.
+        """
+
+        @functools.wraps(function)
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            result: R = await transact(
+                self, AsyncTransaction, lambda tx: function(tx, *args, **kwargs)
+            )
+            return result
+
+        del wrapper.__wrapped__  # the wrapper has a different signature
+        return wrapper
+
+    def watch(self, key: Key | None = None, *, prefix: Key | None = None) -> AsyncWatch:
+        """Return an iterator of the changes to a key, to a prefix, or to the whole namespace.
+
+        The stream starts when the first event is requested, and that event is `Resync`. After a
+        node failure, the stream resumes on another node without a gap, or else with `Resync`.
+        Once it has started, it waits for an unavailable cluster indefinitely.
+        """
+        return AsyncWatch(self, key, prefix)
+
+
+class AsyncClient(AsyncNamespace[bytes]):
+    """A `Client` for asyncio. It takes the same arguments, and works in any event loop."""
+
+    def __init__(self, urls: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
+        dispatcher = Dispatcher(urls, options)
+        super().__init__(dispatcher, dispatcher.asyncio)
+
+    @classmethod
+    def _sharing(cls, dispatcher: Dispatcher, driver: Driver) -> Self:
+        """Return a client that uses an existing dispatcher."""
+        client = cls.__new__(cls)
+        AsyncNamespace.__init__(client, dispatcher, driver)
+        return client
+
+    async def command(
+        self,
+        *arguments: str | bytes | float,
+        timeout: Duration | None = None,
+        idempotent: bool = False,
+    ) -> Any:
+        """Execute a Redis command, and return its RESP3 reply with all strings as bytes.
+
+        Args:
+            timeout: Replaces the client's timeout, for example for a blocking command.
+            idempotent: Whether the command is harmless to repeat, as a read is. Otherwise, it is
+                not retried after an attempt whose outcome is unknown.
+
+        Raises:
+            CommandFailed: The command returned an error.
+        """
+        if not arguments:
+            raise InvalidRequest("A command name is required.")
+        encoded = [
+            {"$base64": to_base64(to_bytes(str(x) if type(x) in (int, float) else x, "argument"))}
+            for x in arguments
+        ]
+        retry = Retry.REPEATABLE if idempotent else Retry.NEVER
+        request = json_request(retry, b"/v1/commands", encoded)
+        request.accepts_timeout = False
+        request.timeout = None if timeout is None else seconds(timeout, "timeout")
+        return _reply((await self._send(request)).json()["result"])
+
+    async def flush(self) -> None:
+        """Delete all keys of the cluster, including locks, sessions and queues.
+
+        Raises:
+            OutcomeUnknown: Keys may remain. Call the method again to delete them.
+        """
+        await self._send(Request(Retry.NEVER, b"POST", b"/v1/flush", body=b""))
+
+    async def get_json(self, target: str) -> Any:
+        """Send `GET` to another endpoint of the HTTP API, and return the decoded response.
+
+        Args:
+            target: The path and the query, percent-encoded, such as `/v1/cluster`.
+        """
+        if (
+            not (target.startswith("/") and target.isascii() and target.isprintable())
+            or " " in target
+        ):
+            raise InvalidRequest("The target must be a percent-encoded path.")
+        request = Request(Retry.READ, b"GET", target.encode())
+        request.is_slow = request.accepts_timeout = target.startswith("/v1/keys?")
+        return (await self._send(request)).json()
+
+    async def close(self) -> None:
+        """Close the connections, end the watches, and stop renewing locks."""
+        self._dispatcher.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+def _reply(value: Any) -> Any:
+    """Convert the strings in a JSON reply of ``/v1/commands`` to bytes."""
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, list):
+        return [*map(_reply, value)]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() == {"$base64"}:
+        return binascii.a2b_base64(value["$base64"])
+    return {
+        binascii.a2b_base64(key[8:]) if key.startswith("$base64:") else key.encode(): _reply(each)
+        for key, each in value.items()
+    }

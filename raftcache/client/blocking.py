@@ -1,0 +1,233 @@
+"""``Client`` and ``Namespace``, which execute the coroutines of their asyncio counterparts.
+
+The methods contain no logic. They exist so that type checkers and editors see real signatures.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, overload
+
+from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
+from raftcache.client.caching import CachedFunction
+from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.drivers import BLOCKING, run
+from raftcache.client.locks import Lock
+from raftcache.client.operations import Codec, Consistency, Entry, Key
+from raftcache.client.options import Duration, Options
+from raftcache.client.transactions import Transaction, transact
+from raftcache.client.watch import Watch
+
+V = TypeVar("V")
+T = TypeVar("T")
+R = TypeVar("R")
+K = TypeVar("K", bound=Key)
+P = ParamSpec("P")
+
+
+class Namespace(Generic[V]):
+    """The keys with a common prefix, codec and default TTL. `Client.namespace` creates one.
+
+    A key is `str` or `bytes`. Without a codec, a value is `bytes`, and a `str` is stored as UTF-8.
+    A duration is a number of seconds or a `timedelta`.
+    """
+
+    def __init__(self, keys: AsyncNamespace[V]) -> None:
+        self._keys = keys
+
+    @property
+    def aio(self) -> AsyncNamespace[V]:
+        """The same keys for asyncio. Both objects share their connections."""
+        return self._keys._using(self._keys._dispatcher.asyncio)
+
+    @overload
+    def namespace(self, prefix: Key = "", *, ttl: Duration | None = None) -> Namespace[V]: ...
+    @overload
+    def namespace(
+        self, prefix: Key = "", *, codec: Codec[T], ttl: Duration | None = None
+    ) -> Namespace[T]: ...
+    def namespace(
+        self, prefix: Key = "", *, codec: Any = None, ttl: Duration | None = None
+    ) -> Namespace[Any]:
+        return Namespace(self._keys.namespace(prefix, codec=codec, ttl=ttl))
+
+    @overload
+    def get(self, key: Key) -> V | None: ...
+    @overload
+    def get(self, key: Key, default: T) -> V | T: ...
+    def get(self, key: Key, default: Any = None) -> Any:
+        return run(self._keys.get(key, default))
+
+    def entry(self, key: Key, *, consistency: Consistency = "linearizable") -> Entry[V] | None:
+        return run(self._keys.entry(key, consistency=consistency))
+
+    def exists(self, key: Key) -> bool:
+        return run(self._keys.exists(key))
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        return run(self._keys.get_many(keys))
+
+    def keys(self, prefix: Key = "") -> Iterator[str]:
+        cursor: str | None = ""
+        while cursor is not None:
+            page, cursor = run(self._keys._list(prefix, cursor))
+            yield from page
+
+    def set(
+        self,
+        key: Key,
+        value: V | str,
+        *,
+        ttl: Duration | None = None,
+        if_version: int | None = None,
+    ) -> int:
+        return run(self._keys.set(key, value, ttl=ttl, if_version=if_version))
+
+    def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
+        return run(self._keys.add(key, value, ttl=ttl))
+
+    def delete(self, key: Key, *, if_version: int | None = None) -> bool:
+        return run(self._keys.delete(key, if_version=if_version))
+
+    def expire(
+        self, key: Key, ttl: Duration | None, *, if_version: int | None = None
+    ) -> int | None:
+        return run(self._keys.expire(key, ttl, if_version=if_version))
+
+    def incr(
+        self, key: Key, by: int = 1, *, ttl: Duration | None = None, create: bool = True
+    ) -> int:
+        return run(self._keys.incr(key, by, ttl=ttl, create=create))
+
+    def update(
+        self,
+        key: Key,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = None,
+        ttl: Duration | None = None,
+    ) -> V:
+        return run(self._keys.update(key, function, default=default, ttl=ttl))
+
+    def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
+        run(self._keys.set_many(values, ttl=ttl))
+
+    def delete_many(self, keys: Iterable[Key]) -> int:
+        return run(self._keys.delete_many(keys))
+
+    def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
+        return run(self._keys.delete_prefix(prefix, timeout=timeout))
+
+    def get_or_compute(
+        self,
+        key: Key,
+        function: Callable[[], Any],
+        *,
+        ttl: Duration | None = None,
+        refresh: Duration | None = None,
+        lease: Duration | None = None,
+        codec: Codec[Any] | None = None,
+    ) -> Any:
+        keys = self._keys
+        return run(
+            keys.get_or_compute(key, function, ttl=ttl, refresh=refresh, lease=lease, codec=codec)
+        )
+
+    def cached(
+        self,
+        key: str | Callable[..., Key],
+        *,
+        ttl: Duration | None = None,
+        refresh: Duration | None = None,
+        lease: Duration | None = None,
+        codec: Codec[Any] | None = None,
+    ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
+        return self._keys.cached(key, ttl=ttl, refresh=refresh, lease=lease, codec=codec)
+
+    def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> Lock:
+        return Lock(self._keys, key, ttl, timeout)
+
+    def transaction(self, function: Callable[Concatenate[Transaction[V], P], R]) -> Callable[P, R]:
+        @functools.wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            steps = transact(self._keys, Transaction, lambda tx: function(tx, *args, **kwargs))
+            result: R = run(steps)
+            return result
+
+        del wrapper.__wrapped__  # the wrapper has a different signature
+        return wrapper
+
+    def watch(self, key: Key | None = None, *, prefix: Key | None = None) -> Watch:
+        return Watch(self._keys, key, prefix)
+
+
+class Client(Namespace[bytes]):
+    """A client of a raftcache cluster, which is also the namespace of all keys.
+
+    Create one client per process. It connects on first use, is safe across threads and `fork`, and
+    is a context manager. Every method can raise `Unavailable`, `Forbidden` or `InvalidRequest`, and
+    every write can raise `OutcomeUnknown`, `OutOfMemory` or `TooLarge`.
+
+    Args:
+        urls: Base URLs of nodes or load balancers, as a list or separated by commas. The schemes
+            are `http`, `https` and `unix`. Defaults to `RAFTCACHE_URLS`, then to
+            `http://127.0.0.1:8001`.
+        timeout: Time for a request, including its retries on other nodes. Defaults to 5 seconds.
+        discover: Whether to fail over to members that are not in `urls`. Defaults to true. It
+            requires the ACL rule `+cluster|nodes`.
+        user: Defaults to the user in a URL, then to `RAFTCACHE_USER`, then to `default`.
+        password: Defaults to the password in a URL, then to `RAFTCACHE_PASSWORD`, then to the first
+            line of the file `RAFTCACHE_PASSWORD_FILE`.
+        token: A bearer token, instead of `user` and `password`.
+        ca_file: CA certificates to trust instead of the system's. Defaults to
+            `RAFTCACHE_TLS_CA_FILE`.
+        cert_file: Client certificate for mutual TLS. Defaults to `RAFTCACHE_TLS_CERT_FILE`.
+        key_file: Private key of the certificate. Defaults to `RAFTCACHE_TLS_KEY_FILE`.
+        tls: An `ssl.SSLContext`, instead of the three files.
+        max_connections: Maximum number of idle connections per node, and of requests in flight per
+            event loop. Defaults to 64.
+    """
+
+    _keys: AsyncClient
+
+    def __init__(self, urls: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
+        super().__init__(AsyncClient._sharing(Dispatcher(urls, options), BLOCKING))
+
+    @property
+    def aio(self) -> AsyncClient:
+        """The same client for asyncio. Both objects share their connections."""
+        return self._keys._using(self._keys._dispatcher.asyncio)
+
+    def command(
+        self,
+        *arguments: str | bytes | float,
+        timeout: Duration | None = None,
+        idempotent: bool = False,
+    ) -> Any:
+        return run(self._keys.command(*arguments, timeout=timeout, idempotent=idempotent))
+
+    def flush(self) -> None:
+        run(self._keys.flush())
+
+    def get_json(self, target: str) -> Any:
+        return run(self._keys.get_json(target))
+
+    def close(self) -> None:
+        run(self._keys.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _share_docstrings() -> None:
+    """Give each method the docstring of its asyncio counterpart, for ``help``."""
+    for name, method in (vars(Namespace) | vars(Client)).items():
+        if callable(method) and not name.startswith("_"):
+            method.__doc__ = getattr(AsyncClient, name).__doc__
+
+
+_share_docstrings()

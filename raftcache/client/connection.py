@@ -1,0 +1,285 @@
+"""HTTP/1.1 connections on non-blocking sockets, which both drivers can use.
+
+httptools (llhttp) parses the responses. Complete HTTP clients, including ``http.client``, take
+several times the CPU per request that redis-py does, and none of them reports whether a failed
+request was sent.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket
+from functools import partial
+from time import monotonic
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
+
+from raftcache.client.drivers import Driver
+from raftcache.client.errors import Error, error_for
+
+if TYPE_CHECKING:
+    import ssl
+
+_RECEIVE_BYTES: Final = 65_536
+"""Size of a read. It exceeds a TLS record, so that no decrypted data stays in OpenSSL's buffer."""
+_PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
+
+
+class Node:
+    """The address of a node or a load balancer.
+
+    Args:
+        url: ``http://HOST:PORT``, ``https://HOST:PORT`` or ``unix:PATH``.
+        authorization: Value of the ``Authorization`` header, or empty to omit it.
+        tls: Context for an ``https`` URL.
+        cluster_id: For a discovered member, the cluster to which it must belong. Empty for a seed.
+    """
+
+    def __init__(
+        self, url: str, authorization: bytes, tls: ssl.SSLContext | None, cluster_id: str = ""
+    ) -> None:
+        self.url, self.cluster_id = url, cluster_id
+        self.tls = tls if url.startswith("https:") else None
+        self.path = url.removeprefix("unix:") if url.startswith("unix:") else None
+        parts = urlsplit("//localhost" if self.path else url)
+        self.host, self.port = parts.hostname or "", parts.port or (443 if self.tls else 80)
+        self.head = b"Host: %b\r\n" % parts.netloc.encode()
+        """The header lines of every request."""
+        if authorization:
+            self.head += b"Authorization: %b\r\n" % authorization
+        self.failures = 0
+        """Number of failed attempts. It selects among the addresses of the host name."""
+        self.reached = False
+        """Whether the node has ever responded."""
+
+
+class Response:
+    """A complete HTTP response. The names in ``headers`` are lowercase."""
+
+    __slots__ = ("_json", "body", "headers", "status", "stream")
+
+    def __init__(self, status: int, headers: dict[bytes, bytes], body: bytes) -> None:
+        self.status, self.headers, self.body = status, headers, body
+        self._json: Any = None
+        self.stream: Connection | None = None
+        """The connection on which the body follows, if the response is streamed."""
+
+    def json(self) -> Any:
+        """Return the decoded body.
+
+        Raises:
+            Error: The body is not JSON.
+        """
+        if self._json is None:
+            import json
+
+            try:
+                self._json = json.loads(self.body)
+            except ValueError:
+                raise Error("The response is not JSON. Check the URL of the cluster.") from None
+        return self._json
+
+    @property
+    def is_miss(self) -> bool:
+        """Whether a node reports a missing key. A proxy may return 404 for other reasons."""
+        return self.status == 404 and b"problem:key-not-found" in self.body
+
+    def error(self) -> Error:
+        """Return the exception for a response that reports a failure."""
+        try:
+            document = self.json()
+            kind, detail = document["type"], document["detail"]
+            if kind.startswith(_PROBLEM_PREFIX):
+                problem = kind.removeprefix(_PROBLEM_PREFIX)
+                return error_for(self.status, problem, detail, document.get("version", 0))
+        except (Error, LookupError, TypeError, AttributeError):
+            pass
+        # A proxy may return 503 after it has forwarded the request.
+        status = 502 if self.status == 503 else self.status
+        return error_for(status, "", f"HTTP status {self.status} without a problem document")
+
+
+class Connection:
+    """A connection that carries one request at a time.
+
+    Deadlines are on the monotonic clock. The methods raise ``OSError`` if the connection fails, and
+    ``TimeoutError`` at the deadline.
+    """
+
+    def __init__(self, node: Node, sock: socket.socket) -> None:
+        self.node, self.socket = node, sock
+        self.used_at = 0.0
+        """Time of the last response, on the monotonic clock."""
+        self.reusable = False
+        """Whether the last response is complete and permits another request."""
+        self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
+        self._poller = select.poll()
+        self._poller.register(sock, select.POLLIN)
+        self._headers: dict[bytes, bytes] = {}
+        self._chunks: list[bytes] = []
+        self._events: list[bool] = []
+        """False for the end of the headers, followed by True for the end of the response."""
+        # The callbacks are built-in methods. The parser would swallow a KeyboardInterrupt that is
+        # raised in a Python function.
+        callbacks: Any = SimpleNamespace(
+            on_header=self._headers.__setitem__,
+            on_headers_complete=partial(self._events.append, False),
+            on_body=self._chunks.append,
+            on_message_complete=partial(self._events.append, True),
+        )
+        self._parser = HttpResponseParser(callbacks)
+
+    @classmethod
+    async def open(cls, driver: Driver, node: Node, deadline: float) -> Connection:
+        """Connect to ``node``, and complete the TLS handshake if the node uses TLS."""
+        if node.path is not None:
+            return await cls._connect(driver, node, socket.AF_UNIX, node.path, deadline)
+        found = await driver.resolve(node.host, node.port, deadline - monotonic())
+        first = node.failures % len(found)
+        *others, last = found[first:] + found[:first]
+        for family, *_, address in others:
+            try:
+                return await cls._connect(driver, node, family, address, deadline)
+            except OSError as error:
+                if error.errno not in _NO_LISTENER:
+                    raise
+        return await cls._connect(driver, node, last[0], last[-1], deadline)
+
+    @classmethod
+    async def _connect(
+        cls, driver: Driver, node: Node, family: int, address: Any, deadline: float
+    ) -> Connection:
+        connection = cls(node, sock := socket.socket(family))
+        try:
+            sock.setblocking(False)
+            if family != socket.AF_UNIX:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            code = sock.connect_ex(address)
+            while code in (errno.EINPROGRESS, errno.EALREADY):
+                await connection._wait(driver, True, deadline)
+                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                code = code or sock.connect_ex(address)
+            if code not in (0, errno.EISCONN):
+                raise OSError(code, os.strerror(code))
+            if node.tls is not None:
+                await connection._start_tls(driver, node.tls, node.host, deadline)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def _start_tls(
+        self, driver: Driver, context: ssl.SSLContext, host: str, deadline: float
+    ) -> None:
+        import ssl
+
+        self._would_block = ssl.SSLWantReadError, ssl.SSLWantWriteError
+        self.socket = sock = context.wrap_socket(
+            self.socket, server_hostname=host, do_handshake_on_connect=False
+        )
+        while True:
+            try:
+                return sock.do_handshake()
+            except self._would_block as error:
+                write = isinstance(error, ssl.SSLWantWriteError)
+            await self._wait(driver, write, deadline)
+
+    async def _wait(self, driver: Driver, write: bool, deadline: float) -> None:
+        if (remaining := deadline - monotonic()) <= 0:
+            raise TimeoutError("timed out")
+        await driver.wait_for_socket(self.socket.fileno(), write, remaining)
+
+    def is_stale(self) -> bool:
+        """Return whether the peer has closed this idle connection or sent unexpected data."""
+        return bool(self._poller.poll(0))
+
+    async def send(self, driver: Driver, data: bytes | memoryview, deadline: float) -> None:
+        """Send a request. If this raises ``OSError``, the request was not sent completely."""
+        self.reusable = False
+        while True:
+            try:
+                count = self.socket.send(data)
+            except self._would_block:
+                pass
+            else:
+                if count == len(data):
+                    return
+                data = memoryview(data)[count:]
+                continue
+            await self._wait(driver, True, deadline)
+
+    async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
+        """Receive a response.
+
+        Args:
+            stream: Return a response with status 200 as soon as its headers have arrived, without
+                a body. ``receive_chunk`` then returns the body.
+        """
+        events, parser = self._events, self._parser
+        if (remaining := deadline - monotonic()) > 0:  # saves a read that would block
+            await driver.wait_for_socket(self.socket.fileno(), False, remaining)
+        while len(events) < 2:
+            if not self._read():
+                await self._wait(driver, False, deadline)
+            elif stream and events and parser.get_status_code() == 200:
+                response = Response(200, {}, b"")
+                response.stream = self
+                return response
+        headers = {name.lower(): value for name, value in self._headers.items()}
+        response = Response(parser.get_status_code(), headers, b"".join(self._chunks))
+        self.reusable = (
+            len(events) == 2
+            and headers.get(b"connection", b"").lower() != b"close"
+            and parser.get_http_version() == "1.1"
+        )
+        self.used_at = monotonic()
+        events.clear()
+        self._headers.clear()
+        self._chunks.clear()
+        return response
+
+    async def receive_chunk(self, driver: Driver, deadline: float) -> bytes:
+        """Return the next part of a streamed body. The end of the body raises ``OSError``."""
+        while not self._chunks:
+            if len(self._events) > 1:
+                raise ConnectionError("the node ended the stream")
+            if not self._read():
+                await self._wait(driver, False, deadline)
+        data = b"".join(self._chunks)
+        self._chunks.clear()
+        return data
+
+    def _read(self) -> bool:
+        """Pass available data to the parser. Return False if there is none."""
+        try:
+            data = self.socket.recv(_RECEIVE_BYTES)
+        except self._would_block:
+            return False
+        if not data:
+            raise ConnectionError("the connection was closed")
+        try:
+            self._parser.feed_data(data)
+        except (HttpParserError, HttpParserUpgrade):
+            raise ConnectionError("the response is not valid HTTP") from None
+        return True
+
+    def close(self) -> None:
+        """Close the socket without a shutdown, which would affect a parent or child process."""
+        self.socket.close()
+
+    __del__ = close
+
+
+_NO_LISTENER: Final = (
+    errno.ECONNREFUSED,
+    errno.ENETUNREACH,
+    errno.EHOSTUNREACH,
+    errno.EADDRNOTAVAIL,
+    errno.EAFNOSUPPORT,
+)
+"""Errors after which the next address of a host name is tried."""

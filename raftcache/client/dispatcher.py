@@ -1,0 +1,502 @@
+"""Sends a request to one node after another until it has a result: failover and retries.
+
+A write keeps its idempotency key and sequence number across attempts. Once an attempt is *in
+doubt*, because it was sent and no response proves that it was not applied, the request can end only
+with its recorded result or with ``OutcomeUnknown``.
+
+The module takes no locks, so a ``fork`` or a ``KeyboardInterrupt`` cannot leave one held. Threads
+share only lists, whose ``append`` and ``pop`` are atomic, and tuples that are replaced as a whole.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import weakref
+from collections.abc import Hashable, Iterable
+from time import monotonic
+from typing import Any, Final
+
+from raftcache.client.connection import Connection, Node, Response
+from raftcache.client.drivers import Driver, back_off
+from raftcache.client.errors import (
+    Error,
+    NotApplied,
+    OutcomeUnknown,
+    Unavailable,
+    Unreachable,
+)
+from raftcache.client.options import (
+    DEFAULT_MAX_CONNECTIONS,
+    DEFAULT_TIMEOUT_S,
+    Options,
+    parse_urls,
+    seconds,
+    tls_context,
+)
+
+ATTEMPT_TIMEOUT_S: Final = 1.0
+"""Time after which a first attempt is abandoned, unless a quarter of the timeout is shorter."""
+ATTEMPT_GROWTH: Final = 1.5
+"""Factor by which that time grows after each slow attempt, so that a slow request completes."""
+MIN_BYTES_PER_S: Final = 2_000_000
+"""Assumed transfer rate, which extends the attempts of a request with a large body."""
+NODE_TIMEOUT_FRACTION: Final = 0.8
+"""The part of an attempt's time that is passed to the node as ``timeout``."""
+MAX_NODE_TIMEOUT_S: Final = 60.0
+"""The default of the nodes' ``max_timeout`` setting."""
+MAX_RETRY_INTERVAL_S: Final = 0.2
+MAX_IDLE_S: Final = 50.0
+"""Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
+PROBE_AFTER_S: Final = 0.1
+"""Idle time after which a connection is tested before a request that cannot be repeated."""
+DISCOVERY_INTERVAL_S: Final = 60.0
+MIN_DISCOVERY_INTERVAL_S: Final = 1.0
+_RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
+_STATUSES_OF_ANY_ATTEMPT: Final = (400, 404, 409, 412, 413)
+"""Failures that are recorded under the idempotency key, or that every attempt receives."""
+
+
+class Retry(enum.Enum):
+    """How a request can be repeated after an attempt in doubt."""
+
+    READ = enum.auto()
+    """Freely, and the doubt does not matter to the caller."""
+    WITH_KEY = enum.auto()
+    """With the same idempotency key."""
+    REPEATABLE = enum.auto()
+    """Freely, because applying it twice is harmless."""
+    NEVER = enum.auto()
+
+
+class Request:
+    """An HTTP request, and the state that its attempts share.
+
+    Args:
+        method: The request method.
+        target: The path and the query.
+        headers: Header lines, each ending with CRLF.
+    """
+
+    timeout: float | None = None
+    """Seconds for all attempts, if different from the client's timeout."""
+    wait = 0.0
+    """Seconds for which the node may delay the response on purpose."""
+    accepts_timeout = True
+    """Whether the endpoint has the ``timeout`` parameter."""
+    is_slow = False
+    """Whether the node works until its timeout, so that every attempt must pass ``timeout``."""
+    is_stream = False
+    """Whether the caller reads the body from ``Response.stream``."""
+    is_batch = False
+    """Whether the response reports failures per operation."""
+    in_doubt = False
+    session: tuple[bytes, int] | None = None
+    """The idempotency key and the sequence number."""
+    response: Response | None = None
+    """The final response of a write, which ``Dispatcher.send`` returns if it is called again."""
+
+    def __init__(
+        self,
+        retry: Retry,
+        method: bytes,
+        target: bytes,
+        headers: bytes = b"",
+        body: bytes | None = None,
+    ) -> None:
+        self.retry, self.method, self.target = retry, method, target
+        self.headers, self.body = headers, body
+
+    def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
+        """Return the bytes of an attempt, with the ``timeout`` parameter unless it is 0."""
+        target, headers, body = self.target, self.headers, self.body
+        if node_timeout and self.accepts_timeout:
+            timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
+            target += b"%btimeout=%dms" % (b"&" if b"?" in target else b"?", timeout_ms)
+        if self.session is not None:
+            headers += b"Idempotency-Key: %b\r\nIdempotency-Sequence: %d\r\n" % self.session
+        if body is not None:
+            headers += b"Content-Length: %d\r\n" % len(body)
+        parts = self.method, target, node.head, headers, body or b""
+        return b"%b %b HTTP/1.1\r\n%b%b\r\n%b" % parts
+
+
+class ProcessState:
+    """The state that a forked child must not share with its parent."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.idle: dict[str, list[Connection]] = {}
+        """Idle connections by URL."""
+        self.sessions: list[tuple[bytes, int]] = []
+        """Idempotency keys that no write is using, each with its next sequence number."""
+        self.computations: dict[Hashable, Any] = {}
+        """The calls of ``get_or_compute`` that other callers can wait for."""
+
+
+class AttemptError(Exception):
+    """An attempt has failed, and another node may succeed.
+
+    Args:
+        connected: Whether a connection to the node was established.
+    """
+
+    def __init__(self, reason: str, *, connected: bool = True) -> None:
+        super().__init__(reason)
+        self.connected = connected
+
+
+class Dispatcher:
+    """The nodes, connections and idempotency keys of a client. All threads and loops share it."""
+
+    def __init__(self, urls: str | Iterable[str] | None, options: Options) -> None:
+        if unknown := options.keys() - Options.__annotations__.keys():
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        self.timeout = seconds(options.get("timeout", DEFAULT_TIMEOUT_S), "timeout")
+        self.max_connections = options.get("max_connections", DEFAULT_MAX_CONNECTIONS)
+        if self.max_connections < 1:
+            raise ValueError("max_connections must be at least 1.")
+        seeds, self._authorization = parse_urls(urls, options)
+        secure = any(url.startswith("https:") for url in seeds)
+        self._tls = tls_context(options) if secure else None
+        self._seeds = tuple(Node(url, self._authorization, self._tls) for url in seeds)
+        self.nodes = self._seeds
+        """The nodes in the order in which they are tried."""
+        self.closed = False
+        self._healthy = False
+        """Whether the last attempt had a result.
+
+        If so, requests omit ``timeout``, which the C fast path of a node does not handle. If not,
+        the parameter makes a node without a quorum report in time that nothing was applied.
+        """
+        self._discovered_at = -DISCOVERY_INTERVAL_S
+        self._discover_at = 0.0 if options.get("discover", True) else float("inf")
+        self._process = ProcessState()
+        self._asyncio: Driver | None = None
+        _dispatchers.add(self)
+
+    @property
+    def asyncio(self) -> Driver:
+        """The driver for asyncio tasks."""
+        if self._asyncio is None:
+            from raftcache.client.asyncio_driver import AsyncioDriver
+
+            self._asyncio = AsyncioDriver(self.max_connections)
+        return self._asyncio
+
+    def process(self) -> ProcessState:
+        """Return the state of the current process."""
+        if self._process.pid != os.getpid():  # uWSGI forks without running Python's hooks
+            self.after_fork()
+        return self._process
+
+    def after_fork(self) -> None:
+        """Discard the state that belongs to the parent process."""
+        self._process = ProcessState()
+
+    def close(self) -> None:
+        """Close the idle connections and reject further attempts."""
+        self.closed = True
+        self._process.idle.clear()
+
+    def demote(self, node: Node) -> None:
+        """Record a failed attempt at ``node``, and try all other nodes before it from now on."""
+        node.failures += 1
+        self._healthy = False
+        if self._discover_at != float("inf"):
+            self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
+        nodes = [each for each in self.nodes if each is not node]
+        if node.cluster_id and not node.reached:
+            # Behind a load balancer, no member may be reachable. Alternate with the seeds.
+            nodes.sort(key=lambda each: bool(each.cluster_id) and not each.reached)
+        self.nodes = (*nodes, node) if len(nodes) < len(self.nodes) else tuple(nodes)
+
+    async def send(self, driver: Driver, request: Request) -> Response:
+        """Return the response to ``request``, which has a status below 300, or 304, or is a miss.
+
+        Raises:
+            Error: The request failed.
+        """
+        if (response := request.response) is None:
+            process, timeout = self.process(), request.timeout or self.timeout
+            deadline = monotonic() + timeout + request.wait
+            if request.retry is Retry.WITH_KEY and request.session is None:
+                try:
+                    request.session = process.sessions.pop()
+                except IndexError:
+                    request.session = os.urandom(16).hex().encode(), 0
+            # A blocking read must not keep other requests, such as the release of a lock, waiting.
+            release = None if request.wait else await driver.admit(timeout)
+            if release is None and not request.wait:
+                raise _failure(request, "All connections are busy. Raise max_connections.")
+            try:
+                response = await self._try_nodes(driver, process, request, timeout, deadline)
+            finally:
+                if release is not None:
+                    release()
+            if request.session is not None:
+                # Only a write with a result returns its key. Others may be sent again.
+                request.response = response
+                process.sessions.append((request.session[0], request.session[1] + 1))
+        if response.status < 300 or response.status == 304 or response.is_miss:
+            return response
+        raise response.error()
+
+    async def _try_nodes(
+        self,
+        driver: Driver,
+        process: ProcessState,
+        request: Request,
+        timeout: float,
+        deadline: float,
+    ) -> Response:
+        patience = min(ATTEMPT_TIMEOUT_S, timeout / 4)
+        if request.body:
+            patience += len(request.body) / MIN_BYTES_PER_S
+        failures: dict[str, str] = {}
+        attempts, connected, now = 0, False, monotonic()
+        while True:
+            if self.closed:
+                if request.in_doubt:
+                    raise _failure(request, "The client was closed.")
+                raise RuntimeError("The client is closed.")
+            node, limit = self.nodes[0], min(patience, deadline - now - request.wait)
+            try:
+                response = await self._attempt(driver, process, node, request, limit, deadline)
+            except AttemptError as failure:
+                failures[node.url] = f"{node.url}: {failure}"
+                connected |= failure.connected
+                if failure.connected and monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
+                    patience *= ATTEMPT_GROWTH
+            else:
+                self._healthy = True
+                if now >= self._discover_at:
+                    await self._discover(driver, process, node, patience)
+                return response
+            self.demote(node)
+            attempts += 1
+            if request.in_doubt and request.retry is Retry.NEVER:
+                break
+            if attempts >= len(self.nodes):
+                if not connected and not any(each.reached for each in self.nodes):
+                    break  # the URLs or the TLS settings are probably wrong
+                await back_off(driver, attempts, min(MAX_RETRY_INTERVAL_S, timeout / 20))
+            now = monotonic()
+            # An attempt without enough time for a response would only leave the request in doubt.
+            if deadline - now - request.wait < min(ATTEMPT_TIMEOUT_S / 4, timeout / 10):
+                break
+        raise _failure(request, "\n".join(failures.values()), connected)
+
+    async def _attempt(
+        self,
+        driver: Driver,
+        process: ProcessState,
+        node: Node,
+        request: Request,
+        limit: float,
+        deadline: float,
+    ) -> Response:
+        """Send ``request`` to ``node``, and wait for up to ``limit`` seconds for a final response.
+
+        A request that cannot be repeated waits until ``deadline`` instead, once it has been sent.
+
+        Raises:
+            AttemptError: There was no response, or it was not final.
+            OutcomeUnknown: An earlier attempt is in doubt, and this one was rejected.
+        """
+        until, once = monotonic() + limit, request.retry is Retry.NEVER
+        connection = _take_idle(process, node) or await self.connect(driver, node, until)
+        doubted, is_write = request.in_doubt, request.retry is not Retry.READ
+        try:
+            if once:
+                if len(self.nodes) > 1 and monotonic() - connection.used_at > PROBE_AFTER_S:
+                    await _get(driver, connection, node, b"/healthz", until)
+                    if not connection.reusable:
+                        connection = await self.connect(driver, node, until)
+                until, limit = deadline, deadline - monotonic()
+            else:
+                until += request.wait
+            is_fast = self._healthy and not (once or request.is_slow)
+            node_timeout = 0.0 if is_fast else limit * NODE_TIMEOUT_FRACTION
+            try:
+                request.in_doubt = is_write  # also if the caller is interrupted from here on
+                await connection.send(driver, request.encode(node, node_timeout), until)
+            except OSError as error:
+                request.in_doubt = doubted
+                if isinstance(error, TimeoutError):
+                    raise
+                # The node may have rejected a large body and closed the connection.
+                response = await connection.receive(driver, until)
+                connection.reusable = False
+            else:
+                response = await connection.receive(driver, until, stream=request.is_stream)
+        except OSError as error:
+            connection.close()
+            process.idle.pop(node.url, None)  # the other connections have probably failed too
+            failure = _describe(error, node, connected=True)
+            if not failure.connected:
+                request.in_doubt = doubted
+            raise failure from None
+        except BaseException:
+            connection.close()
+            raise
+        node.reached = True
+        if response.stream is None:
+            self._put_idle(process, node, connection)
+        if response.status >= 300 or request.is_batch:
+            _check_final(request, response, doubted)
+        return response
+
+    async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
+        """Open a connection to ``node``.
+
+        Raises:
+            AttemptError: The node is unreachable, or a discovered address belongs to another
+                cluster. That is possible if the client is in a different network than the nodes.
+        """
+        try:
+            connection = await Connection.open(driver, node, deadline)
+            if node.cluster_id:
+                status = await _cluster_status(driver, connection, node, deadline)
+                if status.get("cluster_id") != node.cluster_id or not connection.reusable:
+                    connection.close()
+                    raise AttemptError("not a member of this cluster", connected=False)
+        except OSError as error:
+            raise _describe(error, node, connected=False) from None
+        return connection
+
+    def _put_idle(self, process: ProcessState, node: Node, connection: Connection) -> None:
+        idle = process.idle.setdefault(node.url, [])
+        if connection.reusable and len(idle) < self.max_connections and not self.closed:
+            idle.append(connection)
+        else:
+            connection.close()
+
+    async def _discover(
+        self, driver: Driver, process: ProcessState, source: Node, timeout: float
+    ) -> None:
+        """Replace the discovered nodes with the members that ``source`` reports."""
+        now = self._discovered_at = monotonic()
+        self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
+        try:
+            connection = _take_idle(process, source)
+            connection = connection or await self.connect(driver, source, now + timeout)
+            status = await _cluster_status(driver, connection, source, now + timeout)
+        except (OSError, AttemptError):
+            return
+        self._put_idle(process, source, connection)
+        if not (cluster_id := status.get("cluster_id")):
+            if status.get("status") != 503:  # for example, the user lacks the permission
+                self._discover_at = now + 10 * DISCOVERY_INTERVAL_S
+            return
+        self._discover_at = now + DISCOVERY_INTERVAL_S
+        # The source comes last, because a seed probably reaches it under another name.
+        members = sorted(status["members"], key=lambda member: member["self"])
+        scheme = "http:" if source.tls is None else "https:"  # never downgrade to plaintext
+        urls = [member["url"] for member in members if member["url"].startswith(scheme)]
+        nodes = [
+            node
+            for node in self.nodes
+            if not node.cluster_id or (node.url in urls and node.cluster_id == cluster_id)
+        ]
+        known = {node.url for node in nodes}
+        added = [url for url in dict.fromkeys(urls) if url not in known]
+        self.nodes = (*nodes, *(Node(x, self._authorization, self._tls, cluster_id) for x in added))
+
+
+def _take_idle(process: ProcessState, node: Node) -> Connection | None:
+    idle = process.idle.get(node.url)
+    while idle:
+        try:
+            connection = idle.pop()
+        except IndexError:  # another thread took the last connection
+            break
+        if monotonic() - connection.used_at < MAX_IDLE_S and not connection.is_stale():
+            return connection
+        connection.close()
+    return None
+
+
+async def _get(
+    driver: Driver, connection: Connection, node: Node, target: bytes, deadline: float
+) -> Response:
+    await connection.send(driver, Request(Retry.READ, b"GET", target).encode(node), deadline)
+    return await connection.receive(driver, deadline)
+
+
+async def _cluster_status(
+    driver: Driver, connection: Connection, node: Node, deadline: float
+) -> dict[str, Any]:
+    """Return the JSON object in the response to ``GET /v1/cluster``, or an empty one."""
+    response = await _get(driver, connection, node, b"/v1/cluster", deadline)
+    with contextlib.suppress(Error):
+        if isinstance(status := response.json(), dict):
+            return status
+    return {}
+
+
+def _check_final(request: Request, response: Response, doubted: bool) -> None:
+    """Update ``request.in_doubt`` from a response that may report a failure.
+
+    Args:
+        doubted: Whether an earlier attempt is in doubt.
+
+    Raises:
+        AttemptError: The request should be sent again.
+        OutcomeUnknown: The response does not show whether an earlier attempt was applied.
+    """
+    status = response.status
+    if status == 200:
+        codes = {result["code"] for result in response.json()["results"]}
+        if codes.isdisjoint(_RETRY_STATUSES):
+            return
+        if codes <= {503, 424}:
+            request.in_doubt = doubted
+        raise AttemptError("a group is unavailable")
+    if status == 304 or response.is_miss:
+        return
+    error = response.error()
+    if isinstance(error, NotApplied):
+        request.in_doubt = doubted
+    if status in _RETRY_STATUSES:
+        raise AttemptError(str(error))
+    if doubted and (status not in _STATUSES_OF_ANY_ATTEMPT or not error.problem):
+        raise _failure(request, f"A retry was rejected: {error}") from error
+
+
+def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
+    """Return the failure of an attempt for a socket error."""
+    from raftcache.runtime.addresses import describe_address_error
+
+    if node.tls is not None:
+        import ssl
+
+        from raftcache.runtime import tls
+
+        # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
+        if isinstance(error, ssl.SSLError) and (not connected or tls.rejects_certificate(error)):
+            return AttemptError(tls.describe_failure(error, "the node", "your"), connected=False)
+    if connected:
+        return AttemptError(f"no response: {error.strerror or error}")
+    if node.path is not None:
+        return AttemptError(str(error.strerror or error), connected=False)
+    return AttemptError(describe_address_error(error, node.host, node.port), connected=False)
+
+
+def _failure(request: Request, reason: str, connected: bool = True) -> Error:
+    """Return the exception for a request that has no result."""
+    if request.in_doubt:
+        return OutcomeUnknown(f"{reason}\nThe write may or may not have been applied.")
+    return Unavailable(reason) if connected else Unreachable(reason)
+
+
+_dispatchers: Final[weakref.WeakSet[Dispatcher]] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for dispatcher in list(_dispatchers):
+        dispatcher.after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,136 @@
+"""The two ways of waiting: by blocking the thread, or by suspending an asyncio task.
+
+Every operation is written once, as a coroutine that waits only through a ``Driver``. The methods of
+the blocking driver never suspend, so ``run`` executes such a coroutine without an event loop.
+
+The simulator does not run these drivers, so they use the system's clock and sockets directly.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Coroutine, Hashable
+from typing import Any, Final, Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Execute a coroutine that uses the blocking driver, and return its result."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    coroutine.close()
+    raise RuntimeError("A blocking operation tried to suspend.")
+
+
+class Event(Protocol):
+    """A ``threading.Event`` or an ``asyncio.Event``."""
+
+    def set(self) -> None: ...
+
+    def is_set(self) -> bool: ...
+
+
+class Driver(Protocol):
+    """The operations that differ between threads and asyncio tasks. Times are in seconds."""
+
+    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+        """Wait until a socket is readable (or writable, if ``write`` is set), or time out."""
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for the given time."""
+
+    async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
+        """Return the TCP addresses of a host, in the format of ``socket.getaddrinfo``."""
+
+    async def admit(self, timeout: float) -> Callable[[], None] | None:
+        """Wait until another request may be in flight.
+
+        Returns:
+            The function to call when the request has ended, or None after the timeout.
+        """
+
+    def event(self) -> Event:
+        """Return a new event for ``wait_for_event``."""
+
+    async def wait_for_event(self, event: Any, timeout: float) -> None:
+        """Wait until ``event`` is set, or time out."""
+
+    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function of the application. Under asyncio, it may be a coroutine function."""
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Execute ``coroutine`` in the background."""
+
+    def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Return what the application expects of an operation: its result, or an awaitable."""
+
+    def caller(self) -> Hashable:
+        """Return the identity of the current thread or task."""
+
+    def scope(self) -> Hashable:
+        """Return a value that is equal for all callers that can share an event."""
+
+
+class BlockingDriver:
+    """The driver of ``Client``."""
+
+    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+        poller = select.poll()
+        poller.register(descriptor, select.POLLOUT if write else select.POLLIN)
+        poller.poll(min(timeout, _MAX_WAIT_S) * 1000)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    async def admit(self, timeout: float) -> Callable[[], None] | None:
+        return _do_nothing  # the number of threads limits the requests
+
+    def event(self) -> Event:
+        return threading.Event()
+
+    async def wait_for_event(self, event: Any, timeout: float) -> None:
+        event.wait(min(timeout, _MAX_WAIT_S))
+
+    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = function(*args, **kwargs)
+        if isinstance(result, Coroutine):
+            result.close()
+            raise TypeError(f"{function!r} is a coroutine function. Use AsyncClient or Client.aio.")
+        return result
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        threading.Thread(target=run, args=(coroutine,), name="raftcache", daemon=True).start()
+
+    def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return run(coroutine)
+
+    def caller(self) -> Hashable:
+        return threading.get_ident()
+
+    def scope(self) -> Hashable:
+        return None
+
+
+_MAX_WAIT_S: Final = 86_400.0
+"""Longest single wait. The system calls reject much longer timeouts."""
+BLOCKING: Final = BlockingDriver()
+
+
+def _do_nothing() -> None:
+    pass
+
+
+async def back_off(driver: Driver, failures: int, limit: float) -> None:
+    """Sleep for a random time that doubles with ``failures``, and for at most ``limit`` seconds."""
+    longest = min(0.002 * 2 ** min(failures, 10), limit)
+    await driver.sleep(max(0.0, longest * (0.5 + os.urandom(1)[0] / 512)))

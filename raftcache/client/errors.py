@@ -1,0 +1,139 @@
+"""The exceptions of the client, which distinguish *not applied* from *outcome unknown*."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+
+class Error(Exception):
+    """Base class of the client's exceptions.
+
+    Attributes:
+        problem: The last part of the problem type that a node returned, such as
+            `value-too-large`. Empty if the error did not come from a node.
+    """
+
+    problem: str = ""
+
+
+class NotApplied(Error):
+    """The operation was not applied, and never will be."""
+
+
+class Unavailable(NotApplied):
+    """No node could serve the request before the timeout. The operation is safe to retry."""
+
+
+class Unreachable(Unavailable):
+    """The client could not connect to any node."""
+
+
+class Conflict(NotApplied):
+    """The key did not satisfy the condition of a write.
+
+    Attributes:
+        version: The key's current version, or 0 if the key does not exist.
+    """
+
+    version: int = 0
+
+
+class Forbidden(NotApplied):
+    """Authentication failed, or the user lacks a permission."""
+
+
+class OutOfMemory(NotApplied):
+    """The key's group is full, and none of its keys can be evicted."""
+
+
+class WrongType(NotApplied):
+    """The key holds a collection, or the value of a counter is not a 64-bit integer."""
+
+
+class TooLarge(NotApplied):
+    """A key, a value or a transaction exceeds a limit of the cluster."""
+
+
+class InvalidRequest(NotApplied, ValueError):
+    """An argument is invalid, or an increment would overflow."""
+
+
+class OutcomeUnknown(Error):
+    """The write may have been applied, or may still be applied later.
+
+    Attributes:
+        retryable: Whether `retry` can be called. False for operations without an idempotency key.
+    """
+
+    _retry: Callable[[], Any] | None = None
+
+    @property
+    def retryable(self) -> bool:
+        return self._retry is not None
+
+    def retry(self) -> Any:
+        """Send the write again with the same idempotency key, and return the operation's result.
+
+        The write is applied at most once, provided that the cluster still retains the key (see
+        `idempotency_key_ttl`). With an `AsyncClient`, await the result.
+
+        Raises:
+            OutcomeUnknown: The outcome is still unknown, or the error is not `retryable`.
+        """
+        if self._retry is None:
+            raise self
+        return self._retry()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), self.args, {"problem": self.problem}
+
+
+class PartiallyApplied(Error):
+    """An operation on several keys was applied to only some of them.
+
+    Attributes:
+        errors: The error for each key to which the operation was not applied.
+    """
+
+    errors: Mapping[Any, NotApplied] = {}
+
+
+class CommandFailed(Error):
+    """A Redis command returned an error. As in Redis, a script keeps the writes made until then."""
+
+
+class LockTimeout(Error):
+    """Another client held the lock until the timeout."""
+
+
+class LockLost(Error):
+    """The lock expired or was removed, so another client may have acquired it."""
+
+
+_BY_PROBLEM: Mapping[str, type[Error]] = {
+    "wrong-type": WrongType,
+    "not-an-integer": WrongType,
+    "command-failed": CommandFailed,
+    "idempotency-sequence-outdated": OutcomeUnknown,
+}
+_BY_STATUS: Mapping[int, type[Error]] = {
+    401: Forbidden,
+    403: Forbidden,
+    412: Conflict,
+    413: TooLarge,
+    414: TooLarge,
+    431: TooLarge,
+    503: Unavailable,
+    507: OutOfMemory,
+}
+
+
+def error_for(status: int, problem: str, message: str, version: int = 0) -> Error:
+    """Return the exception for an HTTP status code and the last part of a problem type."""
+    default = OutcomeUnknown if status >= 500 else InvalidRequest
+    error = (_BY_PROBLEM.get(problem) or _BY_STATUS.get(status, default))(message)
+    error.problem = problem
+    if isinstance(error, Conflict):
+        error.version = version
+    return error

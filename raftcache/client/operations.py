@@ -1,0 +1,558 @@
+"""The operations on keys, written once for both drivers."""
+
+from __future__ import annotations
+
+import binascii
+import copy
+import operator
+import re
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import (
+    Any,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    Protocol,
+    Self,
+    TypeAlias,
+    TypeVar,
+    overload,
+)
+from urllib.parse import quote_from_bytes
+
+from raftcache.client.connection import Response
+from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.drivers import Driver, back_off
+from raftcache.client.errors import (
+    Conflict,
+    Error,
+    InvalidRequest,
+    NotApplied,
+    OutcomeUnknown,
+    PartiallyApplied,
+    Unavailable,
+    WrongType,
+    error_for,
+)
+from raftcache.client.options import Duration, milliseconds, seconds
+
+Key: TypeAlias = str | bytes
+Json: TypeAlias = dict[str, Any]
+Consistency: TypeAlias = Literal["linearizable", "lease", "stale"]
+V = TypeVar("V")
+T = TypeVar("T")
+K = TypeVar("K", bound=Key)
+
+BATCH_OPERATIONS: Final = 1000
+BATCH_BYTES: Final = 2 * 1024 * 1024
+"""Number of operations, and size of their values, at which a batch is split."""
+MAX_CONFLICT_INTERVAL_S: Final = 0.05
+"""Longest pause before an update or a transaction runs again."""
+DELETION_TIMEOUT_S: Final = 3600.0
+IF_ABSENT: Final = b"If-None-Match: *\r\n"
+_JSON: Final = b"Content-Type: application/json\r\n"
+_is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
+
+
+class Codec(Protocol[V]):
+    """An object or module with `dumps` and `loads`, such as `json` or `pickle`."""
+
+    def dumps(self, value: V, /) -> bytes | str:
+        """Encode a value. A `str` is stored as UTF-8."""
+
+    def loads(self, data: bytes, /) -> V:
+        """Decode a stored value."""
+
+
+class Entry(NamedTuple, Generic[V]):
+    """A value with its metadata.
+
+    Attributes:
+        value: The value, decoded by the namespace's codec.
+        version: The version, for `if_version`. Versions only increase and are never reused.
+        ttl: The remaining time to live in seconds, or None if the key does not expire.
+    """
+
+    value: V
+    version: int
+    ttl: float | None
+
+
+def to_bytes(data: object, name: str) -> bytes:
+    """Convert a key, a prefix or a value to bytes. ``name`` appears in the ``TypeError``."""
+    if isinstance(data, str):
+        return data.encode("utf-8", "surrogateescape")
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    hint = " Use a codec, such as namespace(codec=json)." if name == "value" else ""
+    raise TypeError(f"A {name} must be str or bytes, not {type(data).__name__}.{hint}")
+
+
+def to_base64(data: bytes) -> str:
+    """Encode ``data`` for a JSON request."""
+    return binascii.b2a_base64(data, newline=False).decode()
+
+
+def quote(data: bytes) -> bytes:
+    """Percent-encode a key or a prefix. Dots are encoded too, or a proxy would resolve ``..``."""
+    if _is_unreserved(data):
+        return data
+    return quote_from_bytes(data, ":").replace(".", "%2E").encode()
+
+
+def key_target(name: bytes, suffix: bytes = b"") -> bytes:
+    """Return the request target for the key ``name``, followed by an action or a query."""
+    return b"/v1/keys/%b%b" % (quote(name), suffix)
+
+
+def entry_of(response: Response) -> Entry[bytes] | None:
+    """Return the entry in the response to a ``GET``, or None for a miss."""
+    if response.status == 404:
+        return None
+    ttl_ms = response.headers.get(b"raftcache-ttl-ms")
+    ttl = None if ttl_ms is None else int(ttl_ms) / 1000
+    return Entry(response.body, _version_of(response), ttl)
+
+
+def _version_of(response: Response) -> int:
+    try:
+        # A proxy that compresses responses may weaken the ETag or add a suffix.
+        return int(response.headers[b"etag"].strip(b'W/"').partition(b"-")[0])
+    except (KeyError, ValueError):
+        raise Error("The response has no valid ETag. Check the URL of the cluster.") from None
+
+
+def _if_match(version: int | None) -> bytes:
+    """Return the header for ``if_version``, where 0 stands for a missing key."""
+    if version is None:
+        return b""
+    return b'If-Match: "%d"\r\n' % version if operator.index(version) else IF_ABSENT
+
+
+def _exists(response: Response, if_version: int | None) -> bool:
+    """Return whether a write found its key. Raise ``Conflict`` if a version was expected."""
+    if response.status == 404 and if_version:
+        raise Conflict("The key does not exist, so it does not have the expected version.")
+    return response.status != 404
+
+
+def json_request(retry: Retry, target: bytes, document: object) -> Request:
+    """Return a ``POST`` request with a JSON body."""
+    import json
+
+    return Request(retry, b"POST", target, _JSON, json.dumps(document).encode())
+
+
+def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = False) -> Request:
+    """Return a request for ``POST /v1/batch``."""
+    document = {"operations": operations, "atomic": atomic}
+    request = json_request(retry, b"/v1/batch?encoding=base64", document)
+    request.is_batch = True
+    return request
+
+
+def error_of(result: Json) -> Error | None:
+    """Return the exception for the result of an operation in a batch, or None if it succeeded."""
+    code, status = result["code"], result["status"]
+    if code < 300 or code == 404:
+        return None
+    problem = status.replace("_", "-").replace("stale-sequence", "idempotency-sequence-outdated")
+    message = f"An operation of the batch failed: {status.replace('_', ' ')}."
+    return error_for(code, problem, message, result.get("version", 0))
+
+
+def _split(operations: Iterable[Json]) -> Iterator[list[Json]]:
+    batch: list[Json] = []
+    size = 0
+    for operation in operations:
+        length = len(operation.get("value_base64", ""))
+        if len(batch) >= BATCH_OPERATIONS or (batch and size + length > BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(operation)
+        size += length
+    if batch:
+        yield batch
+
+
+def _key_list(keys: Iterable[K]) -> list[K]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("Expected a collection of keys, not a single key.")
+    return [*dict.fromkeys(keys)]
+
+
+class Operations(Generic[V]):
+    """The operations on the keys with a prefix. Other modules of the package build on it."""
+
+    def __init__(self, dispatcher: Dispatcher, driver: Driver) -> None:
+        self._dispatcher, self._driver = dispatcher, driver
+        self._prefix = b""
+        self._codec: Codec[V] | None = None
+        self._ttl_ms = 0
+
+    # -- for the modules of this package
+
+    def _narrow(
+        self,
+        parent: Operations[Any],
+        prefix: Key = "",
+        codec: Codec[Any] | None = None,
+        ttl: Duration | None = None,
+    ) -> Self:
+        """Make this new object a namespace within ``parent``, and return it."""
+        self._prefix = parent._prefix + to_bytes(prefix, "prefix")
+        self._codec = parent._codec if codec is None else codec
+        self._ttl_ms = parent._milliseconds(ttl)
+        return self
+
+    def _using(self, driver: Driver) -> Self:
+        """Return the same namespace with another driver."""
+        other = copy.copy(self)
+        other._driver = driver
+        return other
+
+    def _name(self, key: Key) -> bytes:
+        """Return the name under which the cluster stores ``key``."""
+        if not (name := self._prefix + to_bytes(key, "key")):
+            raise InvalidRequest("The key must not be empty.")
+        return name
+
+    def _key(self, name: bytes) -> str:
+        """Return the key for a name in the cluster. This is the inverse of ``_name``."""
+        return name[len(self._prefix) :].decode("utf-8", "surrogateescape")
+
+    def _encode(self, value: Any) -> bytes:
+        data = value if self._codec is None else self._codec.dumps(value)
+        return data if type(data) is bytes else to_bytes(data, "value")
+
+    def _decode(self, data: bytes) -> V:
+        return data if self._codec is None else self._codec.loads(data)  # type: ignore[return-value]
+
+    def _milliseconds(self, ttl: Duration | None) -> int:
+        """Return ``ttl`` or the namespace's default in milliseconds, or 0 for no expiration."""
+        return self._ttl_ms if ttl is None else milliseconds(ttl)
+
+    def _send(self, request: Request) -> Coroutine[Any, Any, Response]:
+        return self._dispatcher.send(self._driver, request)
+
+    async def _read(self, name: bytes) -> Entry[bytes] | None:
+        """Read a key linearizably. Every plain read of a single key uses this method."""
+        return entry_of(await self._send(Request(Retry.READ, b"GET", key_target(name))))
+
+    async def _wait_for_change(self, name: bytes, version: int, wait: float) -> Response:
+        """Read a key once it no longer has ``version`` (0: missing), or after ``wait`` seconds."""
+        headers = b'If-None-Match: "%d"\r\n' % version if version else b""
+        target = key_target(name, b"?wait=%dms" % max(1, wait * 1000))
+        request = Request(Retry.READ, b"GET", target, headers)
+        request.wait = wait
+        return await self._send(request)
+
+    async def _resumable(self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Execute ``steps``, and make ``OutcomeUnknown.retry`` execute them again.
+
+        ``steps`` must send the same ``Request`` objects each time, which keep their idempotency
+        keys and responses.
+        """
+        try:
+            return await steps()
+        except OutcomeUnknown as error:
+            process = self._dispatcher.process()
+
+            def retry() -> Any:
+                if self._dispatcher.process() is not process:
+                    raise OutcomeUnknown("A write can be retried only in the process that sent it.")
+                return self._driver.expose(self._resumable(steps))
+
+            error._retry = retry
+            raise
+
+    def _write(self, request: Request, parse: Callable[[Response], T]) -> Coroutine[Any, Any, T]:
+        async def steps() -> T:
+            return parse(await self._send(request))
+
+        return self._resumable(steps)
+
+    def _put_request(self, name: bytes, data: bytes, ttl_ms: int, headers: bytes) -> Request:
+        target = key_target(name, b"?ttl=%dms" % ttl_ms if ttl_ms else b"")
+        return Request(Retry.WITH_KEY, b"PUT", target, headers, data)
+
+    async def _list(self, prefix: Key, cursor: str) -> tuple[list[str], str | None]:
+        """Return one page of a listing, and the cursor of the next page or None."""
+        names = self._prefix + to_bytes(prefix, "prefix")
+        target = b"/v1/keys?limit=1000&prefix=%b&cursor=%b" % (quote(names), cursor.encode())
+        request = Request(Retry.READ, b"GET", target)
+        request.is_slow = True
+        page = (await self._send(request)).json()
+        found = [*map(str.encode, page["keys"]), *map(binascii.a2b_base64, page["keys_base64"])]
+        return [*map(self._key, found)], page["cursor"]
+
+    # -- reads
+
+    @overload
+    async def get(self, key: Key) -> V | None: ...
+    @overload
+    async def get(self, key: Key, default: T) -> V | T: ...
+    async def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of a key, or `default` if the key does not exist.
+
+        Raises:
+            WrongType: The key holds a collection.
+        """
+        entry = await self._read(self._name(key))
+        return default if entry is None else self._decode(entry.value)
+
+    async def entry(
+        self, key: Key, *, consistency: Consistency = "linearizable"
+    ) -> Entry[V] | None:
+        """Return the value of a key with its version and TTL, or None if the key does not exist.
+
+        Args:
+            consistency: `lease` relies on bounded clock drift between the nodes. `stale` may
+                return an outdated entry, but needs no quorum.
+        """
+        if consistency == "linearizable":
+            entry = await self._read(self._name(key))
+        else:
+            target = key_target(self._name(key), b"?consistency=" + quote(consistency.encode()))
+            entry = entry_of(await self._send(Request(Retry.READ, b"GET", target)))
+        return entry and Entry(self._decode(entry.value), entry.version, entry.ttl)
+
+    async def exists(self, key: Key) -> bool:
+        """Return whether a key exists, without transferring its value."""
+        request = Request(Retry.READ, b"GET", key_target(self._name(key)), IF_ABSENT)
+        try:
+            return (await self._send(request)).status != 404
+        except WrongType:
+            return True
+
+    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Return the values of those `keys` that exist.
+
+        Each key is read linearizably, but the result is not a snapshot. For that, use a
+        transaction.
+        """
+        wanted, found = _key_list(keys), {}
+        operations = [{"op": "get", "key_base64": to_base64(self._name(key))} for key in wanted]
+        results: list[Json] = []
+        for batch in _split(operations):
+            results += (await self._send(batch_request(Retry.READ, batch))).json()["results"]
+        for key, result in zip(wanted, results, strict=True):
+            if result["status"] == "response_too_large":
+                if (entry := await self._read(self._name(key))) is not None:
+                    found[key] = self._decode(entry.value)
+            elif (error := error_of(result)) is not None:
+                raise error
+            elif result["code"] != 404:
+                found[key] = self._decode(binascii.a2b_base64(result.get("value_base64", "")))
+        return found
+
+    # -- writes
+
+    async def set(
+        self,
+        key: Key,
+        value: V | str,
+        *,
+        ttl: Duration | None = None,
+        if_version: int | None = None,
+    ) -> int:
+        """Store a value, and return its version.
+
+        Args:
+            ttl: Time to live. Defaults to that of the namespace. `math.inf` means no expiration.
+            if_version: Store the value only if the key has this version. 0 requires a missing key.
+
+        Raises:
+            Conflict: The key does not have the version `if_version`.
+        """
+        request = self._put_request(
+            self._name(key), self._encode(value), self._milliseconds(ttl), _if_match(if_version)
+        )
+        return await self._write(request, _version_of)
+
+    async def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
+        """Store a value only if the key does not exist, and return whether it was stored."""
+        name, data = self._name(key), self._encode(value)
+        request = self._put_request(name, data, self._milliseconds(ttl), IF_ABSENT)
+
+        async def steps() -> bool:
+            try:
+                await self._send(request)
+            except Conflict:
+                return False
+            return True
+
+        return await self._resumable(steps)
+
+    async def delete(self, key: Key, *, if_version: int | None = None) -> bool:
+        """Delete a key, and return whether it existed.
+
+        Raises:
+            Conflict: The key does not have the version `if_version`.
+        """
+        target = key_target(self._name(key))
+        request = Request(Retry.WITH_KEY, b"DELETE", target, _if_match(if_version))
+        return await self._write(request, lambda response: _exists(response, if_version))
+
+    async def expire(
+        self, key: Key, ttl: Duration | None, *, if_version: int | None = None
+    ) -> int | None:
+        """Set the time to live of a key, or remove it if `ttl` is None.
+
+        Returns:
+            The key's new version, or None if the key does not exist.
+
+        Raises:
+            Conflict: The key does not have the version `if_version`.
+        """
+        ttl_ms = 0 if ttl is None else milliseconds(ttl)
+        target = key_target(self._name(key), b"/expire?ttl=%dms" % ttl_ms)
+        request = Request(Retry.WITH_KEY, b"POST", target, _if_match(if_version), b"")
+        return await self._write(
+            request, lambda x: x.json()["version"] if _exists(x, if_version) else None
+        )
+
+    async def incr(
+        self, key: Key, by: int = 1, *, ttl: Duration | None = None, create: bool = True
+    ) -> int:
+        """Add `by` to a counter exactly once, and return the new value.
+
+        A counter is stored as decimal text, regardless of the codec.
+
+        Args:
+            ttl: Time to live if the increment creates the key. Defaults to that of the namespace.
+            create: Whether a missing key counts as 0.
+
+        Raises:
+            WrongType: The value is not a signed 64-bit integer.
+            InvalidRequest: The result would overflow.
+            Conflict: The key does not exist, and `create` is false.
+        """
+        suffix = b"/incr?by=%d" % operator.index(by)
+        if ttl_ms := self._milliseconds(ttl):
+            suffix += b"&ttl=%dms" % ttl_ms
+        headers = b"" if create else b"If-Match: *\r\n"
+        target = key_target(self._name(key), suffix)
+        request = Request(Retry.WITH_KEY, b"POST", target, headers, b"")
+        return await self._write(request, lambda response: int(response.json()["value"]))
+
+    async def update(
+        self,
+        key: Key,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = None,
+        ttl: Duration | None = None,
+    ) -> V:
+        """Atomically replace a value with `function(value)`, and return the new value.
+
+        The function is called again whenever another client has changed the key in the meantime,
+        so it must not have side effects.
+
+        Args:
+            default: The value for a missing key. The function receives a copy.
+            ttl: Time to live. Defaults to that of the namespace or, if the namespace has none, to
+                the key's current TTL.
+        """
+        name, ttl_ms = self._name(key), self._milliseconds(ttl)
+        request: Request | None = None
+
+        async def steps() -> V:
+            nonlocal request
+            conflicts = 0
+            while True:
+                if request is None:
+                    entry = await self._read(name)
+                    old = copy.deepcopy(default) if entry is None else self._decode(entry.value)
+                    data = self._encode(await self._driver.call(function, old))
+                    condition = _if_match(0 if entry is None else entry.version)
+                    request = self._put_request(name, data, ttl_ms, condition)
+                    if entry and entry.ttl is not None and ttl is None and not ttl_ms:
+                        request.target += b"?keep_ttl=true"
+                try:
+                    await self._send(request)
+                    return self._decode(request.body or b"")
+                except Conflict:
+                    request, conflicts = None, conflicts + 1
+                await back_off(self._driver, conflicts, MAX_CONFLICT_INTERVAL_S)
+
+        return await self._resumable(steps)
+
+    async def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
+        """Store several values. Each is stored at most once, but not atomically with the others.
+
+        Raises:
+            PartiallyApplied: Only some of the values were stored.
+        """
+        ttl_ms = self._milliseconds(ttl)
+        common = {"op": "set", "ttl_ms": ttl_ms} if ttl_ms else {"op": "set"}
+        await self._write_many(
+            {
+                key: common | {"value_base64": to_base64(self._encode(value))}
+                for key, value in values.items()
+            }
+        )
+
+    async def delete_many(self, keys: Iterable[Key]) -> int:
+        """Delete several keys, not atomically, and return how many of them existed.
+
+        Raises:
+            PartiallyApplied: Only some of the keys were deleted.
+        """
+        return await self._write_many({key: {"op": "delete"} for key in _key_list(keys)})
+
+    async def _write_many(self, operations: Mapping[Any, Json]) -> int:
+        """Apply one operation per key, and return the number of keys that were changed."""
+        keys = list(operations)
+        named = ({**operations[key], "key_base64": to_base64(self._name(key))} for key in keys)
+        batches = [(len(each), batch_request(Retry.WITH_KEY, each)) for each in _split(named)]
+
+        async def steps() -> int:
+            errors: dict[Any, NotApplied] = {}
+            done = changed = 0
+            for count, request in batches:
+                try:
+                    results = (await self._send(request)).json()["results"]
+                except NotApplied as error:
+                    end = None if isinstance(error, Unavailable) else done + count
+                    errors |= dict.fromkeys(keys[done:end], error)
+                    if end is None:
+                        break
+                else:
+                    for key, result in zip(keys[done : done + count], results, strict=True):
+                        if isinstance(failure := error_of(result), NotApplied):
+                            errors[key] = failure
+                        elif failure is not None:
+                            raise failure
+                        changed += result["code"] < 300
+                done += count
+            if not errors:
+                return changed
+            first = next(iter(errors.values()))
+            if len(errors) == len(keys):
+                raise first
+            partial = PartiallyApplied(f"{len(errors)} of {len(keys)} keys failed. First: {first}")
+            partial.errors = errors
+            raise partial
+
+        return await self._resumable(steps)
+
+    async def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
+        """Delete all keys with a prefix, not atomically, and return their number.
+
+        In a namespace, the empty prefix deletes all keys of the namespace.
+
+        Args:
+            timeout: Time for the whole deletion. By default, it continues for up to an hour.
+
+        Raises:
+            OutcomeUnknown: The deletion may be incomplete. Call the method again to complete it.
+        """
+        names = self._prefix + to_bytes(prefix, "prefix")
+        request = Request(Retry.NEVER, b"DELETE", b"/v1/keys?prefix=" + quote(names))
+        if timeout is None:
+            request.wait, request.accepts_timeout = DELETION_TIMEOUT_S, False
+        else:
+            request.timeout = seconds(timeout, "timeout")
+        return int((await self._send(request)).json()["deleted"])

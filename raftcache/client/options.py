@@ -1,0 +1,139 @@
+"""The arguments of a client, and their defaults from the environment."""
+
+from __future__ import annotations
+
+import binascii
+import math
+import os
+from collections.abc import Iterable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final, TypeAlias, TypedDict
+from urllib.parse import unquote, urlsplit
+
+from raftcache.client.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    import ssl
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds or a ``timedelta``."""
+DEFAULT_URL: Final = "http://127.0.0.1:8001"
+DEFAULT_TIMEOUT_S: Final = 5.0
+DEFAULT_MAX_CONNECTIONS: Final = 64
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of ``Client`` and ``AsyncClient``, which document them."""
+
+    timeout: Duration
+    discover: bool
+    user: str | None
+    password: str | None
+    token: str | None
+    ca_file: str | os.PathLike[str] | None
+    cert_file: str | os.PathLike[str] | None
+    key_file: str | os.PathLike[str] | None
+    tls: ssl.SSLContext | None
+    max_connections: int
+
+
+def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float:
+    """Return ``duration`` in seconds.
+
+    Raises:
+        InvalidRequest: The duration is not positive. The message calls it ``name``.
+    """
+    value = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not (value > 0 or (allow_zero and value == 0)):
+        raise InvalidRequest(f"{name} must be greater than 0, not {duration!r}.")
+    return value
+
+
+def milliseconds(duration: Duration, name: str = "ttl") -> int:
+    """Return a positive ``duration`` in milliseconds, at least 1, or 0 if it is infinite."""
+    value = seconds(duration, name)
+    return 0 if value == math.inf else round(value * 1000) or 1
+
+
+def _getenv(name: str) -> str | None:
+    return os.environ.get(f"RAFTCACHE_{name}") or None
+
+
+def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list[str], bytes]:
+    """Return the base URLs of the seeds, and the value of the ``Authorization`` header.
+
+    Raises:
+        ValueError: A URL is invalid, or the credentials contradict each other.
+    """
+    if urls is None:
+        urls = _getenv("URLS") or DEFAULT_URL
+    texts = [text.strip() for text in (urls.split(",") if isinstance(urls, str) else urls)]
+    secure = any(map(options.get, ("tls", "ca_file", "cert_file")))
+    secure = secure or any(map(_getenv, ("TLS_CA_FILE", "TLS_CERT_FILE")))
+    user, password, token = options.get("user"), options.get("password"), options.get("token")
+    if token is not None and (user is not None or password is not None):
+        raise ValueError("token cannot be combined with user or password.")
+    found = []
+    for number, text in enumerate(filter(None, texts), start=1):
+        if text.startswith("unix:"):
+            found.append("unix:" + text.removeprefix("unix:").removeprefix("//"))
+            continue
+        try:
+            parts = urlsplit(text if "://" in text else f"http{'s' * secure}://{text}")
+            address = parts.netloc.rpartition("@")[2]
+            valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+            valid = valid and address.encode("idna") and address.isascii() and " " not in address
+        except ValueError:
+            valid = False
+        if not valid or parts.path.strip("/") or parts.query:
+            # The URL may contain a password.
+            raise ValueError(f"URL {number} is invalid: expected a base URL such as {DEFAULT_URL}")
+        if parts.password is not None and user is None and password is None:
+            user, password = unquote(parts.username or ""), unquote(parts.password)
+        found.append(f"{parts.scheme}://{address}")
+    if not found:
+        raise ValueError("At least one URL is required.")
+    return [*dict.fromkeys(found)], _authorization(user, password, token)
+
+
+def _authorization(user: str | None, password: str | None, token: str | None) -> bytes:
+    if token is not None:
+        if not token.isprintable():
+            raise ValueError("token must not contain control characters.")
+        return b"Bearer " + token.encode()
+    if password is None:
+        user, password = user or _getenv("USER"), _getenv("PASSWORD")
+        if password is None and (path := _getenv("PASSWORD_FILE")):
+            with open(path, "rb") as file:
+                lines = file.read().splitlines()
+            password = next((os.fsdecode(line) for line in lines if line.strip()), None)
+    if not user and not password:
+        return b""
+    credentials = f"{user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")
+    return b"Basic " + binascii.b2a_base64(credentials, newline=False)
+
+
+def tls_context(options: Options) -> ssl.SSLContext:
+    """Return the context for ``https`` URLs.
+
+    Raises:
+        OSError: A file cannot be read or is invalid.
+    """
+    import ssl
+
+    if (context := options.get("tls")) is not None:
+        return context
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
+    if ca_file := options.get("ca_file") or _getenv("TLS_CA_FILE"):
+        context.load_verify_locations(ca_file)
+    else:
+        context.set_default_verify_paths()
+    if crl_file := _getenv("TLS_CRL_FILE"):
+        context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+        context.load_verify_locations(crl_file)
+    if cert_file := options.get("cert_file"):
+        context.load_cert_chain(cert_file, options.get("key_file"))
+    elif cert_file := _getenv("TLS_CERT_FILE"):
+        context.load_cert_chain(cert_file, _getenv("TLS_KEY_FILE"))
+    return context

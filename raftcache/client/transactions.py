@@ -1,0 +1,179 @@
+"""Optimistic transactions.
+
+Reads go to the cluster, and writes are buffered. The commit is an atomic batch that first checks
+the version of every key that was read, so the transaction takes effect at a single point in time.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar, overload
+
+from raftcache.client.dispatcher import Request, Retry
+from raftcache.client.drivers import back_off, run
+from raftcache.client.errors import Error, LockLost, WrongType
+from raftcache.client.locks import AsyncLock, Lock
+from raftcache.client.operations import (
+    MAX_CONFLICT_INTERVAL_S,
+    Entry,
+    Json,
+    Key,
+    Operations,
+    batch_request,
+    error_of,
+    to_base64,
+)
+from raftcache.client.options import Duration, milliseconds
+
+V = TypeVar("V")
+T = TypeVar("T")
+
+
+class _TransactionBase(Generic[V]):
+    """The implementation of ``Transaction`` and ``AsyncTransaction``."""
+
+    def __init__(self, keys: Operations[V]) -> None:
+        self._keys = keys
+        self._reads: dict[bytes, Entry[bytes] | None] = {}
+        self._locks: list[Json] = []
+        self._writes: list[Json] = []
+        self._changes: dict[bytes, list[bytes | int | None]] = {}
+        """For each key, the buffered values (None for a deletion), followed by increments."""
+        self._ended = False
+
+    async def _get(self, key: Key, default: Any) -> Any:
+        name = self._keys._name(key)
+        changes = self._changes.get(name, [])
+        data = None
+        if not changes or isinstance(changes[0], int):
+            if name not in self._reads:
+                self._reads.setdefault(name, await self._keys._read(name))
+            data = None if (entry := self._reads[name]) is None else entry.value
+        for change in changes:
+            try:
+                data = b"%d" % (int(data or 0) + change) if isinstance(change, int) else change
+            except ValueError:
+                raise WrongType(f"The value of {key!r} is not an integer.") from None
+        return default if data is None else self._keys._decode(data)
+
+    def _buffer(self, op: str, name: bytes, ttl_ms: int = 0, **fields: Any) -> None:
+        if self._ended:
+            raise RuntimeError("The transaction has ended.")
+        if ttl_ms or op == "expire":
+            fields["ttl_ms"] = ttl_ms
+        self._writes.append({"op": op, "key_base64": to_base64(name), **fields})
+
+    def set(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> None:
+        """Store a value when the transaction commits."""
+        name, data = self._keys._name(key), self._keys._encode(value)
+        self._buffer("set", name, self._keys._milliseconds(ttl), value_base64=to_base64(data))
+        self._changes[name] = [data]
+
+    def delete(self, key: Key) -> None:
+        """Delete a key when the transaction commits."""
+        self._buffer("delete", name := self._keys._name(key))
+        self._changes[name] = [None]
+
+    def incr(self, key: Key, by: int = 1, *, ttl: Duration | None = None) -> None:
+        """Add to a counter when the transaction commits. This alone never causes a conflict."""
+        name, by = self._keys._name(key), operator.index(by)
+        self._buffer("incr", name, self._keys._milliseconds(ttl), by=by)
+        self._changes.setdefault(name, []).append(by)
+
+    def expire(self, key: Key, ttl: Duration | None) -> None:
+        """Set the time to live of a key, or remove it, when the transaction commits."""
+        self._buffer("expire", self._keys._name(key), 0 if ttl is None else milliseconds(ttl))
+
+    def require(self, lock: Lock | AsyncLock) -> None:
+        """Commit only if `lock` is still held. Otherwise, the transaction raises `LockLost`."""
+        check = {"op": "check", "key_base64": to_base64(lock._name), "if_fencing_token": lock.token}
+        self._locks.append(check)
+
+    def _commit_request(self, *, write: bool) -> Request | None:
+        """End the transaction, and return its batch, or None if it needs none.
+
+        Args:
+            write: Whether to apply the writes. Otherwise, the batch only validates the reads.
+        """
+        self._ended = True
+        writes = self._writes if write else []
+        if not writes and not self._locks and len(self._reads) < 2:
+            return None
+        checks = [
+            {"op": "check", "key_base64": to_base64(name)}
+            | ({"if_absent": True} if entry is None else {"if_version": entry.version})
+            for name, entry in self._reads.items()
+        ]
+        retry = Retry.WITH_KEY if writes else Retry.READ
+        return batch_request(retry, [*self._locks, *checks, *writes], atomic=True)
+
+    async def _commit(self, request: Request | None) -> bool:
+        """Send the result of ``_commit_request``. Return False if a key has changed."""
+        results = [] if request is None else (await self._keys._send(request)).json()["results"]
+        failed = [(x["code"] == 424, i) for i, x in enumerate(results) if error_of(x) is not None]
+        if not failed:
+            return True
+        index = min(failed)[1]  # the first operation that was not merely aborted
+        if results[index]["code"] != 412:
+            raise error_of(results[index]) or Error()
+        if index < len(self._locks):
+            raise LockLost("A required lock is no longer held. The transaction was not applied.")
+        return False
+
+
+class Transaction(_TransactionBase[V]):
+    """The first argument of a transaction function. Keys are relative to the namespace."""
+
+    @overload
+    def get(self, key: Key) -> V | None: ...
+    @overload
+    def get(self, key: Key, default: T) -> V | T: ...
+    def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of a key, including the transaction's own writes, or `default`."""
+        return run(self._get(key, default))
+
+
+class AsyncTransaction(_TransactionBase[V]):
+    """A `Transaction` whose `get` is awaited. The other methods only buffer writes."""
+
+    @overload
+    async def get(self, key: Key) -> V | None: ...
+    @overload
+    async def get(self, key: Key, default: T) -> V | T: ...
+    async def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of a key, including the transaction's own writes, or `default`."""
+        return await self._get(key, default)
+
+
+async def transact(
+    keys: Operations[V], kind: type[_TransactionBase[V]], function: Callable[[Any], Any]
+) -> Any:
+    """Call ``function`` with a new transaction until one commits, and return that call's result."""
+    pending: tuple[_TransactionBase[V], Request | None, Any] | None = None
+
+    async def execute() -> tuple[_TransactionBase[V], Request | None, Any] | None:
+        transaction = kind(keys)
+        try:
+            result = await keys._driver.call(function, transaction)
+        except Error:
+            raise
+        except Exception:
+            # The function may have failed only because it read keys at different times.
+            if await transaction._commit(transaction._commit_request(write=False)):
+                raise
+            return None
+        return transaction, transaction._commit_request(write=True), result
+
+    async def steps() -> Any:
+        nonlocal pending
+        conflicts = 0
+        while True:
+            if (pending := pending or await execute()) is not None:
+                transaction, request, result = pending
+                if await transaction._commit(request):
+                    return result
+            pending, conflicts = None, conflicts + 1
+            await back_off(keys._driver, conflicts, MAX_CONFLICT_INTERVAL_S)
+
+    return await keys._resumable(steps)

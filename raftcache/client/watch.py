@@ -1,0 +1,164 @@
+"""Streams of key changes from ``GET /v1/watch``, which resume on another node after a failure.
+
+The events are server-sent events. A node writes each field on one line, and a field only once per
+event, so this module needs no general parser for the format.
+"""
+
+from __future__ import annotations
+
+import binascii
+from collections import deque
+from time import monotonic
+from typing import Any, Final, NamedTuple, Self, TypeAlias
+
+from raftcache.client.connection import Connection
+from raftcache.client.dispatcher import ProcessState, Request, Retry
+from raftcache.client.drivers import run
+from raftcache.client.errors import InvalidRequest, Unavailable
+from raftcache.client.operations import Key, Operations, quote, to_bytes
+
+MAX_SILENCE_S: Final = 3.0
+"""Time without an event after which a stream is abandoned. A node sends one every second."""
+RECONNECT_INTERVAL_S: Final = 0.05
+
+
+class Changed(NamedTuple):
+    """A key was written. Its value is not included, and may already be newer than `version`."""
+
+    key: str
+    version: int
+
+
+class Removed(NamedTuple):
+    """A key was deleted, was evicted or has expired."""
+
+    key: str
+
+
+class Resync(NamedTuple):
+    """Earlier changes are unknown. Read the keys again: every later change follows.
+
+    Attributes:
+        reason: `start` for the first event of a stream. Otherwise, the reason for the gap.
+    """
+
+    reason: str = "start"
+
+
+WatchEvent: TypeAlias = Changed | Removed | Resync
+
+
+class _WatchBase:
+    """The implementation of ``Watch`` and ``AsyncWatch``."""
+
+    def __init__(self, keys: Operations[Any], key: Key | None, prefix: Key | None) -> None:
+        if key is not None and prefix is not None:
+            raise InvalidRequest("Specify either key or prefix.")
+        if key is None:
+            query = b"prefix=" + quote(keys._prefix + to_bytes(prefix or "", "prefix"))
+        else:
+            query = b"key=" + quote(keys._name(key))
+        self._keys, self._target = keys, b"/v1/watch?" + query
+        self._events: deque[WatchEvent] = deque()
+        self._cursor = b""
+        self._partial = bytearray()
+        """Received data after the last complete event."""
+        self._connection: Connection | None = None
+        self._process: ProcessState | None = None
+        self._closed = False
+
+    def close(self) -> None:
+        """End the iteration. A thread or task that is waiting for an event returns within 5 s."""
+        self._closed = True
+        self._connection = None  # closes the socket once no reader refers to it
+
+    async def _next(self) -> WatchEvent | None:
+        """Return the next event, or None once the stream or the client is closed."""
+        dispatcher, driver = self._keys._dispatcher, self._keys._driver
+        while not (self._closed or dispatcher.closed):
+            if self._events:
+                return self._events.popleft()
+            connection, self._connection = self._connection, None
+            if connection is None or self._process is not dispatcher.process():
+                await self._connect()
+                continue
+            try:
+                self._parse(await connection.receive_chunk(driver, monotonic() + MAX_SILENCE_S))
+            except OSError:
+                dispatcher.demote(connection.node)
+                await driver.sleep(RECONNECT_INTERVAL_S)
+            else:
+                # After an interruption, the stream resumes from the cursor on a new connection.
+                self._connection = connection
+        self._connection = None
+        return None
+
+    async def _connect(self) -> None:
+        headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
+        request = Request(Retry.READ, b"GET", self._target, headers)
+        request.is_stream = True
+        self._process, self._partial = self._keys._dispatcher.process(), bytearray()
+        try:
+            self._connection = (await self._keys._send(request)).stream
+        except Unavailable:
+            if not self._cursor:
+                raise
+        except RuntimeError:
+            if not self._keys._dispatcher.closed:
+                raise
+
+    def _parse(self, data: bytes) -> None:
+        import json
+
+        self._partial += data
+        *blocks, self._partial = self._partial.split(b"\n\n")
+        for block in blocks:
+            fields = dict(line.partition(b": ")[::2] for line in bytes(block).split(b"\n"))
+            kind = fields.get(b"event")
+            if kind == b"resync":
+                self._events.append(Resync(json.loads(fields[b"data"])["reason"]))
+            elif kind == b"change":
+                self._events.extend([*map(self._event, json.loads(fields[b"data"])["changes"])])
+            self._cursor = fields.get(b"id", self._cursor)
+
+    def _event(self, change: dict[str, Any]) -> WatchEvent:
+        text = change.get("key")
+        name = binascii.a2b_base64(change["key_base64"]) if text is None else text.encode()
+        key = self._keys._key(name)
+        return Changed(key, change["version"]) if change["version"] else Removed(key)
+
+
+class Watch(_WatchBase):
+    """An iterator of `Changed`, `Removed` and `Resync` events, and a context manager."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> WatchEvent:
+        if (event := run(self._next())) is None:
+            raise StopIteration
+        return event
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncWatch(_WatchBase):
+    """A `Watch` for `async for` and `async with`."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> WatchEvent:
+        if (event := await self._next()) is None:
+            raise StopAsyncIteration
+        return event
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()

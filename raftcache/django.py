@@ -1,0 +1,228 @@
+"""A cache backend for Django: ``"BACKEND": "raftcache.django.Cache"``.
+
+``LOCATION`` contains the URLs, and ``OPTIONS`` the other arguments of ``Client``. Values are
+pickled, as in Django's own backends, except that integers are decimal text, so that the cluster can
+increment them.
+"""
+
+from __future__ import annotations
+
+import math
+import pickle
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
+
+from raftcache.client import (
+    AsyncNamespace,
+    Client,
+    Conflict,
+    InvalidRequest,
+    OutcomeUnknown,
+    PartiallyApplied,
+    WrongType,
+)
+from raftcache.client.drivers import run
+
+_clients: Final[dict[str, Client]] = {}
+"""The clients of this process by their configuration. Django creates a backend per thread."""
+_CLEAR_ATTEMPTS: Final = 3
+
+
+class _Codec:
+    @staticmethod
+    def dumps(value: Any) -> bytes:
+        if type(value) is int and value.bit_length() <= 64:
+            return b"%d" % value
+        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+    @staticmethod
+    def loads(data: bytes) -> Any:
+        return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+
+
+class Cache(BaseCache):  # type: ignore[misc]
+    """Django's cache API on a `Client`. The `async` methods do not use threads.
+
+    Attributes:
+        client: The client, for locks and other features. Its keys have no prefix.
+    """
+
+    def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        urls = location.replace(";", ",") if isinstance(location, str) else list(location)
+        options = dict(params.get("OPTIONS", {}))
+        for name in ("MAX_ENTRIES", "CULL_FREQUENCY"):  # the cluster's eviction policy applies
+            options.pop(name, None)
+        identity = repr((urls, options))
+        if identity not in _clients:
+            _clients.setdefault(identity, Client(urls or None, **options))
+        self.client = _clients[identity]
+        self._values = self.client.namespace(codec=_Codec)
+        self._blocking = self._values._keys
+
+    def _key(self, key: Any, version: int | None) -> str:
+        return str(self.make_and_validate_key(key, version=version))
+
+    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float:
+        """Return the TTL in seconds. It is infinite for None, and 0 if the key expires at once."""
+        timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return math.inf if timeout is None else max(0.0, float(timeout))
+
+    async def _add(
+        self, values: AsyncNamespace[Any], key: Any, value: Any, timeout: Any, version: int | None
+    ) -> bool:
+        if ttl := self.get_backend_timeout(timeout):
+            return await values.add(self._key(key, version), value, ttl=ttl)
+        return not await values.exists(self._key(key, version))
+
+    async def _set(
+        self, values: AsyncNamespace[Any], key: Any, value: Any, timeout: Any, version: int | None
+    ) -> None:
+        if ttl := self.get_backend_timeout(timeout):
+            await values.set(self._key(key, version), value, ttl=ttl)
+        else:
+            await values.delete(self._key(key, version))
+
+    async def _touch(
+        self, values: AsyncNamespace[Any], key: Any, timeout: Any, version: int | None
+    ) -> bool:
+        if ttl := self.get_backend_timeout(timeout):
+            return await values.expire(self._key(key, version), ttl) is not None
+        return await values.delete(self._key(key, version))
+
+    async def _incr(
+        self, values: AsyncNamespace[Any], key: Any, delta: Any, version: int | None
+    ) -> Any:
+        name, missing = self._key(key, version), object
+        try:
+            if type(delta) is int:
+                return await values.incr(name, delta, create=False)
+        except Conflict:
+            raise ValueError(f"Key '{key}' not found.") from None
+        except (WrongType, InvalidRequest):
+            pass  # a float, or a result with more than 64 bits
+
+        def add(value: Any) -> Any:
+            if value is missing:
+                raise ValueError(f"Key '{key}' not found.")
+            return value + delta
+
+        return await values.update(name, add, default=missing)
+
+    async def _get_many(
+        self, values: AsyncNamespace[Any], keys: Iterable[Any], version: int | None
+    ) -> dict[Any, Any]:
+        names = {self._key(key, version): key for key in keys}
+        return {names[name]: value for name, value in (await values.get_many(names)).items()}
+
+    async def _set_many(
+        self,
+        values: AsyncNamespace[Any],
+        data: Mapping[Any, Any],
+        timeout: Any,
+        version: int | None,
+    ) -> list[Any]:
+        names = {self._key(key, version): key for key in data}
+        try:
+            if ttl := self.get_backend_timeout(timeout):
+                await values.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
+            else:
+                await values.delete_many(names)
+        except PartiallyApplied as error:
+            return [names[name] for name in error.errors]
+        return []
+
+    async def _clear(self, client: Any) -> None:
+        """Delete the keys with this cache's prefix, or all keys if the prefix is not known."""
+        for attempt in range(1, _CLEAR_ATTEMPTS + 1):
+            try:
+                if self.key_func is default_key_func:
+                    await client.delete_prefix(f"{self.key_prefix}:")
+                else:
+                    await client.flush()
+                return
+            except OutcomeUnknown:
+                if attempt == _CLEAR_ATTEMPTS:
+                    raise
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        return self._values.get(self._key(key, version), default)
+
+    async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        return await self._values.aio.get(self._key(key, version), default)
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        return run(self._add(self._blocking, key, value, timeout, version))
+
+    async def aadd(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        return await self._add(self._values.aio, key, value, timeout, version)
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        run(self._set(self._blocking, key, value, timeout, version))
+
+    async def aset(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        await self._set(self._values.aio, key, value, timeout, version)
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        return run(self._touch(self._blocking, key, timeout, version))
+
+    async def atouch(
+        self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        return await self._touch(self._values.aio, key, timeout, version)
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        return self._values.delete(self._key(key, version))
+
+    async def adelete(self, key: Any, version: int | None = None) -> bool:
+        return await self._values.aio.delete(self._key(key, version))
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        return self._values.exists(self._key(key, version))
+
+    async def ahas_key(self, key: Any, version: int | None = None) -> bool:
+        return await self._values.aio.exists(self._key(key, version))
+
+    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        return run(self._incr(self._blocking, key, delta, version))
+
+    async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        return await self._incr(self._values.aio, key, delta, version)
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return run(self._get_many(self._blocking, keys, version))
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return await self._get_many(self._values.aio, keys, version)
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        return run(self._set_many(self._blocking, data, timeout, version))
+
+    async def aset_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        return await self._set_many(self._values.aio, data, timeout, version)
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        self._values.delete_many([self._key(key, version) for key in keys])
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        await self._values.aio.delete_many([self._key(key, version) for key in keys])
+
+    def clear(self) -> None:
+        run(self._clear(self.client._keys))
+
+    async def aclear(self) -> None:
+        await self._clear(self.client.aio)
