@@ -64,8 +64,11 @@ from raftcache.cluster.messages import (
     PinLeader,
     PublishRequest,
     RebalancePlan,
+    ReleaseLeases,
     RemoveReply,
     RemoveRequest,
+    RevocationAck,
+    RevokeCopies,
     ScriptReply,
     ScriptRequest,
     ScriptUpdate,
@@ -96,6 +99,7 @@ from raftcache.cluster.pubsub.changefeed import ChangeFeeds
 from raftcache.cluster.pubsub.channels import Channels
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.manager import ReplicaManager
+from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
 from raftcache.cluster.replica.touches import TokenBucket
 from raftcache.cluster.routing.client_memory import ClientMemory
@@ -197,6 +201,8 @@ class Node:
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
         self.group_metrics = {group: GroupMetrics() for group in range(topology.groups)}
+        near_prefixes = tuple(sorted(each.encode() for each in settings.near_cache_prefixes))
+        self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
         self.reports = Reports(
             runtime,
@@ -217,7 +223,7 @@ class Node:
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
-        evaluator = CrossGroupEvaluator(self.transactions, self.replicas, self)
+        evaluator = CrossGroupEvaluator(self.transactions, self.replicas, self, near_prefixes)
         self.sequencer = Sequencer(self.transactions, evaluator)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
@@ -244,6 +250,7 @@ class Node:
         self._status = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
         self.metrics.watch = self.watches.counters
+        self.metrics.near_cache = self.holders.counters
         self.metrics.sequencer = self.sequencer.counters
         if settings.peer_cert_file is not None:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
@@ -295,6 +302,7 @@ class Node:
             + self.channels.subscriptions.queued_bytes
             + self.waits.remote_bytes
             + self.watches.queued_bytes
+            + self.holders.queued_bytes
         )
 
     # -- components
@@ -422,6 +430,8 @@ class Node:
                 sorted(prefix.encode() for prefix in settings.no_evict_prefixes)
             ),
             events=settings.notify_keyspace_events,
+            near_cache_prefixes=self.holders.prefixes,
+            near_cache_lease_ms=round(settings.near_cache_lease * 1000),
         )
         raft = RaftOptions(
             heartbeat_s=settings.heartbeat_interval,
@@ -552,6 +562,8 @@ class Node:
                 self.waits.on_wait_update(node, body)
             case Wakeup() as body:
                 self.waits.on_wakeup(node, body)
+            case (RevokeCopies() | RevocationAck() | ReleaseLeases()) as body:
+                self.holders.on_message(node, body)
             case Touches() as body:
                 if body.group in self.replicas:
                     self.replicas[body.group].touch(body.keys)

@@ -180,6 +180,19 @@ def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -
     return [index for index, op in enumerate(ops) if type(op) not in LIGHT or op.key in locks]
 
 
+def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> Sequence[int]:
+    """Return the indexes of the operations that may write a key with one of ``prefixes``.
+
+    All other operations are certain not to write one.
+    """
+    ops: Iterable[Any] = commands
+    return [
+        index
+        for index, op in enumerate(ops)
+        if type(op) not in LIGHT or (type(op) is not Get and op.key.startswith(prefixes))
+    ]
+
+
 EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int, int]
 """A decoded log entry as a tuple.
 
@@ -224,3 +237,4 @@ if ENABLED:
     decode_results = core.decode_results
     encode_entry = core.encode_entry
     find_locked = core.find_locked
+    find_prefixed_writes = core.find_prefixed_writes

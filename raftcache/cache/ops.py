@@ -282,6 +282,18 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     They are saved here while a run-time ``ConfigOverride`` replaces ``events``. Without an
     override, this is None.
     """
+    near_cache_prefixes: tuple[bytes, ...] = ()
+    """Prefixes of the keys that clients may cache under a lease (see ``AcquireLease``)."""
+    near_cache_lease_ms: int = 0
+
+    @property
+    def protected_prefixes(self) -> tuple[bytes, ...]:
+        """Prefixes of all keys that the settings protect from eviction.
+
+        These include ``near_cache_prefixes``, because a key is evicted while a log entry is
+        applied, which is too late to revoke the clients' copies.
+        """
+        return self.no_evict_prefixes + self.near_cache_prefixes
 
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
@@ -453,6 +465,23 @@ class Export(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
     """
 
     key: bytes
+
+
+class AcquireLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=46):
+    """A ``Get`` at the leader whose result the client may keep in its near cache.
+
+    If the leader grants that (see ``cluster.replica.near_leases``), the result has one part. Its
+    ``version`` is the ID of the lease session, its ``number`` the duration of the lease in
+    milliseconds, and its ``ttl_ms`` the lifetime of the copy.
+    """
+
+    key: bytes
+    holder: str
+    """The ID of the client's connection for revocations."""
+    node: str
+    """The node that has this connection."""
+    user: str = ""
+    """The client's ACL user, for metrics."""
 
 
 class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
@@ -883,7 +912,9 @@ class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71)
 
 TwoPhaseCommit = Prepare | QueryVote | Decide | Forget
 """The steps of a cross-group transaction. Each step is idempotent."""
-Read = Get | Query | Export | ReadUnchanged | Count | Scan | RandomKey | ReadLibraries
+Read = (
+    Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | ReadLibraries
+)
 Write = (
     Simple
     | Clear

@@ -9,6 +9,7 @@ completes when the last of those batches does.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -408,6 +409,9 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.max_staleness_s = batch.max_staleness_s
+    if lengths := batch.pipeline_lengths():  # the new batch may be split again
+        owners = [number for number, length in enumerate(lengths) for _ in range(length)]
+        part.pipelines = [*Counter(owners[index] for index in indexes).values()]
     return part
 
 

@@ -33,6 +33,8 @@ class BatchKind(enum.IntEnum):
     """Writes that the leader evaluates before it logs their effects."""
     SEQUENCE = 9
     """Cross-group transactions for the sequencer. The batch is addressed to group 0."""
+    ACQUIRE = 10
+    """Linearizable reads at the leader that request leases for a near cache."""
 
 
 class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
@@ -841,6 +843,34 @@ class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
             split_address(address)
 
 
+class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
+    """A leader's request that near cache clients of the receiver drop their copies of ``keys``.
+
+    Attributes:
+        id: A random number that identifies the revocation.
+        keys: None for all keys.
+    """
+
+    group: int
+    id: int
+    keys: list[bytes] | None
+    holders: list[str]
+
+
+class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
+    """Confirmation that ``holder`` has dropped the copies of the ``RevokeCopies`` with this ID."""
+
+    group: int
+    id: int
+    holder: str
+
+
+class ReleaseLeases(msgspec.Struct, array_like=True, gc=False, tag=102):
+    """Notice that the near cache client ``holder`` has stopped using all of its copies."""
+
+    holder: str
+
+
 Message = (
     Forward
     | ForwardReply
@@ -855,6 +885,9 @@ Message = (
     | ScriptReply
     | NodeStatistics
     | PinLeader
+    | RevokeCopies
+    | RevocationAck
+    | ReleaseLeases
     | ShutdownQuery
     | ShutdownReply
     | SentinelNames

@@ -30,6 +30,7 @@ from raftcache.cluster.metadata.sentinel_names import ServiceNames
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.pubsub.changefeed import ChangeFeeds
 from raftcache.cluster.pubsub.channels import Channels
+from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
@@ -419,6 +420,11 @@ class Service(Protocol):
     @property
     def watches(self) -> Watches:
         """The resumable streams of key changes, and the reads that wait for a key to change."""
+        ...
+
+    @property
+    def holders(self) -> NearHolders:
+        """The connections on which clients with a near cache receive revocations."""
         ...
 
     @property

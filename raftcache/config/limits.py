@@ -179,6 +179,22 @@ class Limits(BaseModel):
         default=5_000,
         ge=0,
     )
+    max_near_cache_holders: Integer = setting(
+        "Limits",
+        "Maximum number of clients with a near cache that are connected to one node, and that hold"
+        " a lease in one group. Further clients read without caching. Each also occupies one of the"
+        " `max_clients` connections.",
+        default=2_000,
+        ge=0,
+    )
+    max_near_cache_memory: Size = setting(
+        "Limits",
+        "Memory in which the leader of a group tracks the keys in near caches, about 100 bytes plus"
+        " the key for each copy. At the limit, no further keys are cached, and the client with the"
+        " most copies has to read them again.",
+        default=32 * 1024**2,
+        ge=1024,
+    )
     max_wait: Duration = setting(
         "Limits",
         "Maximum time for which a blocking HTTP read may wait for its key to change.",

@@ -284,6 +284,22 @@ class SettingsSchema(BaseSettings, Limits):
         default=(),
         shown_default="none",
     )
+    near_cache_prefixes: Prefixes = setting(
+        "Cache",
+        "Prefixes of the keys that clients may serve from a near cache in their own memory. A"
+        " write to such a key waits until the clients have dropped their copies. These keys are"
+        " never evicted.",
+        default=(),
+        shown_default="none",
+    )
+    near_cache_lease: Duration = setting(
+        "Cache",
+        "Time for which a client may use its near cache without contacting the leader. A write to"
+        " a key in `near_cache_prefixes` waits up to this long for an unresponsive client, and"
+        " after a leader change. It must be at most half of `default_timeout`.",
+        default=0.5,
+        ge=0.01,
+    )
     notify_keyspace_events: Events = setting(
         "Cache",
         "Classes of keyspace notifications to publish, specified with the same flags as in Redis."

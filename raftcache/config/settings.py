@@ -190,6 +190,11 @@ def _value_problems(s: Settings) -> Iterator[str]:
             f"default_timeout: {_seconds(s.default_timeout)} must be at most max_timeout"
             f" ({_seconds(s.max_timeout)})"
         )
+    if s.near_cache_prefixes and 2 * s.near_cache_lease > s.default_timeout:
+        yield (
+            f"near_cache_lease: {_seconds(s.near_cache_lease)} must be at most half of"
+            f" default_timeout ({_seconds(s.default_timeout)}), because a write may wait that long"
+        )
     if s.max_frame < FRAME_OVERHEAD_BYTES + s.max_payload_bytes:
         yield (
             f"max_frame: {format_size(s.max_frame)} must be at least"

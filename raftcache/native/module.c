@@ -6,6 +6,7 @@
 #include "protocol/dispatch.h"
 #include "engine/overlay.h"
 #include "protocol/script_calls.h"
+#include "engine/prefixes.h"
 #include "engine/table_type.h"
 #include "keyspace/glob.h"
 #include "types/bitops.h"
@@ -224,6 +225,7 @@ static PyMethodDef functions[] = {
     {"decode_commands", decode_commands, METH_O, NULL},
     {"decode_results", decode_results, METH_O, NULL},
     {"find_locked", find_locked, METH_VARARGS, NULL},
+    {"find_prefixed_writes", find_prefixed_writes, METH_VARARGS, NULL},
     {"set_operations", set_operations, METH_VARARGS, NULL},
     {"declare_command", declare_command, METH_VARARGS, NULL},
     {"call_command", FAST(call_command), NULL},

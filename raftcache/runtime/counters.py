@@ -7,6 +7,7 @@ prometheus_client, whose locks a single event loop does not need.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, Final, Protocol
@@ -174,6 +175,24 @@ class FrontEndCounters:
             key = (operation, code)
             self.requests[key] = self.requests.get(key, 0) + count
             self.seconds.setdefault(operation, Histogram(SECONDS)).observe(seconds, count)
+
+
+class NearCacheCounters:
+    """One node's counters for the leases of clients with a near cache."""
+
+    def __init__(self, usage: Callable[[], tuple[int, int, int]] = lambda: (0, 0, 0)) -> None:
+        self.usage = usage
+        """Function that returns the numbers of connected holders, of lease sessions in the groups
+        that this node leads, and of bytes in these sessions.
+        """
+        self.grants = 0
+        self.revocations = 0
+        self.limited = 0
+        """Number of connections and grants that were denied because of a limit."""
+        self.timeouts: Counter[str] = Counter()
+        """Number of leases whose expiration a write had to wait for, by the holder's ACL user."""
+        self.wait_seconds = Histogram(SECONDS)
+        """Time for which writes waited for leases."""
 
 
 class WatchCounters:

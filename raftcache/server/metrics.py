@@ -34,6 +34,7 @@ from raftcache.runtime.counters import (
     FrontEndCounters,
     GroupMetrics,
     Histogram,
+    NearCacheCounters,
     RespCounters,
     SequencerCounters,
     WatchCounters,
@@ -282,6 +283,7 @@ class Metrics(Collector):
         self.front_ends: list[FrontEndCounters] = []
         self.resp = RespCounters()
         self.watch = WatchCounters()
+        self.near_cache = NearCacheCounters()
         self.sequencer = SequencerCounters()
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         """Failed authentication attempts by protocol."""
@@ -344,6 +346,7 @@ class Metrics(Collector):
         yield from _request_metrics(self.front_ends)
         yield from _resp_metrics(self.resp)
         yield from _watch_metrics(self.watch)
+        yield from _near_cache_metrics(self.near_cache)
         yield from _sequencer_metrics(self.sequencer)
         failures = _Counter(
             "raftcache_auth_failures",
@@ -558,6 +561,55 @@ def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:
         "Memory used by the history of key changes from which watch streams resume.",
         value=watch.history_bytes(),
     )
+
+
+def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
+    holders, sessions, size = near.usage()
+    yield _Gauge(
+        "raftcache_near_cache_holders",
+        "Number of clients with a near cache that are connected to this node.",
+        value=holders,
+    )
+    yield _Gauge(
+        "raftcache_near_cache_sessions",
+        "Number of lease sessions, one per client and group, in the groups that this node leads.",
+        value=sessions,
+    )
+    yield _Gauge(
+        "raftcache_near_cache_session_bytes",
+        "Estimated memory of these lease sessions. The limit per group is max_near_cache_memory.",
+        value=size,
+    )
+    yield _Counter(
+        "raftcache_near_cache_grants",
+        "Total number of reads whose result this node allowed a client to cache.",
+        value=near.grants,
+    )
+    yield _Counter(
+        "raftcache_near_cache_revocations",
+        "Total number of revocations that this node issued as leader, one per write and client.",
+        value=near.revocations,
+    )
+    yield _Counter(
+        "raftcache_near_cache_rejections",
+        "Total number of connections and leases denied because max_near_cache_holders or"
+        " max_near_cache_memory was reached.",
+        value=near.limited,
+    )
+    timeouts = _Counter(
+        "raftcache_near_cache_timeouts",
+        "Total number of leases that delayed a write until they expired, by the client's ACL user.",
+        labels=["user"],
+    )
+    for user, count in near.timeouts.items():
+        timeouts.add_metric([user], count)
+    yield timeouts
+    seconds = HistogramMetricFamily(
+        "raftcache_near_cache_write_wait_seconds",
+        "Time for which writes waited for revocations, or for the leases of a previous leader.",
+    )
+    seconds.add_metric([], near.wait_seconds.buckets(), near.wait_seconds.total)
+    yield seconds
 
 
 def _resp_metrics(resp: RespCounters) -> Iterable[Metric]:

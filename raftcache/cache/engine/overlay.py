@@ -334,6 +334,24 @@ class Overlay(Transaction):
             return self._evaluate_idempotent(op)
         return self._evaluate_atomically(op, self.deferred)
 
+    def evaluate_checked(self, op: Any, check: Callable[[Iterable[bytes]], None]) -> Result:
+        """Evaluate ``op`` like ``evaluate``, and then call ``check`` with the keys that it changed.
+
+        If ``check`` raises ``KeyLockedError``, the operation is rolled back.
+        """
+        savepoint = self.savepoint()
+        try:
+            result = self.evaluate(op)
+            self._release(savepoint)
+            check(savepoint.undo)
+        except KeyLockedError:
+            self.roll_back(savepoint)
+            raise
+        self._savepoint = outer = savepoint.outer
+        if outer is not None:
+            _merge(savepoint, outer)
+        return result
+
     def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
         """Evaluate the ``Atomic`` of a ``Prepare`` as the first operation of the overlay.
 

@@ -394,11 +394,15 @@ class SnapshotReader:
             raise SnapshotError("snapshot is corrupt: the header frame is missing or misplaced")
         if kind == HEADER:
             head = _decode(payload, _Header)
-            policy, no_evict_prefixes = head.rule or (
-                head.settings.policy,
-                head.settings.no_evict_prefixes,
-            )
-            effective = replace(head.settings, policy=policy, no_evict_prefixes=no_evict_prefixes)
+            effective = head.settings
+            if head.rule and head.rule != (effective.policy, effective.protected_prefixes):
+                policy, prefixes = head.rule
+                effective = replace(  # split so that each list is within its limit
+                    effective,
+                    policy=policy,
+                    no_evict_prefixes=prefixes[: len(prefixes) // 2],
+                    near_cache_prefixes=prefixes[len(prefixes) // 2 :],
+                )
             if not self._valid_settings(head.settings) or not self._valid_settings(effective):
                 raise SnapshotError(
                     f"snapshot has settings that this release does not support: {head.settings}"
@@ -463,7 +467,7 @@ class SnapshotReader:
         cache = self._cache
         cache.configure(effective)
         if effective != head.settings:
-            cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
+            cache.next_rule = head.settings.policy, head.settings.protected_prefixes
         cache.epoch_ms = head.epoch_ms
         table = cache.table
         table.time_ms, table.version = head.time_ms, head.version

@@ -53,6 +53,7 @@ from raftcache.cache.ops import (
     MAX_RAISED_VERSION,
     MAX_TTL_MS,
     POSTPONED,
+    AcquireLease,
     Atomic,
     Clear,
     ConfigOverride,
@@ -780,7 +781,7 @@ class Machine:
             return self.read_meter.run(
                 execute.to_export_result, result, self.cache.table.get(op.key), self.long_replies
             ), expiry_pending
-        if type(op) is not Get:
+        if type(op) is not Get and type(op) is not AcquireLease:
             return self._query_other(op), False
         result = self.read(op.key, now_ms)
         if result is EXPIRY_PENDING:
@@ -939,4 +940,5 @@ def valid_settings(op: Configure) -> bool:
         and 0 <= op.max_idempotency_keys <= MAX_FLAGS
         and len(op.cluster_id) <= 64
         and len(op.no_evict_prefixes) <= MAX_NO_EVICT_PREFIXES
+        and len(op.near_cache_prefixes) <= MAX_NO_EVICT_PREFIXES
     )

@@ -554,7 +554,7 @@ class Cache:
         then gradually marks each existing entry as evictable or not, preserving the eviction order.
         If the previous policy change is still in progress, the new one is queued.
         """
-        rule = settings.policy, settings.no_evict_prefixes
+        rule = settings.policy, settings.protected_prefixes
         self.notifies = notifications_enabled(settings.events)
         self.next_rule = None
         if rule != self.rule:

@@ -433,7 +433,7 @@ class _Serving:
         overlay, result = self._overlay, None
         deferred, overlay.deferred = overlay.deferred, None
         try:
-            result = overlay.evaluate(op)
+            result = queues._replica.leases.evaluator(overlay)(op)
             self._bytes += (size := len(result.value or b""))
             if not queued.delegated and (result.status is not Status.OK or size > MAX_SERVED_BYTES):
                 result = None  # the client's own read has a higher limit, and is sent in fragments

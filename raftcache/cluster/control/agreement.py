@@ -41,6 +41,7 @@ configured with that value.
 """
 _SETTING_NAMES: Final = {
     "idempotency_key_ttl_ms": "idempotency_key_ttl",
+    "near_cache_lease_ms": "near_cache_lease",
     "events": "notify_keyspace_events",
 }
 

@@ -4,6 +4,8 @@
 - ``replica``: proposes batches as log entries, applies them, and serves reads.
 - ``evaluation``: evaluates Redis commands and scripts at the leader, which logs their effects.
 - ``lock_table``: requests that wait for keys locked by a cross-group transaction.
+- ``near_leases``: leases on the copies of keys in clients' near caches, and the writes that wait
+  for them. ``near_holders``: the connections of these clients.
 - ``large_replies``: encodes large replies over several event-loop iterations.
 - ``touches``: records which keys were read, for eviction.
 - ``scans``: iterations over the keys of a replica.

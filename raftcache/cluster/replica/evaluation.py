@@ -40,6 +40,7 @@ from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, su
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
+from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
@@ -84,6 +85,7 @@ class Leader(Protocol):
     machine: Machine
     metrics: GroupMetrics
     locks: lock_table.LockTable
+    leases: NearLeases
 
     def overlay(self) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
@@ -416,6 +418,7 @@ class Evaluator:
         max_work = overlay.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
         deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
         light: tuple[int, Savepoint] | None = None
+        evaluate = self._leader.leases.evaluator(overlay)
         try:
             while index < pipeline.stop:
                 op = ops[index]
@@ -433,7 +436,7 @@ class Evaluator:
                 try:
                     if serving is not None:
                         serving.admit(op)
-                    results[index] = overlay.evaluate(op)
+                    results[index] = evaluate(op)
                 except (KeyLockedError, CrossGroupError):
                     raise
                 except Exception as error:  # a bug; the overlay has rolled the operation back
@@ -620,7 +623,9 @@ class Evaluator:
                 submission.results[stop : pipeline.stop] = [_CROSS_GROUP] * (pipeline.stop - stop)
                 stop = pipeline.evaluated = pipeline.stop
             pipeline.applied = stop
-            if stop > start and not submission.progress:
+            # The client's node needs a reply before a near cache lease expires.
+            leased = pipeline.lock is not None and self._leader.leases.blocks(pipeline.lock)
+            if (stop > start or leased) and not submission.progress:
                 submission.progress, submission.since = True, now
             if stop == pipeline.stop:
                 submission.unfinished -= 1
@@ -725,7 +730,11 @@ class Evaluator:
         for pipeline in blocked:
             if pipeline.submission.due:
                 continue
-            if pipeline.lock in locks or (self.waiters and self.waiters.is_reserved(pipeline.lock)):
+            if (
+                pipeline.lock in locks
+                or (self.waiters and self.waiters.is_reserved(pipeline.lock))
+                or self._leader.leases.blocks(pipeline.lock)
+            ):
                 self.blocked.append(pipeline)
             else:
                 pipeline.lock = None

@@ -34,6 +34,8 @@ from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.evaluation import BUSY_S, Evaluator, has_large_effects, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
+from raftcache.cluster.replica.near_holders import NearHolders
+from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from raftcache.cluster.topology import Topology
@@ -166,6 +168,7 @@ class ReplicaHost(Protocol):
     touches: TokenBucket
     """Rate limiter for LRU/LFU access updates, shared by all groups on the node."""
     group_metrics: dict[int, GroupMetrics]
+    holders: NearHolders
     reply_builder: ReplyBuilder
     run_script: Callable[[Eval, Overlay], Result]
     """Runs a Lua script on an overlay. The RESP server provides this function."""
@@ -296,6 +299,9 @@ class Replica:
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
+        self.leases = NearLeases(
+            self, host.holders, self._on_unlocked, options.raft.max_clock_drift
+        )
         self.evaluator = Evaluator(runtime, self, self._schedule)
         self._plain_next = False
         """Whether the next log entry is reserved for the write batches that need no evaluation."""
@@ -516,6 +522,8 @@ class Replica:
         """Dequeue the batches for the next log entry, except for operations on locked keys."""
         self._plain_next = False
         batches = self._drop_abandoned(self._next_entry())
+        if self.machine.settings.near_cache_prefixes:
+            batches = self.leases.admit(batches)
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
         # lock. Such batches are always ``heavy``.
         if self._locked or any(batch.ops.heavy for batch in batches):
@@ -716,6 +724,8 @@ class Replica:
             batch.in_flight_write = True
         count, raised_term = sum(map(len, ops)) + extra, term if epoch_ms else self._raised_term
         applied = partial(self._isolated, self._entry_ended, batches, count, now, raised_term)
+        if self.machine.settings.near_cache_prefixes:
+            self.leases.on_propose(ops)
         self._in_flight.dispatch()
         self.raft.propose(entry, ops, applied)
 
@@ -905,6 +915,9 @@ class Replica:
                 batch.end_attempt(ProposalOutcome.AT_LEADER)
         elif long_replies:
             self._end_applied([(batch, results)], long_replies)
+        elif batch.kind is BatchKind.ACQUIRE:
+            granted = self.leases.grant(batch.ops, results, now_ms)
+            batch.end_attempt(ProposalOutcome.APPLIED, granted)
         else:
             batch.end_attempt(ProposalOutcome.APPLIED, results)
 
@@ -1027,6 +1040,7 @@ class Replica:
         if self.raft.is_leader and self._topology.leaders[self.id] != self._topology.node:
             self._leader_since = self._runtime.now()
         self._publish_leader()
+        self.leases.update()
         self._update_epoch()
         if not self.raft.is_leader:
             self._recency.clear()
@@ -1063,6 +1077,7 @@ class Replica:
         self._update_epoch()
         self._check_transfers()
         self.locks.expire_waiters()
+        self._isolated(self.leases.on_timer)
         self._isolated(self.evaluator.on_timer)
         if not self.raft.is_leader:
             if self._recency.due:
@@ -1145,6 +1160,7 @@ class Replica:
         self.raft.close()
         self._end_steps()
         self._scans.close()
+        self.leases.update()
         self.locks.expire_waiters(force=True)
 
     def discard(self) -> None:

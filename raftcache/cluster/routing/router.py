@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
     POSTPONED,
+    AcquireLease,
     Get,
     Idempotent,
     Op,
@@ -313,6 +314,8 @@ class Router:
         kind = read_kind if only_reads else _WRITE
         if Scan in types:
             kind = BatchKind.SCAN
+        elif AcquireLease in types:
+            kind = BatchKind.ACQUIRE
         elif not (only_reads or types <= LIGHT) and any(map(needs_evaluation, ops)):
             kind = BatchKind.EVALUATE
         if kind is not _STALE_READ:

@@ -54,7 +54,7 @@ class Member:
         sole: Whether the transaction is the only one of its pipeline.
     """
 
-    __slots__ = ("conflicts", "evaluated", "keys", "op", "parts")
+    __slots__ = ("conflicts", "evaluated", "keys", "may_wait", "op", "parts")
 
     def __init__(self, op: Any, slots: SlotMap, sole: bool = False) -> None:
         self.op = op
@@ -69,6 +69,10 @@ class Member:
         """The locks that the transaction needs. Without an idempotency session, all are keys."""
         self.evaluated = False
         """Whether the transaction must be evaluated over all groups (see ``evaluation``)."""
+        self.may_wait = False
+        """Whether the transaction writes a key that clients may have in their near caches. It then
+        runs alone, so that no other transaction waits for their leases.
+        """
         kind = type(op)
         if kind is SetMany and not op.only_new:
             self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]

@@ -124,6 +124,7 @@ class CrossGroupEvaluator:
 
     Args:
         replicas: The local replicas, by group.
+        near_prefixes: The ``near_cache_prefixes`` setting.
     """
 
     def __init__(
@@ -131,9 +132,10 @@ class CrossGroupEvaluator:
         transactions: Transactions,
         replicas: Mapping[int, Replica],
         host: EvaluationHost,
+        near_prefixes: tuple[bytes, ...] = (),
     ) -> None:
         self.transactions, self.replicas = transactions, replicas
-        self._host = host
+        self._host, self.near_prefixes = host, near_prefixes
         self._fibers: dict[Fiber, None] = {}
 
     def begin(
@@ -149,7 +151,8 @@ class CrossGroupEvaluator:
         Args:
             ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
             finish: Receives the results of at least one operation. Their key versions are 0. The
-                remaining operations were not applied.
+                remaining operations were not applied. If the first of several operations writes a
+                key in ``near_prefixes``, its result is ``LOCKED`` and it must be evaluated alone.
             on_end: Called after ``finish``, once the groups have released their locks or have
                 failed to confirm that.
         """
@@ -198,6 +201,8 @@ class _Evaluation:
         first = ops[0]
         self._idempotent = first if type(first) is Idempotent else None
         self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
+        self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
+        """Prefixes of the keys that a shared evaluation must not write, because it could wait."""
         self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
         """The declared keys, and those that earlier attempts have used."""
         self._lock: _LockingRead | None = None
@@ -291,9 +296,15 @@ class _Evaluation:
         overlay, results, size = self._owner.overlay(reader), list[Result](), 0
         overlay.cache.meter = Meter(self._pause)
         overlay.unlock, started = self._unlock, self._runtime.now()
+        changed = overlay.changed = list[bytes]() if self._near_prefixes else None
         for op in self._ops:
             try:
-                results.append(overlay.evaluate(op))
+                result = overlay.evaluate(op)
+                while changed:
+                    if changed.pop().startswith(self._near_prefixes):
+                        mark("write to a near cache key leaves a shared evaluation")
+                        raise ReadFailedError(Result(Status.LOCKED))
+                results.append(result)
             except ReadFailedError as error:
                 if not results:
                     return [error.result]

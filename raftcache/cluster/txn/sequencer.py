@@ -18,6 +18,7 @@ from typing import Final
 
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
+from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
 from raftcache.cluster.batches import Batch, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import Transactions, split_result
@@ -74,7 +75,7 @@ def suits_sequencer(op: Atomic) -> bool:
 
 
 def _can_share_evaluation(member: Member) -> bool:
-    return member.evaluated and type(member.op) is not Idempotent
+    return member.evaluated and type(member.op) is not Idempotent and not member.may_wait
 
 
 class _Submission:
@@ -150,6 +151,9 @@ class Sequencer:
         """
         now, slots = self._runtime.now(), self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
+        for member in members if (prefixes := self._evaluator.near_prefixes) else ():
+            if written_keys(member.op, prefixes):
+                member.parts, member.may_wait = None, True
         submission, start = _Submission(batch, now), 0
         for length in batch.pipelines:
             self._pipelines.append(
@@ -226,7 +230,7 @@ class Sequencer:
             if first.parts is None or overdue:
                 merged_keys.update(chain.from_iterable(each.keys for each in epoch[indexed:]))
                 indexed = len(epoch)
-                if first.evaluated and not overdue and type(first.op) is not Idempotent:
+                if _can_share_evaluation(first) and not overdue:
                     for member in takewhile(_can_share_evaluation, pipeline.members):
                         if (
                             len(evaluated_keys) >= EPOCH_KEYS
@@ -340,6 +344,8 @@ class Sequencer:
             pipeline.submission.batch.in_flight_write = True
 
         def finish(results: Sequence[Result]) -> None:
+            if results[0].status is Status.LOCKED:  # it writes an undeclared near cache key
+                members[0].may_wait, results = True, ()
             self.counters.unmerged += len(results)
             start = 0
             for pipeline in pipelines:

@@ -13,8 +13,8 @@ Modules, in the order of the request path:
   and auditing. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
-- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``watch``, ``backups``,
-  ``discovery``, and ``admin`` with ``dashboard``: the endpoints.
+- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``watch``, ``leases``,
+  ``backups``, ``discovery``, and ``admin`` with ``dashboard``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
 - ``validation``: error messages for invalid parameters and JSON bodies.

@@ -6,7 +6,17 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from raftcache.server.http import admin, backups, batch, commands, discovery, keys, keyspace, watch  # noqa: F401
+from raftcache.server.http import (  # noqa: F401
+    admin,
+    backups,
+    batch,
+    commands,
+    discovery,
+    keys,
+    keyspace,
+    leases,
+    watch,
+)
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.middlewares import MIDDLEWARES, ROUTES
 from raftcache.server.http.protocol import on_response_prepare

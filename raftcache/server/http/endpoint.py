@@ -23,7 +23,8 @@ Handler = Callable[..., Awaitable[web.StreamResponse]]
 """An endpoint handler, called with the ``web.Request`` and its parsed query."""
 
 _DATA_PATHS: Final = tuple(
-    f"/v1/{name}" for name in ("keys", "watch", "batch", "commands", "flush", "backups", "restore")
+    f"/v1/{name}"
+    for name in ("keys", "watch", "leases", "batch", "commands", "flush", "backups", "restore")
 )
 CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""

@@ -33,6 +33,7 @@ from raftcache.server.http.conditions import (
     write_condition,
 )
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
+from raftcache.server.http.leases import LEASE_HEADER, HolderId, read_with_lease
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     OPERATION_PROBLEMS,
@@ -137,6 +138,7 @@ _CONDITION_FAILURES: Final = {
 _ENTRY_HEADERS: Final[Json] = {
     **_VERSION_HEADERS,
     **_RECACHE,
+    **LEASE_HEADER,
     **CACHE_CONTROL,
     "Raftcache-TTL-Ms": {
         "description": "The key's remaining TTL in milliseconds. Omitted if it does not expire.",
@@ -202,6 +204,15 @@ class ReadQuery(TimeoutQuery, frozen=True):
             " node's `max_wait` setting. `timeout` applies in addition. Cannot be combined with"
             " `recache` or a weaker `consistency`.",
             examples=["30s"],
+        ),
+    ] = None
+    holder: Annotated[
+        HolderId | None,
+        Meta(
+            description="Request a lease, so that the client may serve the key from its near cache."
+            " The value is the ID from `/v1/leases`. The response has `Raftcache-Lease` only if the"
+            " lease is granted, which requires the `lease` permission. Cannot be combined with"
+            " `wait` or a weaker `consistency`."
         ),
     ] = None
 
@@ -288,7 +299,11 @@ class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
         200: Content(
             "application/octet-stream", "The key's value, exactly as it was stored", _ENTRY_HEADERS
         ),
-        304: Content(None, "The key's current version matches `If-None-Match`", ETAG | _RECACHE),
+        304: Content(
+            None,
+            "The key's current version matches `If-None-Match`",
+            ETAG | _RECACHE | LEASE_HEADER,
+        ),
     },
     problems=(
         *OPERATION_PROBLEMS,
@@ -310,9 +325,11 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         key_of(request),
         deadline_of(request, query),
     )
-    early_ms, headers = 0, {}
+    early_ms, headers = 0, dict[str, str]()
     if query.wait and (query.recache is not None or query.consistency != "linearizable"):
         raise bad_request("wait requires a linearizable read without recache.")
+    if query.holder is not None and (query.wait or query.consistency != "linearizable"):
+        raise bad_request("holder requires a linearizable read without wait.")
     if query.recache is not None:
         early_ms = check_ttl(query.recache, zero_hint="omit recache to disable stampede protection")
         # otherwise a read-only user could take the refresh lease
@@ -326,6 +343,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         result = await service.read(key, deadline, Consistency.LEASE)
     elif query.wait:
         result = await read_blocking(request, query, key, query.wait)
+    elif query.holder is not None:
+        result, headers = await read_with_lease(request, key, query.holder, deadline)
     else:
         result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):

@@ -74,6 +74,7 @@ class ProblemType(enum.Enum):
     UNKNOWN_CODING = ("unknown-transfer-coding", 501, "Unsupported transfer coding")
     TOO_MANY_CLIENTS = ("too-many-clients", 503, "Too many clients")
     TOO_MANY_WATCHERS = ("too-many-watchers", 503, "Too many watchers")
+    TOO_MANY_HOLDERS = ("too-many-holders", 503, "Too many near cache clients")
     CLIENT_MEMORY_EXCEEDED = (
         "client-memory-exceeded",
         503,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import StreamReader, web
 
-from raftcache.cache.ops import INT64_MAX, Get, Result, Status, Write
+from raftcache.cache.ops import INT64_MAX, Read, Result, Status, Write
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT
 from raftcache.server.http.endpoint import ENDPOINT
@@ -150,7 +150,7 @@ def deadline_of(request: web.Request, query: TimeoutQuery) -> float:
     return handler_of(request).received_at + timeout_of(request, query)
 
 
-async def execute(request: web.Request, operation: Get | Write, deadline: float) -> Result:
+async def execute(request: web.Request, operation: Read | Write, deadline: float) -> Result:
     """Submit ``operation`` and return its result.
 
     The operation is dropped if the client disconnects while no leader is known.

@@ -175,6 +175,8 @@ HTTP: Final = {
     "GET /v1/keys/<s>?wait=1s": "get",
     "HEAD /v1/watch?key=<s>": "get",
     "HEAD /v1/watch?prefix=a&cursor=": "get",
+    f"GET /v1/keys/<s>?holder={'0' * 32}.n1": "get",
+    "!GET /v1/leases": "lease",
     "POST /v1/flush": "flushall",
     _BATCH + '[{"op":"get","key":"own:1"},{"op":"get","key":"<s>"}]': "get",
     'POST /v1/batch?encoding=auto [{"op":"get","key_base64":"<s64>"}]': "get",

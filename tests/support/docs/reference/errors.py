@@ -108,6 +108,8 @@ _PROBLEMS: Final = {
     " are pending. Retry on another node.",
     "too-many-watchers": "The node has reached `max_watchers` watch streams and blocking reads."
     " Retry on another node, or raise the limit.",
+    "too-many-holders": "The node has reached `max_near_cache_holders` clients with a near cache."
+    " Retry on another node, or raise the limit.",
     "client-memory-exceeded": "Client buffers exceed `max_memory_clients`, and this connection used"
     " the most. Send less at a time or raise the limit.",
     "unavailable": "The group has no reachable leader, or the node is overloaded. Retry after"

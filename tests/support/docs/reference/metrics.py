@@ -29,6 +29,7 @@ _SECTIONS: Final = {
     "Node and cluster": "node|ready|member|cluster",
     "Requests": "request|recache|resp",
     "Watches": "watch",
+    "Near cache": "near",
     "Raft groups": "group",
     "Cross-group transactions": "sequencer",
     "Security": "auth|certificate|logins|administrative|acl",

@@ -1,0 +1,67 @@
+"""The keys that an operation may change, as far as they can be determined before it is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.engine.registry import OPERATIONS
+from raftcache.cache.ops import (
+    Atomic,
+    ConfigOverride,
+    Configure,
+    Decide,
+    Effects,
+    Execute,
+    Forget,
+    Idempotent,
+    Prepare,
+    Query,
+    QueryVote,
+    RaiseVersion,
+    Read,
+    RevokeRefreshLeases,
+    Stage,
+    TakeRefreshLease,
+    WriteLibraries,
+    WriteUsers,
+)
+
+ALL_KEYS: Final = None
+"""The value that stands for every key of a group in a collection of keys."""
+SINGLE_KEY: Final = LIGHT | {Execute, Query}
+"""Common types of operations that change no key other than their ``key``."""
+
+_CHANGE_NO_KEY: Final = frozenset(
+    (
+        *Read.__args__,
+        *(Configure, ConfigOverride, RaiseVersion, WriteLibraries, WriteUsers),
+        *(TakeRefreshLease, RevokeRefreshLeases, Stage, QueryVote, Forget),
+        Decide,  # the changes count as those of the ``Prepare``, which locks their keys
+    )
+)
+
+
+def written_keys(
+    op: Any, prefixes: tuple[bytes, ...], staged: Sequence[Stage] = ()
+) -> list[bytes | None]:
+    """Return the keys with one of ``prefixes`` that ``op`` may change.
+
+    The result is ``[ALL_KEYS]`` for a ``Clear``, and for any type of operation that this module
+    does not know. For a script, it has only the declared keys. Expiration and eviction are ignored.
+
+    Args:
+        staged: The stages that the group has stored (``Cache.staged``).
+    """
+    kind = type(op)
+    if (spec := OPERATIONS.get(kind)) is not None:
+        return [] if spec.reads else [key for key in spec.keys(op) if key.startswith(prefixes)]
+    if kind is Effects:
+        parts = staged if op.staged is not None else (op,)
+        return [x.key for part in parts for x in part.changes if x.key.startswith(prefixes)]
+    if kind is Atomic:
+        return [key for each in op.ops for key in written_keys(each, prefixes)]
+    if kind is Idempotent or kind is Prepare:
+        return written_keys(op.op if kind is Idempotent else op.part, prefixes, staged)
+    return [] if kind in _CHANGE_NO_KEY else [ALL_KEYS]

@@ -1,0 +1,170 @@
+"""The near cache clients that are connected to this node, and the relay of their messages.
+
+A client that holds leases (a *holder*, see ``near_leases``) keeps one connection to any node. The
+leaders send their revocations to that node, which returns the holder's acknowledgments. A closed
+connection acknowledges nothing, because the holder may not have noticed and may still use its
+copies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from raftcache.cluster.messages import (
+    ReleaseLeases,
+    RevocationAck,
+    RevokeCopies,
+    broadcast,
+    payload,
+)
+from raftcache.config.limits import Limits
+from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.counters import NearCacheCounters
+
+if TYPE_CHECKING:
+    from raftcache.cluster.replica.replica import Replica
+
+MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
+"""Size of a holder's unacknowledged revocations above which its connection is closed."""
+REVOCATION_BYTES: Final = 200
+"""Estimated memory of a revocation, excluding its keys."""
+
+Revocation = tuple[int, list[bytes] | None]
+"""The number with which a holder acknowledges a revocation, and its keys, or None for all keys."""
+
+
+class TooManyHoldersError(Exception):
+    """The node has reached ``max_near_cache_holders``."""
+
+
+class Holder:
+    """The connection of one near cache client."""
+
+    def __init__(self, owner: NearHolders, holder_id: str) -> None:
+        self._owner = owner
+        self.id = holder_id
+        """A random string, followed by a period and the ID of this node."""
+        self._unsent: list[Revocation] = []
+        self._waiter: asyncio.Future[None] | None = None
+        self._number = 0
+        self._unacknowledged: dict[int, tuple[str, RevocationAck, int]] = {}
+        """For each revocation by number: the leader's node, the reply to it, and the size."""
+        self.bytes = 0
+        """Estimated memory of the unacknowledged revocations."""
+
+    @property
+    def overflowed(self) -> bool:
+        """Whether so many revocations are unacknowledged that the connection must be closed."""
+        return self.bytes > MAX_UNACKNOWLEDGED_BYTES
+
+    def revoke(self, leader: str, message: RevokeCopies) -> None:
+        """Queue a revocation from the node ``leader``."""
+        if self.overflowed:
+            return
+        size = REVOCATION_BYTES + sum(map(len, message.keys or ()))
+        self._number += 1
+        self.bytes += size
+        ack = RevocationAck(message.group, message.id, self.id)
+        self._unacknowledged[self._number] = leader, ack, size
+        self._unsent.append((self._number, message.keys))
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def take(self) -> list[Revocation]:
+        """Wait for revocations to send to the client, and return them."""
+        if not self._unsent:
+            self._waiter = self._owner.runtime.future()
+            await self._waiter
+        unsent, self._unsent = self._unsent, []
+        return unsent
+
+    def acknowledge(self, number: int) -> bool:
+        """Pass on the client's acknowledgment. Return False if no such revocation is pending."""
+        if number not in self._unacknowledged or (self._unsent and number >= self._unsent[0][0]):
+            return False
+        leader, ack, size = self._unacknowledged.pop(number)
+        self.bytes -= size
+        self._owner.send(leader, ack)
+        return True
+
+    def release(self) -> None:
+        """Notify all leaders that the client has stopped using its copies."""
+        self._owner.release(self.id)
+
+    def close(self) -> None:
+        """Stop receiving revocations. The client's leases remain valid until they expire."""
+        del self._owner.connected[self.id]
+
+
+class NearHolders:
+    """A node's near cache clients.
+
+    Args:
+        replicas: The local replicas, by group.
+        prefixes: This node's ``near_cache_prefixes``. The groups use the replicated setting.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        node: str,
+        replicas: Mapping[int, Replica],
+        limits: Limits,
+        prefixes: tuple[bytes, ...],
+    ) -> None:
+        self.runtime, self.limits, self.prefixes = peers.runtime, limits, prefixes
+        self._peers, self._node, self._replicas = peers, node, replicas
+        self.connected: dict[str, Holder] = {}
+        self.counters = NearCacheCounters(self._usage)
+
+    def _usage(self) -> tuple[int, int, int]:
+        tables = [replica.leases for replica in self._replicas.values()]
+        sessions = sum(len(each.sessions) for each in tables)
+        return len(self.connected), sessions, sum(each.bytes for each in tables)
+
+    @property
+    def queued_bytes(self) -> int:
+        """Estimated memory of all unacknowledged revocations."""
+        return sum(holder.bytes for holder in self.connected.values())
+
+    def open(self) -> Holder:
+        """Register a new client. The caller must close the result.
+
+        Raises:
+            TooManyHoldersError: The node has reached ``max_near_cache_holders``.
+        """
+        if len(self.connected) >= self.limits.max_near_cache_holders:
+            self.counters.limited += 1
+            raise TooManyHoldersError
+        holder = Holder(self, f"{self.runtime.random.getrandbits(128):032x}.{self._node}")
+        self.connected[holder.id] = holder
+        return holder
+
+    def is_reachable(self, node: str) -> bool:
+        """Return whether revocations can be sent to the holders of ``node``."""
+        return node == self._node or self._peers.connected(node)
+
+    def send(self, node: str, message: RevokeCopies | RevocationAck) -> None:
+        """Send ``message`` to ``node``, which may be this node. The message may be lost."""
+        if node == self._node:
+            self.on_message(node, message)
+        else:
+            self._peers.send(node, payload(message))
+
+    def release(self, holder: str) -> None:
+        """End the sessions of ``holder`` on all nodes."""
+        broadcast(self._peers, ReleaseLeases(holder))
+        self.on_message(self._node, ReleaseLeases(holder))
+
+    def on_message(self, node: str, message: RevokeCopies | RevocationAck | ReleaseLeases) -> None:
+        """Handle a message from ``node``."""
+        if isinstance(message, RevokeCopies):
+            for holder in filter(None, map(self.connected.get, message.holders)):
+                holder.revoke(node, message)
+        elif isinstance(message, ReleaseLeases):
+            for replica in self._replicas.values():
+                replica.leases.on_release(message.holder)
+        elif message.group in self._replicas:
+            self._replicas[message.group].leases.on_ack(message)

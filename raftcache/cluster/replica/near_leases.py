@@ -1,0 +1,542 @@
+"""The leases under which clients serve keys from a near cache (a cache in their own memory).
+
+The leader proposes no write to a key while a client may still use a copy of that key. Every valid
+copy therefore has the committed value, and neither the log nor the followers know about leases.
+This is the protocol of Gray and Cheriton (SOSP 1989), with one lease for all of a client's copies
+in a group (Yin et al., "Volume Leases", 1999). The client is called the *holder*.
+
+1. The leader grants a copy with a linearizable read, unless a write to the key is waiting or in
+   flight. It adds the key to the holder's *session* and renews the session's lease.
+2. Before it proposes a write, the leader revokes the copies of the written keys. The write waits
+   until each holder has acknowledged the revocation or its lease has expired.
+3. A session with an unacknowledged revocation is not renewed, and is eventually dropped.
+4. A new leader has no sessions, so it delays writes to cacheable keys for one lease duration.
+
+Any message may be lost, which only makes a write wait. ``client.near`` is the holder's side.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import accumulate, chain, pairwise
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
+from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.engine.written_keys import ALL_KEYS, SINGLE_KEY, written_keys
+from raftcache.cache.errors import KeyLockedError
+from raftcache.cache.ops import AcquireLease, Configure, Effects, Result, Status
+from raftcache.cluster.batches import Batch, sub_batch
+from raftcache.cluster.messages import RevocationAck, RevokeCopies
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.callbacks import for_each
+from raftcache.runtime.tick import DISPATCH
+
+if TYPE_CHECKING:
+    from raftcache.cluster.replica.near_holders import NearHolders
+    from raftcache.cluster.replica.replica import Replica
+
+IDLE_LEASES: Final = 120
+"""Number of lease durations after the end of its lease at which a session is dropped."""
+ACK_LEASES: Final = 2
+"""Number of lease durations after which a session with an unacknowledged revocation is dropped."""
+MAX_WAIT_S: Final = 0.25
+"""Time after which a waiting batch ends as ``LOCKED``, so that the router resubmits it.
+
+Without a reply, the node that forwarded the batch would consider the leader unresponsive.
+"""
+RESERVED_S: Final = 2.0
+"""Time for which no copies are granted in favor of a delayed write that has not been retried."""
+MAX_COOLDOWN_S: Final = 0.1
+"""Maximum time for which no copies are granted after a delayed write has been proposed. Other
+writes that waited for the same keys proceed in that time.
+"""
+MAX_REVOKED_BYTES: Final = 64 * 1024
+"""Size of the keys in one revocation above which all of the session's copies are revoked."""
+COPY_BYTES: Final = 100
+SESSION_BYTES: Final = 1000
+"""Estimated memory of an empty session. Each copy adds ``COPY_BYTES`` and the length of its key."""
+
+_CACHEABLE: Final = (Status.OK, Status.NOT_FOUND)
+_LOCKED: Final = Result(Status.LOCKED)
+
+Keys = frozenset[bytes | None]
+"""A set of keys, in which ``ALL_KEYS`` stands for every key of the group."""
+
+
+class _LeaseSession:
+    """The copies that one holder has received from this leader."""
+
+    __slots__ = (
+        "bytes",
+        "delays_write",
+        "holder",
+        "id",
+        "keys",
+        "node",
+        "retired",
+        "revocations",
+        "revoked",
+        "until",
+        "user",
+    )
+
+    def __init__(self, session_id: int, op: AcquireLease) -> None:
+        self.id, self.holder, self.node, self.user = session_id, op.holder, op.node, op.user
+        self.until = 0.0
+        """Monotonic time at which the lease expires."""
+        self.keys: set[bytes | None] = set()
+        """The keys that were granted and not revoked."""
+        self.revoked: set[bytes | None] = set()
+        """The keys in ``revocations``."""
+        self.revocations: dict[int, tuple[Keys, float]] = {}
+        """The keys and the time of each unacknowledged revocation by its ID, oldest first."""
+        self.bytes = 0
+        self.retired = False
+        """Whether the session receives no further grants, so that its memory can be freed."""
+        self.delays_write = False
+        """Whether a write has had to wait for one of ``revocations``."""
+
+    def blocks(self, keys: Keys, now: float) -> bool:
+        """Return whether the holder may still use a revoked copy of one of ``keys``."""
+        return now < self.until and _overlap(self.revoked, keys)
+
+
+class _DelayedWrite:
+    """The writes to one set of keys that had to wait. No copies of these keys are granted, so that
+    readers cannot starve the writes.
+    """
+
+    __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
+
+    def __init__(self, name: str, keys: Keys, now: float) -> None:
+        self.name, self.keys, self.since = name, keys, now
+        self.sessions: Sequence[_LeaseSession] = ()
+        """The sessions for which the writes are waiting."""
+        self.unwritten: set[bytes | None] = set()
+        """The keys for which no write has been proposed since the wait."""
+        self.expires_at = now
+        """Monotonic time from which copies are granted again."""
+
+
+class NearLeases:
+    """The leases of one group. The table is empty unless this replica is the leader.
+
+    Args:
+        resubmit: Called with a batch that no longer has to wait.
+        max_drift: Maximum fraction by which a holder's clock may be slower than a node's.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        holders: NearHolders,
+        resubmit: Callable[[Batch], None],
+        max_drift: float,
+    ) -> None:
+        self._replica, self._holders, self._resubmit = replica, holders, resubmit
+        self._runtime, self._counters, self._max_drift = (
+            holders.runtime,
+            holders.counters,
+            max_drift,
+        )
+        self._term = -1
+        """The term in which this replica is the leader, or -1."""
+        self._elected_at = 0.0
+        self._settings = replica.machine.settings
+        self._prefixes: tuple[bytes, ...] = ()
+        self._lease_s = 0.0
+        self.sessions: dict[str, _LeaseSession] = {}
+        """The sessions by holder ID."""
+        self.bytes = 0
+        """Estimated memory of ``sessions``."""
+        self._delayed: dict[Keys, _DelayedWrite] = {}
+        self._delayed_by_name: dict[object, _DelayedWrite] = {}
+        self._delayed_by_key: dict[bytes | None, dict[_DelayedWrite, None]] = {}
+        self._waiting: list[tuple[Batch, float, list[_DelayedWrite]]] = []
+        """The batches in which every pipeline is delayed, each with the start of its wait."""
+        self._in_flight: deque[tuple[int, Keys]] = deque()
+        """The log index and the cacheable keys of each write that is proposed but not applied."""
+        self._next_sweep_at = 0.0
+
+    def update(self) -> None:
+        """Adapt to a change of the replica's role, term or settings."""
+        raft, settings = self._replica.raft, self._replica.machine.settings
+        term = raft.log.term if raft.is_leader and not raft.closed else -1
+        if term != self._term:
+            self._term, self._elected_at = term, self._runtime.now()
+            self.sessions, self.bytes = {}, 0
+            self._in_flight.clear()
+            self._delayed, self._delayed_by_name, self._delayed_by_key = {}, {}, {}
+            waiting, self._waiting = self._waiting, []
+            for_each(waiting, lambda each: each[0].end_attempt(ProposalOutcome.NOT_APPLIED))
+        if settings is self._settings:
+            return
+        if self._differs(settings):
+            # All copies were revoked. New copies must not inherit a longer lease from before.
+            self.sessions, self.bytes = {}, 0
+        if term >= 0 and settings.near_cache_prefixes:
+            # The entries in flight were checked against the previous prefixes.
+            self._in_flight.append((raft.log.last_index, frozenset((ALL_KEYS,))))
+        self._settings, self._prefixes = settings, settings.near_cache_prefixes
+        self._lease_s = settings.near_cache_lease_ms / 1000
+
+    def _differs(self, new: Configure) -> bool:
+        old = self._settings
+        return (
+            new.near_cache_prefixes != old.near_cache_prefixes
+            or new.near_cache_lease_ms != old.near_cache_lease_ms
+        )
+
+    # -- grants
+
+    def grant(self, ops: Iterable[Any], results: Results, now_ms: int) -> Results:
+        """Add a grant to each result of ``AcquireLease`` operations that the holder may cache.
+
+        Args:
+            now_ms: The reading of the group clock at which the keys were read.
+        """
+        self.update()
+        if not self._replica.raft.leader_ready:
+            return results
+        self._forget_applied()
+        pairs = zip(ops, results, strict=True)
+        return Results([self._grant(op, read, now_ms) for op, read in pairs])
+
+    def _grant(self, op: AcquireLease, read: Result, now_ms: int) -> Result:
+        key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
+        if read.status not in _CACHEABLE or not key.startswith(self._prefixes):
+            return read
+        if key not in cache.protected:  # an earlier change of the eviction policy is in progress
+            return read
+        if self._is_in_flight(key) or self._is_delayed(key, now):
+            mark("near cache copy not granted during a write")
+            return read
+        ttl_ms = read.ttl_ms
+        if ttl_ms >= 0:
+            # A later leader may have advanced the group clock at its own rate since the last entry.
+            margin_ms = self._max_drift * (ttl_ms + max(0, now_ms - cache.time_ms))
+            ttl_ms = max(0, int(ttl_ms - margin_ms) - 1)
+        session = self._session_for(op)
+        if session is None:
+            return read
+        lease_ms = 0
+        if not session.revocations:
+            session.until = now + self._lease_s
+            lease_ms = int(1000 * self._lease_s * (1 - self._max_drift))
+        self._counters.grants += 1
+        return replace(read, parts=(Result(Status.OK, session.id, None, ttl_ms, 0, lease_ms),))
+
+    def _is_in_flight(self, key: bytes) -> bool:
+        return any(key in keys or ALL_KEYS in keys for _, keys in self._in_flight)
+
+    def _is_delayed(self, key: bytes, now: float) -> bool:
+        writes = chain(self._delayed_by_key.get(key, ()), self._delayed_by_key.get(ALL_KEYS, ()))
+        return any(now < write.expires_at for write in writes)
+
+    def _forget_applied(self) -> None:
+        in_flight, raft = self._in_flight, self._replica.raft
+        while in_flight and in_flight[0][0] <= raft.applied_index:
+            in_flight.popleft()
+
+    def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
+        """Return the holder's session with the key added, or None if that is not possible."""
+        session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
+        if not self._holders.is_reachable(op.node):
+            return None
+        if session is not None and (session.retired or _overlap(session.revoked, {key})):
+            return None
+        if session is not None and key in session.keys:
+            return session
+        if self.bytes >= limits.max_near_cache_memory or (
+            session is None and len(self.sessions) >= limits.max_near_cache_holders
+        ):
+            mark("near cache copy not granted because of a limit")
+            self._counters.limited += 1
+            return None
+        if session is None:
+            session = self.sessions[op.holder] = _LeaseSession(
+                self._runtime.random.getrandbits(63), op
+            )
+            self._charge(session, SESSION_BYTES)
+        session.keys.add(key)
+        self._charge(session, COPY_BYTES + len(key))
+        return session
+
+    def _charge(self, session: _LeaseSession, size: int) -> None:
+        session.bytes += size
+        self.bytes += size
+
+    # -- writes
+
+    def admit(self, batches: Iterable[Batch]) -> list[Batch]:
+        """Return the parts of ``batches`` that may be proposed now, and revoke the copies that the
+        other parts have to wait for.
+
+        A pipeline waits as a whole, which keeps its order. If the batch has other pipelines, the
+        delayed operations end as ``LOCKED`` and the router resubmits them.
+        """
+        self.update()
+        admitted = (self._admit(batch) for batch in batches)
+        return [batch for batch in admitted if batch is not None]
+
+    def _admit(self, batch: Batch) -> Batch | None:
+        ops = batch.ops
+        written = self._written(ops)
+        if not written:
+            return batch
+        count, now = len(ops), self._runtime.now()
+        lengths = batch.pipeline_lengths()
+        free: list[int] = []
+        delayed: list[_DelayedWrite] = []
+        for start, stop in pairwise((0, *accumulate(lengths)) if lengths else range(count + 1)):
+            keys = frozenset(key for index in range(start, stop) for key in written.get(index, ()))
+            if keys and (write := self._revoke(keys, now)) is not None:
+                delayed.append(write)
+            else:
+                free += range(start, stop)
+        if not delayed:
+            return batch
+        if free:
+            mark("batch split around a write that waits for a lease")
+            return sub_batch(batch, free)
+        if type(ops[0]) is Effects:  # the evaluator repeats the commands, and parks those that wait
+            mark("near cache copy granted during an evaluation")
+            batch.end_attempt(ProposalOutcome.APPLIED, Results([_LOCKED] * count))
+        else:
+            self._waiting.append((batch, now, delayed))
+        return None
+
+    def _written(self, ops: CommandBatch) -> dict[int, list[bytes | None]]:
+        """Return the cacheable keys that each operation may change, by the operation's index."""
+        prefixes, staged, written = self._prefixes, self._replica.machine.cache.staged, {}
+        for index in find_prefixed_writes(ops, prefixes):
+            op = ops[index]
+            if type(op) is Configure:
+                keys: list[bytes | None] = [ALL_KEYS] if self._differs(op) else []
+            else:
+                keys = written_keys(op, prefixes, staged)
+            if keys:
+                written[index] = keys
+        return written
+
+    def on_propose(self, batches: Iterable[CommandBatch]) -> None:
+        """Record the writes of the next log entry. No copies of their keys are granted until it has
+        been applied.
+        """
+        self.update()
+        keys = frozenset(key for ops in batches for x in self._written(ops).values() for key in x)
+        if not keys:
+            return
+        self._forget_applied()
+        self._in_flight.append((self._replica.raft.log.last_index + 1, keys))
+        now, by_key = self._runtime.now(), self._delayed_by_key
+        for write in {x: None for key in keys.intersection(by_key) for x in by_key[key]}:
+            if write.unwritten and not self._blocks(write, now):
+                write.unwritten -= keys
+                if not write.unwritten:
+                    self._counters.wait_seconds.observe(now - write.since)
+                    write.expires_at = now + min(now - write.since, MAX_COOLDOWN_S)
+
+    def evaluator(self, overlay: Overlay) -> Callable[[Any], Result]:
+        """Return a replacement for ``overlay.evaluate`` that respects the leases.
+
+        If an operation changes a key of which a copy may be in use, the function rolls it back and
+        raises ``KeyLockedError``. The operation must be evaluated again once ``blocks`` is false
+        for the error's ``key``.
+        """
+        if not self._replica.machine.settings.near_cache_prefixes:
+            return overlay.evaluate
+        self.update()
+        return partial(self._evaluate, overlay)
+
+    def _evaluate(self, overlay: Overlay, op: Any) -> Result:
+        if type(op) in SINGLE_KEY and not op.key.startswith(self._prefixes):
+            return overlay.evaluate(op)
+        return overlay.evaluate_checked(op, self._check_changes)
+
+    def _check_changes(self, changed: Iterable[bytes]) -> None:
+        prefixes = self._prefixes
+        keys: Keys = frozenset([key for key in changed if key.startswith(prefixes)])
+        if keys and (write := self._revoke(keys, self._runtime.now())) is not None:
+            mark("evaluated command waits for a lease")
+            raise KeyLockedError(write.name)
+
+    def blocks(self, lock: object) -> bool:
+        """Return whether ``lock`` is from a ``KeyLockedError`` of ``evaluator`` and is in force."""
+        write = self._delayed_by_name.get(lock)
+        return write is not None and self._blocks(write, self._runtime.now())
+
+    def _blocks(self, write: _DelayedWrite, now: float) -> bool:
+        return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
+
+    def _is_new_leader(self, now: float) -> bool:
+        """Return whether a lease from an earlier leader may still be valid.
+
+        That leader confirmed its leadership after the holder had sent its request, from which the
+        holder counts the lease. The lease therefore began before this replica was elected.
+        """
+        return now < self._elected_at + self._lease_s
+
+    # -- revocations
+
+    def _revoke(self, keys: Keys, now: float) -> _DelayedWrite | None:
+        """Revoke all copies of ``keys``. Return None if a write to them may be proposed now."""
+        everything, blocking = ALL_KEYS in keys, []
+        messages: dict[tuple[str, Keys], RevokeCopies] = {}
+        for session in self.sessions.values():
+            if session.keys and (everything or not keys.isdisjoint(session.keys)):
+                revoked = self._take_copies(session, keys)
+                message = messages.get((session.node, revoked))
+                if message is None:
+                    listed = None if ALL_KEYS in revoked else sorted(x or b"" for x in revoked)
+                    message = messages[session.node, revoked] = RevokeCopies(
+                        self._replica.id, self._runtime.random.getrandbits(63), listed, []
+                    )
+                message.holders.append(session.holder)
+                session.revocations[message.id] = revoked, now
+                session.revoked |= revoked
+            if session.revoked and session.blocks(keys, now):
+                session.delays_write = True
+                blocking.append(session)
+        for (node, _), message in messages.items():
+            self._counters.revocations += len(message.holders)
+            if not buggify("near cache revocation lost"):
+                self._holders.send(node, message)
+        if not blocking and not self._is_new_leader(now):
+            return None
+        write = self._delay(keys, now)
+        write.sessions = blocking
+        return write
+
+    def _take_copies(self, session: _LeaseSession, keys: Keys) -> Keys:
+        """Remove ``keys`` from a session, and return the keys to revoke."""
+        held = keys.intersection(session.keys)
+        size = sum(COPY_BYTES + len(key or b"") for key in held)
+        if ALL_KEYS in keys or size > MAX_REVOKED_BYTES:
+            session.keys = set()
+            self._charge(session, SESSION_BYTES - session.bytes)
+            return frozenset((ALL_KEYS,))
+        session.keys -= held
+        self._charge(session, -size)
+        return held
+
+    def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
+        """Record that a write to ``keys`` has to wait, and suspend the grants of these keys."""
+        write = self._delayed.get(keys)
+        if write is None:
+            name = f"near cache {self._runtime.random.getrandbits(63)}"
+            write = self._delayed[keys] = _DelayedWrite(name, keys, now)
+            self._delayed_by_name[name] = write
+            for key in keys:
+                self._delayed_by_key.setdefault(key, {})[write] = None
+        if not write.unwritten:
+            write.since = now
+        write.unwritten, write.expires_at = {*keys}, now + self._lease_s + RESERVED_S
+        return write
+
+    def on_ack(self, ack: RevocationAck) -> None:
+        """Record that a holder has dropped the copies of one revocation."""
+        session = self.sessions.get(ack.holder)
+        if session is not None and ack.id in session.revocations:
+            session.revoked -= session.revocations.pop(ack.id)[0]
+            if not session.revocations:
+                self._count_timeout(session)
+            self._runtime.tick.schedule(DISPATCH, self._resume)
+
+    def on_release(self, holder: str) -> None:
+        """Drop the session of a holder that has stopped using all of its copies."""
+        if (session := self.sessions.get(holder)) is not None:
+            session.until, session.delays_write = 0.0, False
+            self._drop(session)
+            self._runtime.tick.schedule(DISPATCH, self._resume)
+
+    def _count_timeout(self, session: _LeaseSession) -> None:
+        if session.delays_write and self._runtime.now() >= session.until:
+            self._counters.timeouts[session.user] += 1
+        session.delays_write = False
+
+    def _resume(self) -> None:
+        """Resume the batches and the evaluated commands that no longer have to wait."""
+        now, waiting, self._waiting = self._runtime.now(), self._waiting, []
+        ready, overdue = list[Batch](), list[Batch]()
+        for batch, since, writes in waiting:
+            if not all(self._blocks(write, now) for write in writes):
+                ready.append(batch)
+            elif now - since >= MAX_WAIT_S:
+                overdue.append(batch)
+            else:
+                self._waiting.append((batch, since, writes))
+        for_each(ready, self._resubmit)
+        if self._replica.evaluator.blocked:
+            self._replica.evaluator.release()
+        for_each(
+            overdue,
+            lambda x: x.end_attempt(ProposalOutcome.APPLIED, Results([_LOCKED] * len(x.ops))),
+        )
+
+    # -- maintenance
+
+    def on_timer(self) -> None:
+        """Resume the writes whose leases have expired, and free memory. Called every half
+        heartbeat.
+        """
+        self.update()
+        self._forget_applied()
+        if self._waiting:
+            self._resume()
+        now = self._runtime.now()
+        if self._delayed:
+            self._expire_delayed(now)
+        if self.sessions and now >= self._next_sweep_at:
+            self._next_sweep_at = now + self._lease_s
+            self._sweep(now)
+
+    def _expire_delayed(self, now: float) -> None:
+        busy = self._replica.busy
+        for write in [*self._delayed.values()]:
+            if busy and write.unwritten:  # the large command in progress may be this write
+                write.expires_at = max(write.expires_at, now + RESERVED_S)
+            elif now >= write.expires_at:
+                del self._delayed[write.keys], self._delayed_by_name[write.name]
+                for key in write.keys:
+                    del self._delayed_by_key[key][write]
+                    if not self._delayed_by_key[key]:
+                        del self._delayed_by_key[key]
+
+    def _sweep(self, now: float) -> None:
+        """Drop the sessions that are idle, retired or unresponsive, once their leases have expired.
+
+        At a limit, drop every expired session. If that frees too little memory, retire the largest.
+        """
+        limits, lease_s = self._holders.limits, self._lease_s
+        full = (
+            self.bytes >= limits.max_near_cache_memory
+            or len(self.sessions) >= limits.max_near_cache_holders
+        )
+        idle_s = lease_s * (1 if full else IDLE_LEASES)
+        for session in [each for each in self.sessions.values() if now >= each.until]:
+            revoked_at = next((at for _, at in session.revocations.values()), now)
+            unresponsive = now - revoked_at >= ACK_LEASES * lease_s
+            if unresponsive or session.retired or now - session.until >= idle_s:
+                self._drop(session)
+        if self.bytes >= limits.max_near_cache_memory:
+            mark("largest near cache session retired")
+            max(self.sessions.values(), key=lambda each: each.bytes).retired = True
+
+    def _drop(self, session: _LeaseSession) -> None:
+        self._count_timeout(session)
+        del self.sessions[session.holder]
+        self.bytes -= session.bytes
+
+
+def _overlap(revoked: set[bytes | None], keys: Keys | set[bytes | None]) -> bool:
+    """Return whether two sets of keys, of which ``keys`` is not empty, have a key in common."""
+    return bool(revoked) and (
+        ALL_KEYS in revoked or ALL_KEYS in keys or not revoked.isdisjoint(keys)
+    )

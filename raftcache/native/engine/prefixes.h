@@ -1,0 +1,53 @@
+/* A filter for the writes to keys with given prefixes. ``cache.command_batch.find_prefixed_writes`` defines the
+ * behavior. */
+
+#pragma once
+
+#include "command_batch.h"
+
+/* Return whether ``text`` starts with one of ``prefixes``, a tuple of bytes, or contains one if ``anywhere`` is set. */
+static int matches_prefix(Span text, PyObject *prefixes, int anywhere)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++) {
+        const char *prefix = PyBytes_AS_STRING(PyTuple_GET_ITEM(prefixes, i));
+        size_t length = (size_t)PyBytes_GET_SIZE(PyTuple_GET_ITEM(prefixes, i));
+        if (length <= text.length
+            && (anywhere ? memmem(text.data, text.length, prefix, length) != NULL
+                         : memcmp(text.data, prefix, length) == 0))
+            return 1;
+    }
+    return 0;
+}
+
+/* Return whether an operation writes a key with one of ``prefixes``, or may do so because only Python knows its keys. */
+static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const Record *record)
+{
+    if (reads_keys(record->code))
+        return 0;
+    if (record->bytes == 0)
+        return 1;
+    if (record->code <= EXPIRE)
+        return matches_prefix(span_in(batch, record->key_offset, record->key_bytes), prefixes, 0);
+    /* The encoding of these operations contains each key unchanged. */
+    if (record->code == ATOMIC || record->code == SET_MANY)
+        return matches_prefix(span_in(batch, record->offset, record->bytes), prefixes, 1);
+    return 1;
+}
+
+/* ``find_prefixed_writes(commands, prefixes)``: return the indexes of the operations that may write a key with one of
+ * ``prefixes``. */
+static PyObject *find_prefixed_writes(PyObject *module, PyObject *args)
+{
+    CommandBatch *batch;
+    PyObject *prefixes;
+    if (!PyArg_ParseTuple(args, "O!O!", &CommandBatchType, &batch, &PyTuple_Type, &prefixes))
+        return NULL;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++)
+        if (!PyBytes_Check(PyTuple_GET_ITEM(prefixes, i)))
+            return PyErr_Format(PyExc_TypeError, "prefixes must be bytes");
+    PyObject *indexes = PyList_New(0);
+    for (uint32_t i = 0; indexes != NULL && i < batch->count; i++)
+        if (may_write_prefix(prefixes, batch, &batch->records[i]) && !append(indexes, PyLong_FromUnsignedLong(i)))
+            Py_CLEAR(indexes);
+    return indexes;
+}

@@ -1,0 +1,170 @@
+"""``/v1/leases``: the WebSocket of a client with a near cache, and the ``holder`` parameter of a
+read.
+
+``cluster.replica.near_leases`` describes the protocol, and docs/reference/near-cache-protocol.md
+specifies the messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import WSCloseCode, WSMsgType, web
+from msgspec import Meta
+
+from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.ops import AcquireLease, Get, Result
+from raftcache.cluster.replica.near_holders import Holder, TooManyHoldersError
+from raftcache.server.acl import READ, RequiredPermissions
+from raftcache.server.acl.categories import register
+from raftcache.server.http.endpoint import Content, Json, endpoint
+from raftcache.server.http.problems import RETRY_AFTER_S, ProblemError, ProblemType, bad_request
+from raftcache.server.http.query import Query
+from raftcache.server.http.request import connection_of, execute, long_lived, server_of, user_of
+
+PING_INTERVAL_S: Final = 4.0
+"""Time without input after which the node sends a ping. The client must reply in half that time."""
+MAX_MESSAGE_BYTES: Final = 256
+"""Maximum size of a message from the client."""
+LEASE: Final = "Raftcache-Lease"
+LEASE_HEADER: Final[Json] = {
+    LEASE: {
+        "description": (
+            "Permission to cache the response, as `SESSION LEASE_MS TTL_MS`. Sent only if the"
+            " request has the `holder` parameter, and also with status 404. The copy is valid while"
+            " less than `TTL_MS` (-1 for no limit) has passed since the request was sent, and the"
+            " lease of `SESSION` has not expired. `LEASE_MS` extends that lease, counted from the"
+            " same time."
+        ),
+        "schema": {"type": "string", "pattern": "^[0-9]+ [0-9]+ (-1|[0-9]+)$"},
+    }
+}
+HolderId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\.[!-~]{1,253}$")]
+
+register("lease", "dangerous slow")
+
+
+class _ClientMessage(msgspec.Struct, forbid_unknown_fields=True):
+    """A message from the client, which sets exactly one field."""
+
+    ack: int | None = None
+    release: bool = False
+
+
+_decode: Final = msgspec.json.Decoder(_ClientMessage).decode
+_encode: Final = msgspec.json.Encoder().encode
+
+
+@endpoint(
+    "holdLeases",
+    "GET /v1/leases",
+    acl_command="lease",
+    any_database=True,
+    responses={101: Content(None, "The connection has switched to the WebSocket protocol")},
+    problems=(ProblemType.UNAVAILABLE, ProblemType.TOO_MANY_HOLDERS),
+)
+async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
+    """Receive the revocations for a near cache.
+
+    Opens a WebSocket whose text messages are JSON objects. The first has the fields `holder` and
+    `prefixes`. A read of a key with one of these prefixes can request a lease by passing `holder`.
+    Before the key changes, the node sends a number in `revoke` and a list in `keys`, where `null`
+    means all keys. The client drops these copies, ignores the leases of their reads in flight, and
+    returns the number in `ack`. Once it has stopped using all copies, it can set `release` to
+    `true`. Keys and prefixes are in base64. The connection is closed if the node stops or is cut
+    off, or if the user is modified.
+    """
+    socket = web.WebSocketResponse(
+        timeout=0,
+        autoping=False,
+        heartbeat=PING_INTERVAL_S,
+        compress=False,
+        max_msg_size=MAX_MESSAGE_BYTES,
+    )
+    if request.method != "GET" or not socket.can_prepare(request):
+        raise bad_request("This endpoint requires a WebSocket handshake (RFC 6455).")
+    holders = server_of(request).service.holders
+    try:
+        holder = holders.open()
+    except TooManyHoldersError:
+        raise ProblemError(
+            ProblemType.TOO_MANY_HOLDERS,
+            "This node has reached max_near_cache_holders. Retry on another node, or raise the"
+            " limit.",
+            headers={"Retry-After": str(RETRY_AFTER_S)},
+        ) from None
+    code, reason = WSCloseCode.GOING_AWAY, "The node is shutting down."
+    with contextlib.closing(holder):
+        await socket.prepare(request)
+        hello = _encode({"holder": holder.id, "prefixes": holders.prefixes})
+        await socket.send_frame(hello, WSMsgType.TEXT)
+        sender = asyncio.get_running_loop().create_task(_send(request, socket, holder))
+        try:
+            async with long_lived(request):
+                code, reason = await _receive(request, socket, holder)
+        finally:
+            sender.cancel()
+    if not connection_of(request).keeps_up:
+        connection_of(request).abort()  # the client would delay a shutdown by not reading the end
+    await socket.close(code=code, message=reason.encode(), drain=False)
+    return socket
+
+
+async def _send(request: web.Request, socket: web.WebSocketResponse, holder: Holder) -> None:
+    with contextlib.suppress(ConnectionError):
+        while not holder.overflowed:
+            for number, keys in await holder.take():
+                await socket.send_frame(_encode({"revoke": number, "keys": keys}), WSMsgType.TEXT)
+        connection_of(request).abort()
+
+
+async def _receive(
+    request: web.Request, socket: web.WebSocketResponse, holder: Holder
+) -> tuple[WSCloseCode, str]:
+    """Handle the client's messages. Return the code and the reason for closing the connection."""
+    connection, user, service = connection_of(request), user_of(request), server_of(request).service
+    async for frame in socket:
+        if frame.type is WSMsgType.PING:
+            await socket.pong(frame.data)
+        elif frame.type is not WSMsgType.PONG:
+            try:
+                message = _decode(frame.data if frame.type is WSMsgType.TEXT else b"")
+            except msgspec.MsgspecError:
+                message = _ClientMessage()
+            if message == _ClientMessage(release=True):
+                holder.release()
+                break
+            if message.release or message.ack is None or not holder.acknowledge(message.ack):
+                expected = 'Expected {"ack": NUMBER} for a pending revocation or {"release": true}.'
+                return WSCloseCode.POLICY_VIOLATION, expected
+            continue
+        connection.access.check_lease()
+        if connection.user != user:
+            return WSCloseCode.POLICY_VIOLATION, "The user was modified. Reconnect."
+        if not connection.access.current or service.is_isolated():
+            return WSCloseCode.TRY_AGAIN_LATER, "The node is cut off. Connect to another node."
+        if service.tick.exhausted:
+            await service.tick.pause()
+    return WSCloseCode.OK, ""
+
+
+async def read_with_lease(
+    request: web.Request, key: bytes, holder: str, deadline: float
+) -> tuple[Result, dict[str, str]]:
+    """Read ``key`` at the leader. Return the result, and the response header of a granted lease.
+
+    A user without the ``lease`` permission for the key gets a plain read.
+    """
+    user = user_of(request)
+    required = RequiredPermissions("lease", ((READ, (name_of(key),)),), (database_of(key),))
+    if not user.unrestricted and user.denial(required) is not None:
+        return await execute(request, Get(key), deadline), {}
+    op = AcquireLease(key, holder, holder.partition(".")[2], user.name.decode(errors="replace"))
+    result = await execute(request, op, deadline)
+    if not result.parts:
+        return result, {}
+    (grant,) = result.parts
+    return result, {LEASE: f"{grant.version} {grant.number} {grant.ttl_ms}"}
