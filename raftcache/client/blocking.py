@@ -57,7 +57,16 @@ class Namespace(Generic[V]):
     @overload
     def get(self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
-        return run(self._keys.get(key, default))
+        keys = self._keys
+        if keys._near is not None:
+            # A coroutine would cost more than the hit itself.
+            simple = type(key) is str and key.isascii()
+            found = keys._near.get(keys._prefix + key.encode() if simple else keys._name(key))  # type: ignore[union-attr]
+            if found is not None:
+                if (value := found.value) is None:
+                    return default
+                return value if keys._codec is None else keys._codec.loads(value)
+        return run(keys.get(key, default))
 
     def entry(self, key: Key, *, consistency: Consistency = "linearizable") -> Entry[V] | None:
         return run(self._keys.entry(key, consistency=consistency))
@@ -187,6 +196,8 @@ class Client(Namespace[bytes]):
         tls: An `ssl.SSLContext`, instead of the three files.
         max_connections: Maximum number of idle connections per node, and of requests in flight per
             event loop. Defaults to 64.
+        near: A `cachetools` cache, such as `LRUCache(10_000)`, in which to keep copies of the keys
+            in the cluster's `near_cache_prefixes`. Reads of these copies are linearizable.
     """
 
     _keys: AsyncClient

@@ -16,7 +16,7 @@ import os
 import weakref
 from collections.abc import Hashable, Iterable
 from time import monotonic
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.connection import Connection, Node, Response
 from raftcache.client.drivers import Driver, back_off
@@ -35,6 +35,9 @@ from raftcache.client.options import (
     seconds,
     tls_context,
 )
+
+if TYPE_CHECKING:
+    from raftcache.client.near_listener import NearListener
 
 ATTEMPT_TIMEOUT_S: Final = 1.0
 """Time after which a first attempt is abandoned, unless a quarter of the timeout is shorter."""
@@ -174,6 +177,11 @@ class Dispatcher:
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
         self._asyncio: Driver | None = None
+        self.near: NearListener | None = None
+        if (copies := options.get("near")) is not None:
+            from raftcache.client import near_listener
+
+            self.near = near_listener.NearListener(self, copies)
         _dispatchers.add(self)
 
     @property
@@ -193,11 +201,16 @@ class Dispatcher:
 
     def after_fork(self) -> None:
         """Discard the state that belongs to the parent process."""
+        if self.near is not None:
+            self.near.after_fork()
         self._process = ProcessState()
 
     def close(self) -> None:
         """Close the idle connections and reject further attempts."""
         self.closed = True
+        if self.near is not None:
+            self.process()
+            self.near.close()
         self._process.idle.clear()
 
     def demote(self, node: Node) -> None:

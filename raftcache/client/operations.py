@@ -8,6 +8,7 @@ import operator
 import re
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import (
+    TYPE_CHECKING,
     Any,
     Final,
     Generic,
@@ -37,6 +38,10 @@ from raftcache.client.errors import (
 )
 from raftcache.client.options import Duration, milliseconds, seconds
 
+if TYPE_CHECKING:
+    from raftcache.client.near import NearCache
+    from raftcache.client.near_listener import NearListener
+
 Key: TypeAlias = str | bytes
 Json: TypeAlias = dict[str, Any]
 Consistency: TypeAlias = Literal["linearizable", "lease", "stale"]
@@ -47,6 +52,10 @@ K = TypeVar("K", bound=Key)
 BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """Number of operations, and size of their values, at which a batch is split."""
+MAX_LEASE_READS: Final = 8
+"""Number of keys that one ``get_many`` reads individually for the near cache. A batch grants no
+leases.
+"""
 MAX_CONFLICT_INTERVAL_S: Final = 0.05
 """Longest pause before an update or a transaction runs again."""
 DELETION_TIMEOUT_S: Final = 3600.0
@@ -190,6 +199,7 @@ class Operations(Generic[V]):
         self._prefix = b""
         self._codec: Codec[V] | None = None
         self._ttl_ms = 0
+        self._near = None if dispatcher.near is None else dispatcher.near.cache
 
     # -- for the modules of this package
 
@@ -238,7 +248,32 @@ class Operations(Generic[V]):
 
     async def _read(self, name: bytes) -> Entry[bytes] | None:
         """Read a key linearizably. Every plain read of a single key uses this method."""
+        if (listener := self._dispatcher.near) is not None:
+            self._dispatcher.process()  # detects a fork
+            near = listener.cache
+            if (found := near.get(name)) is not None:
+                if found.value is None:
+                    return None
+                ttl = found.ttl and max(0.0, found.ttl - (near.now() - found.read_at))
+                return Entry(found.value, found.version, ttl)
+            if (holder := await listener.holder_for(self._driver, name)) is not None:
+                return await self._read_with_lease(near, holder, name)
         return entry_of(await self._send(Request(Retry.READ, b"GET", key_target(name))))
+
+    async def _read_with_lease(
+        self, near: NearCache, holder: str, name: bytes
+    ) -> Entry[bytes] | None:
+        """Read a key from its leader, and keep a copy in the near cache if the leader allows it."""
+        target = key_target(name, b"?holder=" + quote(holder.encode()))
+        read, grant = near.begin_read(name), None
+        try:
+            response = await self._send(Request(Retry.READ, b"GET", target))
+            if (entry := entry_of(response)) is not None:
+                read.value, read.version, read.ttl = entry
+            grant = response.headers.get(b"raftcache-lease")
+            return entry
+        finally:
+            near.end_read(read, grant)
 
     async def _wait_for_change(self, name: bytes, version: int, wait: float) -> Response:
         """Read a key once it no longer has ``version`` (0: missing), or after ``wait`` seconds."""
@@ -299,7 +334,10 @@ class Operations(Generic[V]):
         Raises:
             WrongType: The key holds a collection.
         """
-        entry = await self._read(self._name(key))
+        name = self._name(key)
+        if self._near is not None and (found := self._near.get(name)) is not None:
+            return default if found.value is None else self._decode(found.value)
+        entry = await self._read(name)
         return default if entry is None else self._decode(entry.value)
 
     async def entry(
@@ -332,7 +370,9 @@ class Operations(Generic[V]):
         Each key is read linearizably, but the result is not a snapshot. For that, use a
         transaction.
         """
-        wanted, found = _key_list(keys), {}
+        wanted, found = _key_list(keys), dict[K, V]()
+        if (listener := self._dispatcher.near) is not None:
+            wanted = await self._get_cacheable(listener, wanted, found)
         operations = [{"op": "get", "key_base64": to_base64(self._name(key))} for key in wanted]
         results: list[Json] = []
         for batch in _split(operations):
@@ -346,6 +386,19 @@ class Operations(Generic[V]):
             elif result["code"] != 404:
                 found[key] = self._decode(binascii.a2b_base64(result.get("value_base64", "")))
         return found
+
+    async def _get_cacheable(self, near: NearListener, keys: list[K], found: dict[K, V]) -> list[K]:
+        """Read keys through the near cache into ``found``, and return the keys that remain."""
+        remaining, requests = [], 0
+        for key in keys:
+            if near.cache.get(name := self._name(key)) is None:
+                if requests >= MAX_LEASE_READS or not await near.holder_for(self._driver, name):
+                    remaining.append(key)
+                    continue
+                requests += 1
+            if (entry := await self._read(name)) is not None:
+                found[key] = self._decode(entry.value)
+        return remaining
 
     # -- writes
 

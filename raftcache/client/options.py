@@ -7,13 +7,15 @@ import math
 import os
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
 from urllib.parse import unquote, urlsplit
 
 from raftcache.client.errors import InvalidRequest
 
 if TYPE_CHECKING:
     import ssl
+
+    from cachetools import Cache
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds or a ``timedelta``."""
@@ -35,6 +37,7 @@ class Options(TypedDict, total=False):
     key_file: str | os.PathLike[str] | None
     tls: ssl.SSLContext | None
     max_connections: int
+    near: Cache[Any, Any] | None
 
 
 def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float:
