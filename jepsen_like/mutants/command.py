@@ -5,6 +5,7 @@ deliberately injected bug).
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -21,6 +22,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--limit", type=int, default=120, help="CPU time limit per mutant in seconds (default: 120)"
     )
     parser.add_argument("--start", type=int, default=0, help="first seed (default: 0)")
+    parser.add_argument(
+        "--sim-flags",
+        type=shlex.split,
+        default=[],
+        metavar="FLAGS",
+        help="options for the simulator, for example --sim-flags='--testers near'",
+    )
     parser.set_defaults(run=command)
 
 
@@ -44,7 +52,9 @@ def command(arguments: argparse.Namespace) -> int:
 def _run(selected: list[Mutant], arguments: argparse.Namespace) -> int:
     killed_by: dict[str, list[str]] = {}
     survivors: list[Mutant] = []
-    run_one = partial(run_trial, limit_s=arguments.limit, start=arguments.start)
+    run_one = partial(
+        run_trial, limit_s=arguments.limit, start=arguments.start, flags=arguments.sim_flags
+    )
     pool = ThreadPoolExecutor(arguments.jobs)
     try:
         for mutant, result in zip(selected, pool.map(run_one, selected), strict=True):

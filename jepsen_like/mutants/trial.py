@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -66,7 +67,7 @@ def build_mutant(mutant: Mutant, root: Path) -> None:
             raise PatchError(f"{mutant.name}: failed to build {NATIVE}")
 
 
-def run_trial(mutant: Mutant, limit_s: int, start: int) -> TrialResult:
+def run_trial(mutant: Mutant, limit_s: int, start: int, flags: Sequence[str] = ()) -> TrialResult:
     """Simulate ``mutant`` with consecutive seeds until a violation is detected or time runs out.
 
     A seed that also fails on the unmodified code is skipped.
@@ -74,6 +75,7 @@ def run_trial(mutant: Mutant, limit_s: int, start: int) -> TrialResult:
     Args:
         limit_s: CPU time limit in seconds.
         start: First seed.
+        flags: Further options for the simulator.
 
     Raises:
         PatchError: The mutant cannot be built, or the simulator also crashes without it.
@@ -82,10 +84,11 @@ def run_trial(mutant: Mutant, limit_s: int, start: int) -> TrialResult:
         build_mutant(mutant, Path(directory))
         cpu_s = 0.0
         while (remaining_s := math.ceil(limit_s - cpu_s)) > 0:
-            found = _run(["--start", str(start), "--seeds", str(MAX_SEEDS)], directory, remaining_s)
+            seeds = ["--start", str(start), "--seeds", str(MAX_SEEDS)]
+            found = _run([*seeds, *flags], directory, remaining_s)
             cpu_s += found.cpu_s
             branch = ["--branch", found.branch] if found.branch else []
-            replay_flags = ["--seed", found.seed or str(start), *branch]
+            replay_flags = ["--seed", found.seed or str(start), *branch, *flags]
             if not found.kind or not _run(replay_flags, SOURCE, limit_s).kind:
                 return replace(found, cpu_s=cpu_s)
             if not found.seed:

@@ -511,7 +511,7 @@ class ReferenceModel:
     def _is_protected(self, key: bytes, entry: ReferenceEntry) -> bool:
         """Return whether the entry is protected from eviction."""
         scope, name = self.settings.policy.partition("-")[0], name_of(key)
-        if scope == "noeviction" or name.startswith(self.settings.no_evict_prefixes):
+        if scope == "noeviction" or name.startswith(_protected_prefixes(self.settings)):
             return True
         if scope == "cache":
             kind = entry.value.name if isinstance(entry.value, Collection) else "string"
@@ -858,7 +858,7 @@ class ReferenceModel:
     @property
     def _has_protected_keys(self) -> bool:
         settings = self.settings
-        return not settings.policy.startswith("allkeys") or bool(settings.no_evict_prefixes)
+        return not settings.policy.startswith("allkeys") or bool(_protected_prefixes(settings))
 
     def _decide(self, op: Decide) -> None:
         transaction = self.prepared.get(op.txn)
@@ -928,7 +928,7 @@ class ReferenceModel:
             or not 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
             or not 0 <= op.max_idempotency_keys < 2**32
             or len(op.cluster_id) > 64
-            or len(op.no_evict_prefixes) > 64
+            or max(len(op.no_evict_prefixes), len(op.near_cache_prefixes)) > 64
         ):
             return Result(Status.INVALID)
         old = self.settings
@@ -976,7 +976,7 @@ class ReferenceModel:
     def _apply_settings(self, op: Configure) -> Result:
         """Replace the group's settings with those in the ``Configure`` operation ``op``."""
         old, self.settings = self.settings, op
-        if (old.policy, old.no_evict_prefixes) != (op.policy, op.no_evict_prefixes):
+        if (old.policy, _protected_prefixes(old)) != (op.policy, _protected_prefixes(op)):
             known = self._order_known and old.policy.rpartition("-")[2] in _MODELED
             self._order_known = known or not self.entries
             # Newly evictable entries count as more recently used than those that were already
@@ -1497,3 +1497,7 @@ def condition_holds(
         Match.VOLATILE_SOONER: entry.deadline > 0 and difference < 0,
         Match.FENCING_TOKEN: (entry.token or entry.version) in versions,
     }[match]
+
+
+def _protected_prefixes(settings: Configure) -> tuple[bytes, ...]:
+    return (*settings.no_evict_prefixes, *settings.near_cache_prefixes)

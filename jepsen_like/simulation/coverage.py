@@ -62,6 +62,7 @@ COUNTERS: Final = (
     "watch resyncs",
     "watch streams resumed",
     "blocking reads",
+    "near cache hits",
     "unknown outcomes",
     "failed attempts",
     "native leak checks",

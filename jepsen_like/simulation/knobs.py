@@ -69,6 +69,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "cluster.overview": {"STEP_S": 0.5},
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
+    "cluster.replica.near_leases": {"IDLE_LEASES": 2, "MAX_REVOKED_BYTES": 150, "MAX_WAIT_S": 0.02},
     "cluster.replica.scans": {"INDEX_IDLE_TIMEOUT_S": 0.01, "MAX_EXTRA_PAGE_KEYS": 2},
     "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
     "cluster.txn.sequencer": {

@@ -46,6 +46,7 @@ TESTERS: Final = {
     "users": 0.15,
     "watch": 0.3,
     "pipelines": 0.5,
+    "near": 0.3,
 }
 """Kinds of test clients, each with the probability that a run includes it.
 
@@ -60,7 +61,8 @@ It is used to keep a run within ``MAX_OPERATIONS``. Load bursts are assumed to a
 SOLO_PROBABILITY: Final = 0.06
 """Fraction of runs whose only client is the model-based Redis client (``RedisTester``).
 
-With no other clients, it can also send commands that flush or count all keys.
+With no other clients, it can also send commands that flush or count all keys. If the run has the
+tester ``near``, that tester runs alone instead, for the same reason.
 """
 DISASTERS: Final = (
     "wiped-initial-members",

@@ -52,7 +52,7 @@ from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
-from jepsen_like.simulation.workloads import watch
+from jepsen_like.simulation.workloads import near, watch
 from jepsen_like.simulation.workloads.backups import BACKUP_TIMEOUT_S, BackupWorkload
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
@@ -217,6 +217,9 @@ class SimRun:
         if "watch" in options.testers:
             choice = scheduler.make_rng("watch settings").choice
             settings += tuple((name, choice(values)) for name, values in watch.SETTINGS.items())
+        if "near" in options.testers:
+            choice = scheduler.make_rng("near settings").choice
+            settings += tuple((name, choice(values)) for name, values in near.SETTINGS.items())
         self.cluster = Cluster(
             scheduler,
             options.nodes,
@@ -249,6 +252,9 @@ class SimRun:
             self.cluster, self.target, self.invariants.state_checker.commits
         )
         self.pipelines = PipelineWorkload(self.cluster, self.target)
+        if not options.clients and "near" in options.testers:
+            self.strict, self.participants = [], [self._near_workload()]
+            return
         if not options.clients:
             other_keys = self._probe_keys()
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
@@ -282,6 +288,8 @@ class SimRun:
                 checker = self.invariants.state_checker
                 workload = watch.WatchWorkload(self.cluster, self.target, checker, self.marks)
                 self.participants.append(workload)
+            elif kind == "near":
+                self.participants.append(self._near_workload())
             elif kind == "ttl":
                 self.participants.append(TtlClient(self.cluster, self.target))
             else:
@@ -290,6 +298,10 @@ class SimRun:
         if small:
             self.fillers = [Filler(self.cluster, self.target)]
             self.participants += self.fillers
+
+    def _near_workload(self) -> SimWorkload:
+        checker, alone = self.invariants.state_checker, not self.options.clients
+        return near.NearWorkload(self.cluster, self.target, checker, self.clients, alone=alone)
 
     def execute(self) -> None:
         """Execute all phases of the run except the history check."""

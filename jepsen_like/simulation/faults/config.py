@@ -124,6 +124,7 @@ FIXED: Final[Mapping[str, Sequence[str]]] = {
     "the simulator stores ACL users in the Raft log; tests/server/acl covers the users file": (
         "users_file",
     ),
+    "the near cache workload changes these settings": ("near_cache_prefixes", "near_cache_lease"),
     "the ACL workload relies on the value of this setting": ("acl_lease",),
     "this setting limits how often a node retries a failing log entry;"
     " tests/processes/test_poison_entry.py covers it": ("max_apply_attempts",),

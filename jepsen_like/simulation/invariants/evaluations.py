@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, locks_of, shifted
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
-from raftcache.cache.engine.overlay import Overlay, evaluate_prepare
+from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import (
@@ -57,6 +57,15 @@ class Evaluations:
 
             def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
                 return self._record(super().evaluate_part, op, reply_bytes)
+
+            def savepoint(self) -> Savepoint:
+                savepoint = super().savepoint()
+                self.__dict__.setdefault("saved", {})[id(savepoint)] = self.evaluated
+                return savepoint
+
+            def roll_back(self, to: Savepoint) -> None:
+                super().roll_back(to)
+                self.evaluated = self.__dict__.get("saved", {}).get(id(to), self.evaluated)
 
             def _record(self, function: Any, op: Any, *args: Any) -> Result:
                 before = self.evaluated

@@ -26,7 +26,13 @@ SLACK_S: Final = 0.002
 """Timing tolerance, because staleness bounds are transmitted in milliseconds."""
 PROBES_PER_S: Final = 10.0
 STALENESS_S: Final = (0.0, 0.01, 0.1)
-_READS: Final = (BatchKind.READ, BatchKind.LEASE_READ, BatchKind.SCAN, BatchKind.STALE_READ)
+_READS: Final = (
+    BatchKind.READ,
+    BatchKind.ACQUIRE,
+    BatchKind.LEASE_READ,
+    BatchKind.SCAN,
+    BatchKind.STALE_READ,
+)
 
 
 class FreshnessChecker:

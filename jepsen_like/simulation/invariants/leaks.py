@@ -40,7 +40,7 @@ from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.metadata import script_cache, sentinel_names
-from raftcache.cluster.replica import scans
+from raftcache.cluster.replica import near_leases, scans
 from raftcache.cluster.routing import exactly_once
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.native import core
@@ -136,6 +136,12 @@ def _open_segments(node: SimNode, _: Any) -> int:
     return 1 + len(node._data.wal.segments.spares)
 
 
+def _lease_sessions(node: SimNode, leases: Any) -> int:
+    """Return the number of near cache sessions that have not been idle for too long."""
+    idle_s = (near_leases.IDLE_LEASES + 2) * node.settings.near_cache_lease
+    return sum(node.now() < each.until + idle_s for each in leases.sessions.values())
+
+
 ALLOWED: Final[dict[str, Bound]] = {
     # The log, retained in memory up to a limit and on disk until the next snapshot.
     "Log.entries|Log.skips|GroupLog.entries|GroupLog.skips": lambda _, log: (
@@ -165,6 +171,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     ),
     "_SourceCache.bytes": lambda _, cache: sum(len(each.code) for each in cache.sources.values()),
     "ServiceNames._names": lambda *_: sentinel_names.MAX_NAMES,
+    "NearLeases.sessions": _lease_sessions,
+    "NearLeases.bytes": lambda _, leases: sum(each.bytes for each in leases.sessions.values()),
+    "_LeaseSession.keys|_LeaseSession.bytes": _unbounded,
+    "NearLeases._prefixes|NearCacheCounters.timeouts": lambda *_: 1,
     # Function libraries and users are permanent.
     "LibraryCache._value|LibraryCache._parsed|LibraryCache._parsed[]": _unbounded,
     "LibraryCache._functions|LibraryCache._functions[]": _unbounded,

@@ -42,6 +42,7 @@ from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     POSTPONED,
+    AcquireLease,
     Atomic,
     Call,
     Check,
@@ -654,7 +655,7 @@ class _GroupChecker:
             (op, result.version, value) for value in (result.value, None)
         ):
             return ""
-        if type(op) is Get:
+        if type(op) in (Get, AcquireLease):
             entry = self._stored.get((result.version, op.key))
             if entry is None or (entry.value, entry.flags, entry.token) != (
                 result.value,
@@ -807,6 +808,8 @@ def replicated_settings(settings: Settings) -> Configure:
         no_evict_prefixes=tuple(sorted(prefix.encode() for prefix in settings.no_evict_prefixes)),
         cluster_version=CLUSTER_VERSION,
         events=settings.notify_keyspace_events,
+        near_cache_prefixes=tuple(sorted(x.encode() for x in settings.near_cache_prefixes)),
+        near_cache_lease_ms=round(settings.near_cache_lease * 1000),
     )
 
 

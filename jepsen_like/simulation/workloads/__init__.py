@@ -5,6 +5,7 @@
   and their history.
 - ``pubsub``: Pub/Sub subscribers and client-side caching.
 - ``watch``: watch streams and blocking reads.
+- ``near``: near caches, whose holders drift, pause, fork and fail to acknowledge.
 - ``self_checking``: clients that verify ``SCAN`` and TTLs on their own keys.
 - ``backups``: verifies that a backup taken under load is a point-in-time snapshot.
 - ``queues``: lists used as queues, with blocking consumers.

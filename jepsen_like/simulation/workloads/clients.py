@@ -212,6 +212,10 @@ class WorkerPool:
     def _on_key_closed(self, key: Key) -> None:
         self._history += key.operations
 
+    def record(self, operation: Operation) -> None:
+        """Add an operation of another client, on a key that no worker uses, to the history."""
+        self._history.append(operation)
+
     def history(self) -> list[Operation]:
         """Return all operations in invocation order. Call this after the run has finished."""
         self._keys.close_all()

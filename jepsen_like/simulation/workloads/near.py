@@ -1,0 +1,409 @@
+"""Workload for near caches, with the client's real ``NearCache`` class.
+
+Each holder has a clock that drifts. It may process messages late, be paused or suspended, fork,
+reconnect, or never acknowledge. Its reads, from memory or not, enter the linearizability check
+together with writes of every kind. In addition, these invariants are checked directly:
+
+- After every log entry and every grant, each valid copy has the committed version of its key.
+- A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
+  faster clock could expire its key.
+- No copy of a key is granted while a write to that key is waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+import cachetools
+from msgspec.structs import replace
+from wsproto import ConnectionType, WSConnection, events
+
+from jepsen_like.checkers.history import Operation
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.reference import ReferenceModel
+from jepsen_like.simulation.cluster import HTTP_PORT, Cluster
+from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
+from jepsen_like.simulation.invariants.state_checker import StateChecker
+from jepsen_like.simulation.workloads.clients import WorkerPool
+from jepsen_like.simulation.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
+from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.client.near import Copy, NearCache
+from raftcache.cluster.slots import SlotMap
+
+PREFIX: Final = "near"
+SETTINGS: Final = {
+    "near_cache_prefixes": ((PREFIX,),),
+    "near_cache_lease": (0.1, 0.2, 0.4),
+    "max_near_cache_memory": (3_600, 2**20, 2**20, 2**20),
+}
+"""Possible values of the node settings for a run with this workload."""
+CLOCK_RATES: Final = (0.975, 0.975, 1.02)
+"""Possible clock rates of a holder. They are within ``MIN_DRIFT`` of the rate of any node."""
+MIN_DRIFT: Final = 0.045
+"""The lowest ``max_clock_drift`` that a simulated node uses."""
+CLOCK_BOOTTIME: Final = 7
+"""The ID of Linux's clock that keeps running during a suspend."""
+KEYS: Final = 3
+MAX_KEY_OPERATIONS: Final = 150
+MAX_UNKNOWN: Final = 3
+"""Number of writes with an unknown outcome after which the keys are replaced, so that the history
+remains cheap to check. The same happens after ``MAX_KEY_OPERATIONS`` operations.
+"""
+MAX_READS_WITHOUT_HIT: Final = 60
+"""Number of requests for a lease after which some read must have been served from memory."""
+FIRST_PROCESS: Final = 10**7
+"""The history's process ID of the first operation. Each operation has an ID of its own."""
+SET_UNDECLARED: Final = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end return 1"
+
+
+class _Frames:
+    """A ``ReplyParser`` for the client's side of a WebSocket."""
+
+    def __init__(self) -> None:
+        self.protocol = WSConnection(ConnectionType.CLIENT)
+        self._text = ""
+
+    def feed(self, data: bytes) -> list[Any]:
+        self.protocol.receive_data(data)
+        found: list[Any] = []
+        for event in self.protocol.events():
+            if not isinstance(event, events.TextMessage):
+                found.append(event)
+            elif event.message_finished:
+                found.append(self._text + event.data)
+                self._text = ""
+            else:
+                self._text += event.data
+        return found
+
+
+class _Holder:
+    """A process with a near cache."""
+
+    def __init__(self, cluster: Cluster, rate: float, *, deaf: bool = False) -> None:
+        self.rate, self.deaf = rate, deaf
+        self.frozen_until = self.suspended_s = 0.0
+        self.alive = True
+        self.connection: PipelinedConnection | None = None
+
+        def clock_gettime(clock: int) -> float:
+            lost_s = 0.0 if clock == CLOCK_BOOTTIME else self.suspended_s
+            return (cluster.scheduler.now - lost_s) * self.rate
+
+        self.cache = NearCache(cachetools.LRUCache(2 * KEYS), clock_gettime)
+
+    def fork(self, cluster: Cluster) -> _Holder:
+        """Return a child process that starts with a copy of this process's memory."""
+        child = _Holder(cluster, self.rate)
+        child.cache = copy.deepcopy(self.cache, {id(self.cache.lock): threading.Lock()})
+        child.cache.after_fork()
+        return child
+
+
+class NearWorkload(SelfCheckingClient):
+    """A writer and several holders.
+
+    Args:
+        alone: Whether no other client is running, so that the writer may flush all keys.
+    """
+
+    prefix = PREFIX
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        target: SimTarget,
+        checker: StateChecker,
+        history: WorkerPool,
+        *,
+        alone: bool,
+    ) -> None:
+        super().__init__(cluster, target)
+        self._checker, self._history, self._alone = checker, history, alone
+        self._slots = SlotMap(cluster.groups)
+        self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
+        self._numbers, self._processes = count(), count(FIRST_PROCESS)
+        self._keys: list[str] = []
+        self._used_keys: list[str] = []
+        self._operations = self._unknown = self._requested = self._hits = 0
+        self._flush_in_doubt = False
+        """Whether a ``FLUSHALL`` with an unknown outcome may still delete any key."""
+        self._replace_keys()
+        rng = self._random
+        self._holders = [
+            _Holder(cluster, rng.choice(CLOCK_RATES), deaf=deaf)
+            for deaf in (False, rng.random() < 0.5)
+        ]
+        self._late = rng.choice((0.05, 0.3))
+        """Probability that a holder processes a response or a revocation late."""
+        checker.entry_listeners.append(self._on_entry)
+
+    def _replace_keys(self) -> None:
+        self._keys = [f"{PREFIX}{next(self._numbers)}" for _ in range(KEYS)]
+        self._used_keys += self._keys
+        self._operations = self._unknown = 0
+        for key in self._keys if self._flush_in_doubt else ():
+            self._record("del", key, (), None, self._target.now(), False)
+
+    def start(self) -> None:
+        """Start the writer and the holders."""
+        super().start()
+        for holder in self._holders:
+            self._start_holder(holder)
+
+    def _start_holder(self, holder: _Holder) -> None:
+        self._target.spawn(self._listen(holder), sends_requests=False)
+        self._target.spawn(self._use(holder))
+
+    def stop(self) -> None:
+        """Stop the clients, and check that reads were served from memory."""
+        super().stop()
+        self._configure(changed=False)
+        if self._requested >= MAX_READS_WITHOUT_HIT and not self._hits:
+            details = f"none of {self._requested} reads that requested a lease led to a hit"
+            self._scheduler.violation("near cache never used", details)
+
+    def _record(self, op: str, key: str, args: Any, result: Any, start: int, ok: bool) -> None:
+        """Add an operation to the history. ``ok`` is False if its outcome is unknown."""
+        end, process = self._target.now() if ok else None, next(self._processes)
+        self._history.record(Operation(process, op, key, args, result, start, end, ok or None))
+        self._operations += 1
+
+    # -- writes
+
+    async def _step(self) -> None:
+        if self._unknown >= MAX_UNKNOWN or self._operations >= MAX_KEY_OPERATIONS:
+            self._replace_keys()
+        rng = self._random
+        if rng.random() < 0.04:
+            self._configure(changed=True)
+            self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
+        writes = [self._write() for _ in range(rng.choice((1, 1, 2)))]
+        await asyncio.gather(*writes)
+
+    async def _write(self) -> None:
+        rng, value = self._random, f"v{next(self._numbers)}"
+        one, other = rng.sample(self._keys, 2)
+        ttl_ms = rng.choice((150, 400, 1000))
+        choices: list[tuple[Sequence[str], str, tuple[Any, ...], Sequence[str]]] = [
+            ((), "set", (value,), (one,)),
+            (("SET", one, value, "PX", str(ttl_ms)), "set", (value, ttl_ms), (one,)),
+            (("DEL", one), "del", (), (one,)),
+            (("DEL", one, other), "del", (), (one, other)),
+            (("MSET", one, value, other, value), "set", (value,), (one, other)),
+            (("EVAL", SET_UNDECLARED, "1", other, value, one), "set", (value,), (one,)),
+            (("EVAL", SET_UNDECLARED, "0", value, *self._keys), "set", (value,), self._keys),
+        ]
+        if self._alone and not self._flush_in_doubt:
+            choices.append((("FLUSHALL",), "del", (), self._used_keys))
+        command, op, args, keys = rng.choice(choices)
+        node, start, ok = rng.choice(self._target.nodes), self._target.now(), True
+        client: Any = self._target.resp(node)
+        try:
+            if command:
+                with self._target.detect_hang(node, command[0]):
+                    (reply,) = await client.send([command], TIMEOUT_S)
+                client.check_reply(reply)
+            else:
+                client = self._target.connect(node, rng.choice(self._target.protocols))
+                await client.invoke(op, one, args, TIMEOUT_S)
+        except (Rejected, OutcomeUnknown) as error:
+            # A flush that is rejected in one group may have been applied in another.
+            if isinstance(error, Rejected) and keys is not self._used_keys:
+                return
+            ok, self._unknown = False, self._unknown + 1
+            if keys is self._used_keys:
+                self._flush_in_doubt = True
+        finally:
+            await client.close()
+        for key in [*keys]:
+            self._record(op, key, args, None, start, ok)
+
+    def _configure(self, *, changed: bool) -> None:
+        """Change or restore the near cache settings of all running nodes.
+
+        A rolling restart would do the same, but its leader changes would hide most bugs.
+        """
+        change: dict[str, Any] = self._random.choice(
+            ({"near_cache_prefixes": ()}, {"near_cache_lease": self._lease_s / 2})
+        )
+        for name, node in self._cluster.nodes.items():
+            settings = node.settings
+            if changed and not self._stopped:
+                settings = settings.model_copy(update=change)
+                self._cluster.settings_history[name].append(settings)
+            node.reports.settings = replace(
+                node.reports.settings,
+                near_cache_prefixes=tuple(each.encode() for each in settings.near_cache_prefixes),
+                near_cache_lease_ms=round(settings.near_cache_lease * 1000),
+            )
+            node.reports._next_report_at = 0.0
+
+    # -- holders
+
+    async def _run_when_awake(self, holder: _Holder) -> None:
+        """Wait until the holder handles an event, which it sometimes does late."""
+        if self._random.random() < self._late:
+            await asyncio.sleep(self._random.choice((0.1, 0.3, 1.2)) * self._lease_s)
+        if (frozen_s := holder.frozen_until - self._scheduler.now) > 0:
+            await asyncio.sleep(frozen_s + 0.02 * self._random.random())
+
+    async def _listen(self, holder: _Holder) -> None:
+        while holder.alive and not self._stopped:
+            node, frames = self._random.choice(self._target.nodes), _Frames()
+            factory = partial(PipelinedConnection, node, partial(_identity, frames))
+            with suppress(OSError, TimeoutError, OutcomeUnknown):
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    loop = asyncio.get_running_loop()
+                    _, connection = await loop.create_connection(factory, node, HTTP_PORT)
+                holder.connection = connection
+                try:
+                    await self._receive(holder, connection, frames.protocol)
+                finally:
+                    connection.transport.abort()
+            holder.cache.holder = None
+            await self._target.think(0.1)
+
+    async def _receive(
+        self, holder: _Holder, connection: PipelinedConnection, protocol: WSConnection
+    ) -> None:
+        def send(event: events.Event) -> None:
+            if protocol.state.name in ("CONNECTING", "OPEN"):
+                connection.transport.write(protocol.send(event))
+
+        send(events.Request("a", "/v1/leases"))
+        while holder.alive:
+            event = await connection.reply()
+            if isinstance(event, events.RejectConnection | events.CloseConnection):
+                return
+            if isinstance(event, events.Ping):
+                send(event.response())
+            if not isinstance(event, str) or (holder.deaf and '"revoke"' in event):
+                continue
+            await self._run_when_awake(holder)
+            if (reply := holder.cache.receive(event)) is not None:
+                send(events.TextMessage(reply))
+        send(events.TextMessage(holder.cache.release()))
+        await connection.reply()
+
+    async def _use(self, holder: _Holder, steps: float = float("inf")) -> None:
+        rng = self._random
+        while not self._stopped and (steps := steps - 1) > 0:
+            await self._target.think(rng.uniform(0.01, 0.06 if self._alone else 0.14))
+            if rng.random() < 0.04:
+                await self._disturb(holder)
+            key = rng.choice(self._keys)
+            with suppress(Rejected, OutcomeUnknown):
+                if await self._read(holder, key) and rng.random() < 0.3:
+                    await self._read(holder, key)
+        holder.alive = False
+
+    async def _disturb(self, holder: _Holder) -> None:
+        fault = self._random.choice(("pause", "suspend", "suspend", "reconnect", "fork"))
+        if fault == "reconnect" and holder.connection is not None:
+            holder.connection.transport.abort()
+        elif fault == "fork" and sum(each.alive for each in self._holders) < 3:
+            child = holder.fork(self._cluster)
+            self._holders = [*(each for each in self._holders if each.alive), child]
+            self._target.spawn(self._listen(child), sends_requests=False)
+            self._target.spawn(self._use(child, steps=8))
+        elif fault in ("pause", "suspend"):
+            seconds = self._random.uniform(0.5, 4) * self._lease_s
+            holder.frozen_until = self._scheduler.now + seconds
+            await asyncio.sleep(seconds)
+            holder.suspended_s += seconds * (fault == "suspend")
+
+    async def _read(self, holder: _Holder, key: str) -> bool:
+        """Read ``key`` as the client does, and return whether that took a request."""
+        cache, start = holder.cache, self._target.now()
+        if (found := cache.get(key.encode())) is not None:
+            self._hits += 1
+            self._cluster.counts["near cache hits"] += 1
+            self._record("get", key, (), _text(found.value), start, True)
+            return False
+        if cache.holder is None:
+            return False
+        node, grant = self._random.choice(self._target.nodes), None
+        read = cache.begin_read(key.encode())
+        try:
+            response = await self._target.http(node, "GET", f"/v1/keys/{key}?holder={cache.holder}")
+            if response.status not in (200, 404):
+                raise Rejected(f"status {response.status}")
+            if response.status == 200:
+                read.value, read.version = response.body, int(response.headers[b"etag"][1:-1])
+            self._requested += 1
+            self._record("get", key, (), _text(read.value), start, True)
+            grant = response.headers.get(b"raftcache-lease")
+            if grant is not None:
+                self._check_ttl(read, grant, int(response.headers.get(b"raftcache-ttl-ms", -1)))
+                self._check_waiting_writes()
+            await self._run_when_awake(holder)
+        finally:
+            cache.end_read(read, grant)
+        if grant is not None:
+            self._check_lease(holder, read, int(grant.split()[0]))
+            self._check_copies(holder)
+        return True
+
+    # -- invariants
+
+    def _model_of(self, key: bytes) -> ReferenceModel:
+        return self._checker.groups[self._slots.group_of(key)].model
+
+    def _on_entry(self, _group: int, _index: int, _model: ReferenceModel) -> None:
+        for holder in self._holders:
+            self._check_copies(holder)
+
+    def _check_copies(self, holder: _Holder) -> None:
+        for key in [*holder.cache.copies]:
+            model = self._model_of(key)
+            entry = model.entries.get(key)
+            version = 0 if entry is None or 0 < entry.deadline <= model.time_ms else entry.version
+            stored = cachetools.Cache.__getitem__(holder.cache.copies, key)
+            if stored.version != version and holder.cache.get(key) is not None:
+                details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
+                self._scheduler.violation("stale near cache copy", details)
+
+    def _check_lease(self, holder: _Holder, read: Copy, session_id: int) -> None:
+        remaining_s = (read.until - holder.cache.now()) / holder.rate
+        for node, replica in self._cluster.replicas(self._slots.group_of(read.key)):
+            for session in replica.leases.sessions.values():
+                assumed_s = (session.until - node.now()) / node.process.clock.rate
+                if session.id == session_id and remaining_s > max(0.0, assumed_s):
+                    details = (
+                        f"valid for {remaining_s:.4f} s, {node.name} assumes {assumed_s:.4f} s"
+                    )
+                    self._scheduler.violation("near cache lease outlasts the leader's", details)
+
+    def _check_ttl(self, read: Copy, grant: bytes, ttl_ms: int) -> None:
+        model = self._model_of(read.key)
+        entry, granted_ms = model.entries.get(read.key), int(grant.split()[2])
+        if entry is not None and entry.version == read.version and entry.deadline:
+            limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - model.time_ms))
+            if not 0 <= granted_ms <= limit_ms:
+                details = f"{read.key!r} is granted for {granted_ms} ms, at most {limit_ms} is safe"
+                self._scheduler.violation("near cache copy may outlive its key", details)
+
+    def _check_waiting_writes(self) -> None:
+        for node in self._cluster.nodes.values():
+            for leases in (replica.leases for replica in node.replicas.values()):
+                for write in leases._delayed.values():
+                    waits = leases.blocks(write.name) and node.now() < write.expires_at
+                    if waits and any(write.keys & x.keys for x in leases.sessions.values()):
+                        details = f"{node.name} has granted one of {sorted(map(repr, write.keys))}"
+                        self._scheduler.violation("near cache grant delays a write", details)
+
+
+def _identity(frames: _Frames) -> _Frames:
+    return frames
+
+
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode()
