@@ -56,6 +56,7 @@ nav:
       - Batches and transactions: develop/transactions.md
       - Key prefixes: develop/prefixes.md
       - Cache stampedes: develop/cache-stampedes.md
+      - Near cache: develop/near-cache.md
       - Rate limits: develop/rate-limits.md
       - Sessions: develop/sessions.md
       - Queues: develop/queues.md
@@ -104,6 +105,7 @@ nav:
       - Error codes: reference/errors.md
       - Limits: reference/limits.md
       - Client compatibility: reference/client-compatibility.md
+      - Near cache protocol: reference/near-cache-protocol.md
       - Backup format: reference/backup-format.md
       - Benchmarks: reference/benchmarks.md
       - Changelog: reference/changelog.md
