@@ -113,6 +113,7 @@ nav:
       - Write and read paths: development/request-paths.md
       - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
+      - Lua in the node's process: development/lua.md
       - Simulator: development/simulator.md
       - Fault-injection harness: development/fault-injection.md
       - Bugs found: development/bugs-found.md

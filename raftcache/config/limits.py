@@ -226,8 +226,7 @@ class Limits(BaseModel):
     max_script_steps: Integer = setting(
         "Limits",
         "Maximum number of Lua instructions per script execution. A command that the script calls"
-        " counts as 100, and library functions count in proportion to their work. 200 million"
-        " instructions take about 1 s.",
+        " counts as 100, and library functions count in proportion to their work.",
         default=200_000_000,
         ge=1,
         le=10**12,
@@ -248,9 +247,11 @@ class Limits(BaseModel):
     )
     max_script_time: Duration = setting(
         "Limits",
-        "Maximum CPU time of one Lua script execution, excluding the commands that it calls. Writes"
-        " to the script's group wait while it runs.",
-        default=10.0,
+        "Maximum elapsed time of one Lua script execution, including the commands that it calls."
+        " Writes to the script's group wait while it runs. The limit is extended in proportion to"
+        " the script's arguments, keys and elements, so that it ends endless loops but not scripts"
+        " that process much data.",
+        default=5.0,
         gt=0,
     )
     script_isolation: Literal["auto", "process"] = setting(

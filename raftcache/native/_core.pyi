@@ -506,8 +506,13 @@ class LuaWatchdog:
     def arm(self, max_bytes: int, /) -> None:
         """Reset ``steps`` and ``exceeded``, and let the heap grow by at most ``max_bytes``."""
 
+    def note_collection(self) -> None:
+        """Record that a full garbage collection has ended."""
+
     @property
-    def used(self) -> int: ...
+    def needs_collection(self) -> bool:
+        """Whether the heap or a hash chain of strings has grown much since ``note_collection``."""
+
     @property
     def steps(self) -> int: ...
     @property

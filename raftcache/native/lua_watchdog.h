@@ -3,10 +3,13 @@
  * Lua's count hook alone cannot bound a stall, because one instruction can compare two long strings
  * or rehash a table whose keys all collide. The watchdog replaces the state's allocator and hook:
  *
- * - The allocator limits the heap and the size of each string and table. This bounds the cost of one
+ * - The allocator limits the heap, the size of each string and table, and the length of the hash
+ *   chains in which Lua looks up every string that it creates. This bounds the cost of one
  *   instruction. It also interrupts a library function that allocates for too long.
  * - The hook reads a coarse clock, and calls the hook that was set with ``debug.sethook`` whenever
  *   the clock has advanced, a number of instructions have run, or a limit has been exceeded.
+ *
+ * docs/development/lua.md derives the longest stall from these limits.
  *
  * There is no Python equivalent. Without the C extension, all scripts run in worker processes. The
  * Lua functions are looked up in the ``lupa`` extension module, which contains the interpreter. */
@@ -31,13 +34,15 @@ enum {
     WATCHDOG_LARGE_BYTES = 128 * 1024, /* while a block this large exists, the stride is 1 */
     WATCHDOG_MAX_BLOCK_BYTES = 4 * 1024 * 1024, /* one string, or an array of 262,144 elements */
     WATCHDOG_MAX_NODES = 4096, /* hash keys of one table; a rehash can be quadratic */
+    WATCHDOG_MAX_CHAIN = 1024, /* see watchdog_weigh_chain */
+    WATCHDOG_MAX_GARBAGE_BYTES = 4 * 1024 * 1024, /* see watchdog_needs_collection */
     WATCHDOG_MAX_ARGUMENTS = 16384, /* of one function call */
     WATCHDOG_MAX_ARGUMENT_BYTES = 8 * 1024 * 1024,
     WATCHDOG_DIRECT_ARGUMENTS = 64, /* see watchdog_dispatch */
     WATCHDOG_MAX_BUSY_NS = 25 * 1000 * 1000, /* CPU time of one library function that allocates */
 };
 
-/* Definitions from Lua 5.1's lua.h and lobject.h, for 64-bit platforms. */
+/* Definitions from Lua 5.1's lua.h, lobject.h and lstate.h, for 64-bit platforms. */
 enum { LUA_HOOKCALL = 0, LUA_MASKCALL = 1, LUA_MASKCOUNT = 8, LUA_TSTRING = 4, LUA_GLOBALSINDEX = -10002 };
 enum { LUA_MULTRET = -1, LUA_NODE_BYTES = 40 };
 typedef struct lua_State lua_State;
@@ -46,6 +51,24 @@ typedef struct {
 } lua_Debug;
 typedef void (*lua_Hook)(lua_State *, lua_Debug *);
 typedef void *(*lua_Alloc)(void *, void *, size_t, size_t);
+typedef struct LuaString {
+    struct LuaString *next; /* in the hash chain, which starts with the newest string */
+    uint8_t type, marked, reserved;
+    uint32_t hash;
+    size_t length;
+} LuaString;
+typedef struct { /* the start of global_State */
+    LuaString **chains;
+    uint32_t string_count;
+    int chain_count;
+    lua_Alloc allocate;
+} LuaGlobals;
+struct lua_State { /* the start of it */
+    void *next;
+    uint8_t type, marked, status;
+    void *top, *base;
+    const LuaGlobals *globals;
+};
 
 static struct {
     lua_Alloc (*getallocf)(lua_State *, void **);
@@ -69,7 +92,11 @@ typedef struct {
     void *allocator_data;
     lua_Hook poll;
     Py_ssize_t used, limit; /* bytes allocated since the watchdog was created */
+    Py_ssize_t collected; /* ``used`` after the latest full collection */
     Py_ssize_t large_blocks;
+    const LuaGlobals *globals;
+    const LuaString *newest; /* the block that the previous call allocated, if it may be a string */
+    int chain_count, longest_chain; /* the latter since the latest full collection */
     long long steps, next_poll;
     int stride;
     int64_t hook_tick, allocator_tick; /* latest readings of the clock */
@@ -163,13 +190,46 @@ static int watchdog_is_large_hash(size_t size)
     return nodes > WATCHDOG_MAX_NODES && size % LUA_NODE_BYTES == 0 && (nodes & (nodes - 1)) == 0;
 }
 
+/* Record the cost of looking up a string in a hash chain: 1 for each string, and 1 for each KB that
+ * may have to be compared. Lua's hash function has no seed and skips most bytes of a long string. */
+static void watchdog_weigh_chain(LuaWatchdog *watchdog, const LuaString *string)
+{
+    int weight = 0;
+    for (; string != NULL; string = string->next)
+        weight += 1 + (int)(Py_MIN(string->length, (size_t)WATCHDOG_LARGE_BYTES) / 1024);
+    watchdog->longest_chain = Py_MAX(watchdog->longest_chain, weight);
+}
+
+/* Weigh the hash chains that have grown since the previous call of the allocator. */
+static void watchdog_weigh_chains(LuaWatchdog *watchdog)
+{
+    const LuaGlobals *globals = watchdog->globals;
+    const LuaString *newest = watchdog->newest;
+    if (newest != NULL && globals->chains[newest->hash & (uint32_t)(globals->chain_count - 1)] == newest)
+        watchdog_weigh_chain(watchdog, newest);
+    if (globals->chain_count < watchdog->chain_count) /* the collector has merged pairs of chains */
+        for (int i = 0; i < globals->chain_count; i++)
+            watchdog_weigh_chain(watchdog, globals->chains[i]);
+    watchdog->chain_count = globals->chain_count;
+}
+
+/* Return whether earlier scripts have left so much behind that it could stop the next script. */
+static int watchdog_needs_collection(const LuaWatchdog *watchdog)
+{
+    return watchdog->used > watchdog->collected + WATCHDOG_MAX_GARBAGE_BYTES
+        || watchdog->longest_chain > WATCHDOG_MAX_CHAIN / 2;
+}
+
 static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t size)
 {
     LuaWatchdog *watchdog = data;
     Py_ssize_t growth = (Py_ssize_t)size - (Py_ssize_t)old_size;
+    watchdog_weigh_chains(watchdog);
+    watchdog->newest = NULL;
     if (size > old_size && watchdog->armed
         && (size > WATCHDOG_MAX_BLOCK_BYTES || watchdog->used + growth > watchdog->limit
-            || (block == NULL && watchdog_is_large_hash(size)) || watchdog_busy_too_long(watchdog))) {
+            || watchdog->longest_chain > WATCHDOG_MAX_CHAIN || (block == NULL && watchdog_is_large_hash(size))
+            || watchdog_busy_too_long(watchdog))) {
         watchdog->exceeded = 1;
         watchdog_set_stride(watchdog, 1);
         /* Lua reports a failed allocation with longjmp, which must not cross Python's frames. lupa
@@ -184,6 +244,8 @@ static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t 
         Py_DECREF(watchdog);
     } else if (result != NULL || size == 0) {
         watchdog->used += growth;
+        if (block == NULL && size > sizeof(LuaString))
+            watchdog->newest = result;
         watchdog->large_blocks += (size >= WATCHDOG_LARGE_BYTES) - (old_size >= WATCHDOG_LARGE_BYTES);
         if (size >= WATCHDOG_LARGE_BYTES && watchdog->stride != 1)
             watchdog_set_stride(watchdog, 1);
@@ -261,10 +323,13 @@ static PyObject *watchdog_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     lua_State *thread;
     if (!PyArg_ParseTuple(args, "sKp", &path, &address, &timed) || (thread = watchdog_thread(path, address)) == NULL)
         return NULL;
+    if (thread->globals->allocate != lua.getallocf(thread, NULL))
+        return PyErr_Format(PyExc_OSError, "%s does not have the data structures of Lua 5.1", path);
     LuaWatchdog *watchdog = (LuaWatchdog *)type->tp_alloc(type, 0);
     if (watchdog == NULL)
         return NULL;
     watchdog->timed = (char)timed;
+    watchdog->globals = thread->globals;
     watchdog->allocate = lua.getallocf(thread, &watchdog->allocator_data);
     lua.setallocf(thread, watchdog_allocate, Py_NewRef(watchdog));
     lua.pushcclosure(thread, watchdog_attach, 0);
@@ -286,14 +351,31 @@ static PyObject *watchdog_arm(LuaWatchdog *watchdog, PyObject *max_bytes)
     Py_RETURN_NONE;
 }
 
+static PyObject *watchdog_note_collection(LuaWatchdog *watchdog, PyObject *unused)
+{
+    watchdog->collected = watchdog->used;
+    watchdog->longest_chain = 0;
+    Py_RETURN_NONE;
+}
+
+static PyObject *watchdog_get_needs_collection(PyObject *watchdog, void *unused)
+{
+    return PyBool_FromLong(watchdog_needs_collection((LuaWatchdog *)watchdog));
+}
+
+static PyGetSetDef watchdog_getters[] = {
+    {"needs_collection", watchdog_get_needs_collection, NULL, NULL, NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
 static PyMethodDef watchdog_methods[] = {
+    {"note_collection", (PyCFunction)watchdog_note_collection, METH_NOARGS, NULL},
     {"arm", (PyCFunction)watchdog_arm, METH_O, NULL},
     {"define_dispatch", watchdog_define_dispatch, METH_VARARGS | METH_STATIC, NULL},
     {NULL, NULL, 0, NULL},
 };
 
 static PyMemberDef watchdog_members[] = {
-    {"used", T_PYSSIZET, offsetof(LuaWatchdog, used), READONLY, NULL},
     {"steps", T_LONGLONG, offsetof(LuaWatchdog, steps), READONLY, NULL},
     {"exceeded", T_BOOL, offsetof(LuaWatchdog, exceeded), READONLY, NULL},
     {"armed", T_BOOL, offsetof(LuaWatchdog, armed), 0, NULL},
@@ -308,4 +390,5 @@ static PyTypeObject LuaWatchdogType = {
     .tp_new = watchdog_new,
     .tp_methods = watchdog_methods,
     .tp_members = watchdog_members,
+    .tp_getset = watchdog_getters,
 };

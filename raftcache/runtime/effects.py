@@ -74,10 +74,8 @@ class Runtime(Protocol):
         ...
 
     @property
-    def cpu_clock(self) -> Callable[[], float] | None:
-        """The function that returns the CPU time of the event loop's thread in seconds, or None in
-        the simulator, where computation takes no time.
-        """
+    def simulated(self) -> bool:
+        """Whether this is the simulator, where computation takes no time."""
         ...
 
     def now(self) -> float: ...
@@ -182,7 +180,7 @@ class AsyncioRuntime:
         self.future = self._loop.create_future
         self.now = time.monotonic
         self.wall = time.time
-        self.cpu_clock = time.thread_time
+        self.simulated = False
         self.tick = Tick(self.now, self.call_soon, self.future)
 
     @property

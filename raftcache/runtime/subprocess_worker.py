@@ -42,8 +42,8 @@ class WorkerError(Exception):
     """The child process failed to produce a result."""
 
 
-class WorkerCpuError(WorkerError):
-    """The child process was killed by the CPU timer that it had set (``SIGPROF``)."""
+class WorkerTimeoutError(WorkerError):
+    """The child process was killed because it had sent no message about a request for too long."""
 
 
 MessageHandler = Callable[[bytes | WorkerError], object]
@@ -97,7 +97,7 @@ class ProcessWorker:
         self._started = self._ready = False
         """Whether the child has reported its startup, and whether it is waiting for a request."""
         self._received, self._unsent = bytearray(), memoryview(b"")
-        self._failure = ""
+        self._failure: WorkerError | None = None
         """The reason why the child was killed."""
         self._deadline: float | None = None
         """Monotonic time by which the child must send a message, or None if none is expected."""
@@ -182,28 +182,29 @@ class ProcessWorker:
             self._expect_message(remaining_s)
         else:
             timeout_s = self._max_s if self._started else START_TIMEOUT_S
-            self._kill(f"the worker process did not respond within {timeout_s:g} s")
+            kind = WorkerTimeoutError if self._started else WorkerError
+            self._kill(f"the worker process did not respond within {timeout_s:g} s", kind)
 
-    def _kill(self, reason: str) -> None:
+    def _kill(self, reason: str, kind: type[WorkerError] = WorkerError) -> None:
         """Kill the child process. ``_read`` detects the exit."""
         assert self.process is not None
-        self._failure, self._ready, self._deadline = reason, False, None
+        self._failure, self._ready, self._deadline = kind(reason), False, None
         self.process.kill()
 
     def _send(self, message: bytes) -> None:
         """Send a message. The child must have replied to the previous one."""
         self._expect_message(self._max_s)
-        self._unsent = memoryview(len(message).to_bytes(4, "little") + message)
-        self._write()
+        self._unsent = memoryview(message)
+        with contextlib.suppress(BlockingIOError, ConnectionError):  # _read handles an exit
+            # The child has read the previous message, so at least the length is sent.
+            sent = self._socket.sendmsg((len(message).to_bytes(4, "little"), message))
+            self._unsent = self._unsent[sent - 4 :]
         if self._unsent:
             self._loop.add_writer(self._socket, self._write_rest)
 
-    def _write(self) -> None:
-        with contextlib.suppress(BlockingIOError, ConnectionError):  # _read handles an exit
-            self._unsent = self._unsent[self._socket.send(self._unsent) :]
-
     def _write_rest(self) -> None:
-        self._write()
+        with contextlib.suppress(BlockingIOError, ConnectionError):
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
         if not self._unsent:
             self._loop.remove_writer(self._socket)
 
@@ -267,13 +268,13 @@ class ProcessWorker:
         with self.process.stderr as errors:
             last_line = errors.read().decode(errors="replace").split("\n")[-2:-1]
         code = self.process.wait()
-        reason = (
-            self._failure or ": ".join(["the worker process exited", *last_line]) + f" ({code})"
+        failure = self._failure or WorkerError(
+            ": ".join(["the worker process exited", *last_line]) + f" ({code})"
         )
         # A request that has not been sent goes to the next child, unless this one failed to start.
         failed = self._request is None or not self._started
         self._reset()
         if failed:
-            self._finish((WorkerCpuError if code == -signal.SIGPROF else WorkerError)(reason))
+            self._finish(failure)
         else:
             self._dispatch()

@@ -50,8 +50,8 @@ class Pair:
     """An interpreter with the C functions and one without. ``REPLY r`` replies with ``r``."""
 
     def __init__(self) -> None:
-        environment = lua.Environment(None, None, float, int, max, self._error_reply)
-        limits = lua.ScriptLimits(10**8, 2**25, 5.0)
+        environment = lua.Environment(None, float, int, max, self._error_reply)
+        limits = lua.ScriptLimits(10**8, 2**25)
         self.native, self.python = (
             lua.Interpreter(limits, "7.0.0", environment, core, in_process=in_process)
             for in_process in (True, False)
@@ -63,6 +63,8 @@ class Pair:
 
     @staticmethod
     def call(version: int, args: list[bytes]) -> bytes:
+        if version == lua.POLL:
+            return b"+OK\r\n"
         if args[0] in (b"FAIL", b"CRASH"):
             raise RedisError("") if args[0] == b"FAIL" else KeyError("injected bug")
         return args[1] if args[0] == b"REPLY" else b"+%d %a\r\n" % (version, args)

@@ -127,7 +127,7 @@ class SimRuntime:
         self.future = self.process.loop.create_future
         self.now = self.process.clock.now
         self.wall = self.process.clock.wall
-        self.cpu_clock = None
+        self.simulated = True
         self.tick = Tick(self.now, self.call_soon, self.future)
 
     @property

@@ -56,6 +56,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.meter import STEP_WORK, Meter, charge
 from raftcache.cache.types.runs import paced
 from raftcache.native import core
@@ -229,6 +230,16 @@ class Overlay(Transaction):
     def keys_used(self) -> int:
         """Number of keys that the operations have read or written."""
         return len(self._stored)
+
+    def count_elements(self) -> int:
+        """Return the number of keys used, plus the number of elements in their collections, as
+        stored or as changed, whichever is larger. It may suspend the fiber.
+        """
+        total = 0
+        for key, stored in checkpointed(self._stored.items()):
+            values = [each[0] for each in (stored, self._entries.get(key)) if each is not None]
+            total += 1 + max((len(x) for x in values if isinstance(x, Collection)), default=0)
+        return total
 
     @property
     def script_savepoint(self) -> Savepoint:

@@ -15,7 +15,7 @@ local known, value = pcall(cjson.decode, ARGV[1])
 if not known then return redis.error_reply(ARGV[1]) end
 return {value, cjson.encode(value), redis.call('GET', ARGV[1]), tostring(value)}
 """
-_program = Program(("2000000", "64000000", "1", "7.2.4", ""))
+_program = Program(("2000000", "64000000", "32000000", "7.2.4", ""))
 
 
 def _run(source: bytes, keys: list[bytes] | None, arguments: list[bytes]) -> bytes:

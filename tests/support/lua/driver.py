@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,8 @@ from raftcache.config.limits import Limits
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.subprocess_worker import ProcessWorker
 from raftcache.server.resp.replies import array, bulk, error
-from raftcache.server.resp.scripting.runner import LuaRunner, Script
+from raftcache.server.resp.scripting.runner import POLL, LuaRunner, Script
+from raftcache.server.resp.scripting.time_limit import TimeLimit
 
 
 class Host:
@@ -26,11 +28,15 @@ class Host:
     - ``CRASH`` raises ``KeyError``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Limits, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock, self._time_limit = clock, TimeLimit(limits, clock())
         self.calls = self.restarts = 0
         self.blocked: list[Callable[[None], None]] = []
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
+        if version == POLL:
+            self._time_limit.check(self._clock())
+            return b"+OK\r\n"
         self.calls += 1
         match args:
             case [b"INCR", *_]:
@@ -70,9 +76,10 @@ class Lua:
 
         runtime.worker = worker  # type: ignore[method-assign,assignment]
         service = SimpleNamespace(runtime=runtime, random_int=lambda: 1)
-        backend: Any = SimpleNamespace(limits=Limits(**settings), service=service)
+        self._limits = Limits(**{"max_script_time": 60} | settings)  # allow for a busy machine
+        backend: Any = SimpleNamespace(limits=self._limits, service=service)
         self.runner = LuaRunner(backend)
-        self.host, self.fiber = Host(), Fiber(runtime.tick, list)
+        self.host, self.fiber = Host(self._limits), Fiber(runtime.tick, list)
         """The host and the fiber of the latest script."""
 
     def run(
@@ -82,7 +89,7 @@ class Lua:
         code, result = source.encode(), self.runtime.future()
         name = function or hashlib.sha1(code).hexdigest().encode()
         script = Script(code, name, False, bool(function))
-        host = self.host = Host()
+        host = self.host = Host(self._limits)
 
         def run() -> None:
             try:

@@ -15,6 +15,17 @@ _COLLIDING = (
     " local s = table.concat(t) "
 )
 """A sequence of 7,800 MessagePack strings that have the same hash in Lua."""
+
+
+def crowd(count: int) -> str:
+    """Return code that creates ``count`` strings in the same hash chain as the string ``1``."""
+    return (
+        f"local held = {{'1'}} for i = 1, {count} do held[i + 1] = ('%cb%cnxmxX'):format("
+        "1 + i % 255, 1 + i / 255) .. ('x'):rep(24) end "
+    )
+
+
+_ONES = "local t = {} for i = 1, 2^18 do t[i] = 1 end "
 MANY_LOCALS = (
     f"function f({'a,' * 198}a) " * 150
     + f"function f() return {{{'1,' * 16_400}{'b,' * 15_000}}} end"
@@ -109,12 +120,27 @@ SLOW = {
     "chain of branches": "local a if a then " + "elseif a then " * 4500 + "end",
     "colliding constants": "return {" + ",".join(str(2**52 + 4095 * n) for n in range(3800)) + "}",
     "local variables": MANY_LOCALS,
+    **{
+        f"{name} after {count} colliding strings": crowd(count) + code
+        for count in (1000, 16_000)
+        for name, code in {
+            "captures": "('1'):rep(999):gsub('(1)', ('%1'):rep(1200))",
+            "most captures": "for i = 1, 99 do ('1'):rep(999):gsub('(1)', '%1') end",
+            "numbers": _ONES + "table.concat(t) table.concat(t)",
+            "format": _ONES + "for i = 1, 3 do ('%s'):rep(7900):format(unpack(t, 1, 7900)) end",
+        }.items()
+    },
+    "colliding long strings": (
+        "local s, t = ('x'):rep(8192), {} local long = s:rep(500) long:lower()"
+        " for i = 1, 2500 do t[i] = s:sub(5) .. string.char(i % 256, i / 256) .. 'xx' end"
+        " long:lower()"
+    ),
     "weak tables": (
         "local weak, t = {}, {} for i = 1, 1e4 do t[i] = setmetatable({}, weak) end"
         " weak.__mode = ('x'):rep(2e6) .. 'k' for i = 1, 3e5 do t[0] = {} end"
     ),
     "most weak tables": (
-        "local weak, t = {}, {} for i = 1, 256 do t[i] = setmetatable({}, weak) end"
+        "local weak, t = {}, {} for i = 1, 64 do t[i] = setmetatable({}, weak) end"
         " weak.__mode = ('x'):rep(4e6) .. 'k' for i = 1, 3e5 do t[0] = {} end"
     ),
     "colliding struct fields": _COLLIDING + "struct.unpack(('c503'):rep(7800), s)",

@@ -17,48 +17,58 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
+from raftcache.cache.errors import LimitError
+from raftcache.config.limits import Limits
 from raftcache.native import core
 from raftcache.server.resp.scripting import lua
 from tests.support.lua import grammar, hostile
 from tests.support.lua.driver import Host
 
+_EXPECTED = lua.IsolationRequiredError, lua.ScriptLimitError, lua.ScriptCompileError, LimitError
 _PROBE = b"return {('a'):upper(), #KEYS, cjson.encode({1/3}), tostring(redis.call('SET').ok)}"
 _PROBE_REPLY = b"*4\r\n$1\r\nA\r\n:0\r\n$18\r\n[0.33333333333333]\r\n$2\r\nOK\r\n"
 
 
-def measure(scripts: Iterable[tuple[str, str]], limits: lua.ScriptLimits) -> dict[str, object]:
-    """Run named scripts in one interpreter, and check after each that the interpreter is intact."""
-    latest = longest = 0.0
+def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dict[str, object]:
+    """Run named scripts in one interpreter, and check after each that the interpreter is intact.
 
-    def checkpoint(remaining_s: float = 0.0) -> None:
+    Each script is limited to ``steps`` instructions, and to about ``cpu_s`` seconds of CPU time.
+    """
+    latest = longest = 0.0
+    limits = Limits(max_script_time=cpu_s)
+
+    def checkpoint() -> None:
         nonlocal latest, longest
         now = time.thread_time()
         latest, longest = now, max(longest, now - latest)
         signal.setitimer(signal.ITIMER_PROF, 5)  # kills the process if it is stuck
 
+    def run(source: bytes, keys: list[bytes], args: list[bytes]) -> bytes:
+        host = Host(limits, time.thread_time)
+        return interpreter.run(source, b"sha", False, keys, args, False, host.call)
+
     environment = lua.Environment(
         time.monotonic,
-        time.thread_time,
         checkpoint,
         lambda: 1,
         lambda level, text: None,
         lambda error: b"-ERR unknown command\r\n",
     )
-    interpreter = lua.Interpreter(limits, "7.0.0", environment, core, in_process=True)
+    interpreter = lua.Interpreter(
+        lua.ScriptLimits(steps, 2**28), "7.0.0", environment, core, in_process=True
+    )
     outcomes, stalls = Counter[str](), []
     for name, source in scripts:
         print(name, file=sys.stderr, flush=True)
         latest, longest = time.thread_time(), 0.0
         checkpoint()
         try:
-            reply = interpreter.run(
-                source.encode(), b"sha", False, [b"key"], [hostile.BIG], False, Host().call
-            )
+            reply = run(source.encode(), [b"key"], [hostile.BIG])
             assert reply.endswith(b"\r\n")
             outcomes["error" if reply.startswith(b"-") else "reply"] += 1
-        except (lua.IsolationRequiredError, lua.ScriptLimitError, lua.ScriptCompileError) as error:
+        except _EXPECTED as error:
             outcomes[type(error).__name__] += 1
-        assert interpreter.run(_PROBE, b"sha", False, [], [], False, Host().call) == _PROBE_REPLY
+        assert run(_PROBE, [], []) == _PROBE_REPLY
         checkpoint()
         stalls.append((round(longest, 4), name))
     signal.setitimer(signal.ITIMER_PROF, 0)
@@ -70,11 +80,11 @@ def main(arguments: list[str]) -> None:
         first, count = map(int, arguments)
         seeds = range(first, first + count)
         scripts: Iterable[tuple[str, str]] = ((str(n), grammar.generate(n)) for n in seeds)
-        limits = lua.ScriptLimits(3_000_000, 2**28, 0.05)
+        limits = 3_000_000, 0.05
     else:
         scripts = (hostile.ENDLESS | hostile.SLOW | hostile.EXPLOITS).items()
-        limits = lua.ScriptLimits(20_000_000, 2**28, 0.5)
-    print(json.dumps(measure(scripts, limits)))
+        limits = 20_000_000, 0.5
+    print(json.dumps(measure(scripts, *limits)))
 
 
 if __name__ == "__main__":

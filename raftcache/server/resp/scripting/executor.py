@@ -30,11 +30,12 @@ from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.unsupported import unsupported_hint
 from raftcache.server.resp.plans import DeferredPlan, InGroups, OpsPlan
-from raftcache.server.resp.replies import array, bulk, error, integer
+from raftcache.server.resp.replies import OK, array, bulk, error, integer
 from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS, KeyspaceView
 from raftcache.server.resp.scripting.outcomes import Outcome
-from raftcache.server.resp.scripting.runner import ACL_CHECK, CompileError, LuaRunner
+from raftcache.server.resp.scripting.runner import ACL_CHECK, POLL, CompileError, LuaRunner
 from raftcache.server.resp.scripting.scripts import library_script, parse_script
+from raftcache.server.resp.scripting.time_limit import TimeLimit
 from raftcache.server.resp.session import Session
 
 MAX_DENIALS: Final = 16
@@ -138,14 +139,12 @@ class ScriptCommands:
             self._limits.max_script_keys,
         )
         self._max_published = self._limits.max_payload_bytes // 2
-        self._max_duration_s = self._limits.default_timeout + self._limits.max_command_time
         self._max_key_bytes, self._max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
 
     def begin(self, op: Eval, overlay: Overlay) -> None:
         """Prepare for the script ``op``."""
         self._op, self._overlay, self.read_only = op, overlay, op.read_only
         self._savepoint = overlay.script_savepoint
-        self._deadline: float | None = None
         self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
         self._native = ENABLED and not (op.user or overlay.all_groups)
         """Whether C may run commands. It checks neither permissions nor the groups of keys."""
@@ -160,7 +159,7 @@ class ScriptCommands:
         self._session.database = op.database
         self._outcome: Outcome | None = None
         self._calls = self._published = 0
-        self._keyless_s = 0.0
+        self._time_limit: TimeLimit | None = None
         self._max_written = overlay.written + self._max_memory
         self._crosses = False
         """Whether the script has used an undeclared key of another group, or the whole keyspace."""
@@ -181,7 +180,7 @@ class ScriptCommands:
     def end(self) -> None:
         """Release the references to the script and its overlay."""
         del self._op, self._overlay, self._savepoint, self._declared
-        self._outcome = None
+        self._outcome = self._time_limit = None
 
     def run_alone(self) -> bytes:
         """Run the single command of an ``Eval`` without a script, and return its reply."""
@@ -196,13 +195,12 @@ class ScriptCommands:
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
         """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
-        if version == ACL_CHECK:
-            return self._acl_check(args)
+        if version <= ACL_CHECK:
+            return self._check_time() if version == POLL else self._acl_check(args)
         overlay, session = self._overlay, self._session
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
-            self._check_duration()
             checkpoint()
         outcome = None
         if self._native:
@@ -291,26 +289,14 @@ class ScriptCommands:
         return integer(permissions.denial_of(session.user, spec, args, session.database) is None)
 
     def _run_keyless(self, spec: CommandSpec, args: list[bytes]) -> bytes:
-        """Run a command without keys.
-
-        The limits on work do not cover such commands, and some wait for other nodes. Their total
-        duration is therefore limited to ``max_script_time``.
-        """
+        """Run a command without keys."""
         if spec.name == "time":
             return self._time()
-        now, limit = self._backend.now, self._limits.max_script_time
-        if self._keyless_s > limit:
-            raise LimitError(
-                f"ERR the script's commands without keys exceeded max_script_time ({limit:g} s);"
-                f" {_NOT_APPLIED}"
-            )
-        started = now()
         try:
             if spec.name in KEYSPACE_COMMANDS:
                 return self._run_on_keyspace(spec, args)
             return self._run_plan(spec.plan(self._session, args))
         finally:
-            self._keyless_s += now() - started
             checkpoint()
 
     def _time(self) -> bytes:
@@ -371,19 +357,19 @@ class ScriptCommands:
             self._outcome = Outcome()
         return self._outcome
 
-    def _check_duration(self) -> None:
-        """Raise ``LimitError`` if the script has outlasted the longest timeout of its request.
+    def _check_time(self) -> bytes:
+        """Raise ``LimitError`` if the script has run for too long, and return ``OK`` otherwise.
 
         The time counts from the first check, so that a short script does not read the clock.
         """
-        now = self._backend.now()
-        if self._deadline is None:
-            self._deadline = now + self._max_duration_s
-        elif now > self._deadline:
-            raise LimitError(
-                "ERR the script ran for longer than default_timeout plus max_command_time"
-                f" ({self._max_duration_s:g} s); {_NOT_APPLIED}"
-            )
+        now, keys = self._backend.now(), self._overlay.keys_used
+        if self._time_limit is None:
+            self._time_limit = TimeLimit(self._limits, now, keys, self._count_elements)
+        self._time_limit.check(now, keys, self._calls)
+        return OK
+
+    def _count_elements(self) -> int:
+        return len(self._op.keys) + len(self._op.args) + self._overlay.count_elements()
 
     def _check_limits(self) -> None:
         """Raise ``LimitError`` if the script has exceeded a limit on its effects."""

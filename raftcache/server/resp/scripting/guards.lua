@@ -2,18 +2,21 @@
 -- watchdog cannot interrupt. They apply only in the node's process. Loaded by lua.py.
 --
 -- A call that may be slow, or that fails, moves the script to a worker process. The script then
--- gets the result or error of the unmodified function.
+-- gets the result or error of the unmodified function. docs/development/lua.md lists the bound of
+-- each function.
 
-local pcall, setmetatable, tonumber, type = pcall, setmetatable, tonumber, type
-local byte, find, match = string.byte, string.find, string.match
+local load, pcall, select, setmetatable, tonumber, type =
+  load, pcall, select, setmetatable, tonumber, type
+local byte, find, match, sub = string.byte, string.find, string.match, string.sub
 
 local MAX_WORK = 1e7  -- character comparisons in one call; each takes at most about 5 ns
 local MAX_PATTERN_BYTES = 256  -- also bounds the recursion of the matcher
 local MAX_CACHED_PATTERNS = 256
 local MAX_SHIFT = 2^18  -- elements that table.insert or table.remove may move
 local MAX_REPETITIONS = 2^22
-local MAX_METATABLES = 256  -- calls of setmetatable in one script
-local CAPTURE_WORK = 4  -- per byte of a replacement string that refers to captures
+local MAX_METATABLES = 64  -- calls of setmetatable in one script
+local MAX_LOOKUPS = 1024  -- strings that one call may create; each takes a search of a hash chain
+local SOURCE_CHUNK_BYTES = 256
 
 local isolate
 
@@ -103,7 +106,12 @@ local function check_pattern(text, pattern)
 end
 
 local function guard_strings(library)
-  local gmatch, gsub, rep = library.gmatch, library.gsub, library.rep
+  local format, gmatch, gsub, rep = library.format, library.gmatch, library.gsub, library.rep
+
+  function library.format(...)
+    if select('#', ...) > MAX_LOOKUPS then isolate() end
+    return results(pcall(format, ...))
+  end
 
   function library.find(text, pattern, start, plain)
     if plain then
@@ -136,8 +144,13 @@ local function guard_strings(library)
       replacement = replacement .. ''
     end
     if type(replacement) == 'string' then
-      local work = #replacement * (find(replacement, '%', 1, true) and CAPTURE_WORK or 1)
-      if (length_of(text) + 1) * work > MAX_WORK then isolate() end
+      local matches = length_of(text) + 1
+      if matches * #replacement > MAX_WORK then isolate() end
+      if find(replacement, '%', 1, true) then  -- each reference to a capture creates a string
+        if #replacement > MAX_LOOKUPS then isolate() end
+        local _, references = gsub(replacement, '%%[1-9]', '')
+        if matches * references > MAX_LOOKUPS then isolate() end
+      end
     end
     return results(pcall(gsub, text, pattern, replacement, limit))
   end
@@ -162,7 +175,22 @@ end
 local function less(left, right) return left < right end
 
 local function guard_tables(library)
-  local remove, sort = library.remove, library.sort
+  local concat, remove, sort = library.concat, library.remove, library.sort
+
+  function library.concat(list, separator, first, last)  -- each number becomes a string
+    if type(list) ~= 'table' then isolate() end
+    local from, to = first or 1, last or #list
+    if type(from) ~= 'number' or type(to) ~= 'number' or not (from >= 0 and to >= 0 and from + to < 2^30) then
+      isolate()
+    end
+    if to - from < MAX_LOOKUPS then return results(pcall(concat, list, separator, first, last)) end
+    local parts = {}
+    for start = from - from % 1, to, MAX_LOOKUPS do
+      local stop = start + MAX_LOOKUPS - 1
+      parts[#parts + 1] = results(pcall(concat, list, separator, start, stop < to and stop or to))
+    end
+    return concat(parts, separator)
+  end
 
   function library.remove(list, position)
     if type(list) ~= 'table' then isolate() end
@@ -186,7 +214,18 @@ local function set_metatable(...)
   return results(pcall(setmetatable, ...))
 end
 
+-- Like `loadstring`, but the hook runs between chunks of the source. The compiler takes quadratic
+-- time for chains of conditions, for many local variables and for colliding constants.
+local function load_in_steps(text, name)
+  local position = 0
+  return load(function()
+    position = position + SOURCE_CHUNK_BYTES
+    return sub(text, position - SOURCE_CHUNK_BYTES + 1, position)
+  end, name)
+end
+
 return {
+  loadstring = load_in_steps,
   check_shift = check_shift,
   prepare = function() metatables = 0 end,
   install = function(globals, libraries, move_to_worker)

@@ -27,7 +27,6 @@ import os
 import platform
 import re
 import resource
-import signal
 import struct
 import sys
 import time
@@ -70,44 +69,33 @@ collector.
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
 """The watchdog's limits on strings and arrays, which it cannot enforce while Python builds one."""
-_IN_PROCESS_SOURCE_BYTES: Final = 128 * 1024
-_IN_PROCESS_JUMPS: Final = 2000
-"""Limits on a source that is compiled in the node's process. The compiler cannot be interrupted,
-and takes quadratic time for a chain of conditions.
-"""
-_JUMPS: Final = re.compile(rb"(?:and|or|elseif|break)\b")
-_IN_PROCESS_LOOKUPS: Final = 50_000_000
-"""Limit on the product of the number of names in such a source and the number of variables that it
-may declare. The compiler compares each name with all local variables in scope.
-"""
-_NAMES: Final = re.compile(rb"[A-Za-z_]\w*")
-_DECLARATIONS: Final = re.compile(rb",|local|function|for")
 _CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
+_REPORT_INTERVAL_S: Final = 0.05
+"""Time between two calls of a ``CallNode`` with ``POLL``."""
+MAX_COMMAND_ARGUMENTS: Final = 2**16
+"""Maximum number of arguments of one ``redis.call``. ``unpack`` returns fewer than 8,000."""
 _PYTHON_BYTES: Final = 512 * 1024 * 1024
 """Address space allowed for the Python interpreter itself."""
 _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
-"""Lua memory usage above which a garbage collection runs as soon as a script has finished."""
-_KILL_DELAY_S: Final = 0.25
-"""CPU time by which a worker may exceed ``max_script_time`` in a library function before the kernel
-kills the worker.
-"""
+"""Lua memory usage above which a worker collects garbage as soon as a script has finished."""
 
-LOG, ACL_CHECK = 0, 1
+POLL, LOG, ACL_CHECK = -1, 0, 1
 """The values of ``version`` for which a ``CallNode`` does not run a command."""
 
 CallNode = Callable[[int, list[bytes]], bytes]
 """A function that takes a ``version`` and arguments, and returns a RESP reply.
 
 It runs a command with RESP version 2 or 3. With ``ACL_CHECK``, it checks whether the user may run
-the command. An exception aborts the script, unless ``Environment.error_reply`` converts it.
+the command. With ``POLL``, it checks the script's time limit. An exception aborts the script,
+unless ``Environment.error_reply`` converts it.
 """
 
 QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
 """The first byte of a message from a worker. The worker exits after ``LAST_RESULT``."""
-REPLY, COMPILE_ERROR, LIMIT_ERROR, ABORTED = b"R", b"C", b"L", b"A"
-"""The second byte of a result. A RESP reply or an error text follows it."""
+REPLY, COMPILE_ERROR, LIMIT_ERROR, TOO_LARGE, ABORTED = b"R", b"C", b"L", b"T", b"A"
+"""The second byte of a result. A RESP reply or an error text follows the first three."""
 
 
 class ScriptCompileError(Exception):
@@ -134,11 +122,10 @@ _FAILURE: Final = _CallbackError()
 
 
 class ScriptLimits(NamedTuple):
-    """The values of ``max_script_steps``, ``max_script_memory`` and ``max_script_time``."""
+    """The values of ``max_script_steps`` and ``max_script_memory``."""
 
     steps: int
     memory_bytes: int
-    cpu_s: float
 
 
 class Environment(NamedTuple):
@@ -146,11 +133,8 @@ class Environment(NamedTuple):
 
     clock: Callable[[], float] | None
     """The monotonic clock, or None in the simulator, where only steps are counted."""
-    cpu_clock: Callable[[], float] | None
-    checkpoint: Callable[[float], object]
-    """Called every few milliseconds with the script's remaining CPU time in seconds. It may suspend
-    the script, or raise an exception to abort it.
-    """
+    checkpoint: Callable[[], object]
+    """Called every few milliseconds. It may suspend the script, or abort it with an exception."""
     seed: Callable[[], int]
     """Returns the seed for a script that calls ``math.random``."""
     log: Callable[[int, bytes], object]
@@ -226,10 +210,7 @@ class Interpreter:
         self._resp_version, self._resp3 = 2, False
         """The RESP version of the script's commands, and whether the client uses RESP3."""
         self._steps, self._poll_at_steps, self._poll_at = 0, _POLL_STEPS, 0.0
-        self._cpu_s = self._node_s = 0.0
-        """The script's own CPU time, and the time spent in commands since ``_sample``."""
-        self._sample: tuple[float, float] | None = None
-        """The monotonic time and the CPU time at the end of the script's latest poll."""
+        self._report_at = 0.0
         self._reserved = self._retained = 0
         """Bytes that Python holds for the current callback, and for the rest of the script."""
         self._reply: list[bytes] = []
@@ -329,7 +310,7 @@ class Interpreter:
         if watchdog is None:
             self._lua.set_max_memory(self._lua.get_memory_used() + self._max_memory)
         else:
-            if watchdog.used > _GC_THRESHOLD_BYTES:
+            if watchdog.needs_collection:
                 self.collect_garbage()
             watchdog.arm(self._max_memory)
             self._bridge.begin(call_node, self._on_command_error, resp3)
@@ -368,8 +349,8 @@ class Interpreter:
     def _reset(self) -> None:
         """Restore the state that most scripts do not change."""
         self._needs_reset = False
-        self._abort = self._pending_error = self._random = self._sample = None
-        self._resp_version, self._retained, self._cpu_s = 2, 0, 0.0
+        self._abort = self._pending_error = self._random = None
+        self._resp_version, self._retained = 2, 0
         self._reply, self._pushed, self._registered = [], [], {}
         self._json = [libraries.Json(self)]
         # The latest traceback refers to the caller's frames. lupa also keeps it, until the
@@ -379,35 +360,26 @@ class Interpreter:
             self._sandbox["reset"]()
 
     def collect_garbage(self) -> None:
-        """Free the memory of finished scripts, if they have left much, with checkpoints."""
-        watchdog, cycles = self._watchdog, 0
-        threshold = _GC_THRESHOLD_BYTES + 8 * self._cached_bytes
-        if watchdog is None:
-            if self._lua.get_memory_used() > threshold:
+        """Free the memory of finished scripts. A worker does so only if they have left much."""
+        if self._watchdog is None:
+            if self._lua.get_memory_used() > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
                 self._lua.gccollect()
             return
-        while watchdog.used > threshold and cycles < 2:
-            cycles += self._sandbox["collect_step"]()
-            self._environment.checkpoint(self._limits.cpu_s)
+        for _ in range(2):  # the cycle in progress may have marked objects that have died since
+            while not self._sandbox["collect_step"]():
+                self._environment.checkpoint()
+        self._watchdog.note_collection()
 
     def _compile(self, source: bytes, library: bool) -> Any:
         """Compile a script or library, and add the result to the cache."""
-        guarded = self._watchdog is not None
-        if guarded and (
-            len(source) > _IN_PROCESS_SOURCE_BYTES
-            or len(_JUMPS.findall(source)) > _IN_PROCESS_JUMPS
-            or len(_NAMES.findall(source)) * len(_DECLARATIONS.findall(source))
-            > _IN_PROCESS_LOOKUPS
-        ):
-            raise IsolationRequiredError
         name = b"@user_function" if library else b"@user_script"
         chunk, message = self._sandbox["compile"](source, name)
         if chunk is None:
             kind = b"function" if library else b"script (new function)"
             raise ScriptCompileError(b"ERR Error compiling %b: %b" % (kind, message))
-        if guarded and b"..." in source:
+        if self._watchdog is not None and b"..." in source:
             bytecode = self._sandbox["dump"](chunk)[12:]  # without the header
-            if _overflows_stack(io.BytesIO(bytecode)):
+            if _overflows_stack(io.BytesIO(bytecode), self.spend):
                 raise IsolationRequiredError
         if self._cached_bytes + len(source) > COMPILED_CACHE_BYTES:
             self._compiled.clear()
@@ -451,28 +423,18 @@ class Interpreter:
             raise IsolationRequiredError
 
     def _poll(self) -> None:
-        """Check the limits, and let the process do other work."""
+        """Let the process do other work, and check the limits."""
         limits, watchdog, environment = self._limits, self._watchdog, self._environment
+        environment.checkpoint()
         if watchdog is not None and watchdog.exceeded:
             raise MemoryError
         if self._steps + (watchdog.steps if watchdog else 0) > limits.steps:
             raise ScriptLimitError(f"max_script_steps ({limits.steps})")
+        if environment.clock is None or self._clock() > self._report_at:
+            self._call_node(POLL, [])  # type: ignore[misc]
+            self._report_at = self._clock() + _REPORT_INTERVAL_S
         self._poll_at_steps = self._steps + _POLL_STEPS
-        cpu_clock = environment.cpu_clock
-        if cpu_clock is None:
-            environment.checkpoint(limits.cpu_s)
-            return
-        if self._sample is not None:
-            # The CPU time includes the node's commands, and the elapsed time includes scheduling
-            # delay. Each is an upper bound on the script's own CPU time.
-            elapsed = self._clock() - self._sample[0] - self._node_s
-            self._cpu_s += min(elapsed, cpu_clock() - self._sample[1])
-            if self._cpu_s > limits.cpu_s:
-                raise ScriptLimitError(f"max_script_time ({limits.cpu_s:g} s)")
-        environment.checkpoint(limits.cpu_s - self._cpu_s)
-        now = self._clock()
-        self._sample, self._node_s, self._needs_reset = (now, cpu_clock()), 0.0, True
-        self._poll_at = now + _POLL_INTERVAL_S
+        self._poll_at = self._clock() + _POLL_INTERVAL_S
 
     def _memory_error(self) -> Exception:
         """Return the exception that ends a script which has run out of memory."""
@@ -591,7 +553,6 @@ class Interpreter:
                         if type(arg) is not bytes:
                             reply = _format_arguments(command)
                             break
-                    started = clock()
                     try:
                         if not args:
                             reply = _NO_ARGUMENTS
@@ -602,10 +563,8 @@ class Interpreter:
                         reply = self._on_command_error(error) or b""
                         if not reply:
                             raise
-                    ended = clock()
-                    self._node_s += ended - started
                     self._steps = steps = self._steps + CALL_STEPS
-                    if ended > self._poll_at or steps > self._poll_at_steps:
+                    if clock() > self._poll_at or steps > self._poll_at_steps:
                         self._poll()
                     kind = reply[0]
                     if kind == 58:  # ":"
@@ -820,7 +779,7 @@ def _finished_generator() -> Generator[None, None, None]:
     return generator
 
 
-def _overflows_stack(bytecode: io.BytesIO) -> bool:
+def _overflows_stack(bytecode: io.BytesIO, spend: Callable[[int], None]) -> bool:
     """Return whether a dumped function is or contains a variadic one with over 3 named parameters.
 
     Lua 5.1 can write past its stack when such a function gets too few arguments (CVE-2014-5461).
@@ -829,6 +788,7 @@ def _overflows_stack(bytecode: io.BytesIO) -> bool:
     def take(size: int) -> int:
         return int.from_bytes(bytecode.read(size), sys.byteorder)
 
+    spend(100)
     skip = bytecode.read
     skip(take(8) + 9)  # source, first and last line, number of upvalues
     parameters, variadic, _ = skip(3)
@@ -838,7 +798,7 @@ def _overflows_stack(bytecode: io.BytesIO) -> bool:
     for _ in range(take(4)):  # constants: nil, boolean, number or string
         kind = take(1)
         skip(take(8) if kind == 4 else {0: 0, 1: 1, 3: 8}[kind])
-    if any(_overflows_stack(bytecode) for _ in range(take(4))):
+    if any(_overflows_stack(bytecode, spend) for _ in range(take(4))):
         return True
     skip(4 * take(4))  # line numbers
     for _ in range(take(4)):  # local variables
@@ -1008,27 +968,26 @@ class Program:
     node sends the RESP reply to a query, or an empty message to abort the script.
 
     Args:
-        arguments: The command line: the three ``ScriptLimits``, the Redis version, and the path of
-            the C extension, which is empty in pure Python.
-        real: Whether this is a process of its own, with clocks and timers, unlike in the simulator.
+        arguments: The command line: the two ``ScriptLimits``, the maximum size of a command or
+            reply, the Redis version, and the path of the C extension (empty in pure Python).
+        real: Whether this is a process of its own, with a clock, unlike in the simulator.
     """
 
     def __init__(self, arguments: Sequence[str], *, real: bool = False) -> None:
-        steps, memory, cpu_s, version, path = arguments
-        self.limits = ScriptLimits(int(steps), int(memory), float(cpu_s))
-        self._seed = 0
+        steps, memory, max_bytes, version, path = arguments
+        self.limits = ScriptLimits(int(steps), int(memory))
+        self._max_bytes, self._seed = int(max_bytes), 0
         self._exchange: Callable[[bytes], bytes] = bytes
-        self._environment = Environment(
+        environment = Environment(
             time.monotonic if real else None,
-            time.process_time if real else None,
-            _kill_after if real else float,
+            lambda: None,
             lambda: self._seed,
             lambda level, text: self._call_node(LOG, [b"%d" % level, text]),
             lambda error: None,
         )
         extension = _load_module("_core", path) if path and real else None
         self.interpreter = Interpreter(
-            self.limits, version, self._environment, extension, in_process=False
+            self.limits, version, environment, extension, in_process=False
         )
 
     def __call__(self, request: bytes, exchange: Callable[[bytes], bytes]) -> bytes:
@@ -1039,7 +998,6 @@ class Program:
         """
         *arguments, self._seed = msgspec.msgpack.decode(request)
         self._exchange, interpreter = exchange, self.interpreter
-        self._environment.checkpoint(self.limits.cpu_s)
         try:
             result = REPLY + interpreter.run(*arguments, self._call_node)  # type: ignore[call-arg]
         except ScriptCompileError as error:
@@ -1050,25 +1008,24 @@ class Program:
             result = ABORTED
         finally:
             self._exchange = bytes
+        if len(result) > 1 + self._max_bytes:
+            result = TOO_LARGE
         if interpreter.retired:
             return LAST_RESULT + result
-        self._environment.checkpoint(self.limits.cpu_s)
         interpreter.collect_garbage()
         return RESULT + result
 
     def _call_node(self, version: int, args: list[bytes]) -> bytes:
-        query = msgspec.msgpack.encode((version, args))
-        if len(query) > self.limits.memory_bytes:
-            raise ScriptLimitError(f"max_script_memory ({self.limits.memory_bytes} bytes)")
-        reply = self._exchange(QUERY + query)
+        if len(args) > MAX_COMMAND_ARGUMENTS:
+            raise ScriptLimitError(f"the limit of {MAX_COMMAND_ARGUMENTS} arguments per command")
+        if sum(map(len, args)) > self._max_bytes:
+            raise ScriptLimitError(
+                f"max_batch_bytes with a command of over {self._max_bytes} bytes"
+            )
+        reply = self._exchange(QUERY + msgspec.msgpack.encode((version, args)))
         if not reply:
             raise _AbortedError
         return reply
-
-
-def _kill_after(cpu_s: float) -> None:
-    """Make the kernel kill this process once it has used somewhat more than ``cpu_s`` seconds."""
-    signal.setitimer(signal.ITIMER_PROF, cpu_s + _KILL_DELAY_S)
 
 
 def _system_calls() -> tuple[int, dict[str, int]] | None:
@@ -1079,10 +1036,10 @@ def _system_calls() -> tuple[int, dict[str, int]] | None:
     if sys.platform != "linux":
         return None
     names = "read write mmap mprotect munmap brk rt_sigreturn mremap madvise futex exit exit_group"
-    names += " setitimer clock_gettime"
+    names += " clock_gettime"
     numbers = {
-        "x86_64": (0xC000003E, (0, 1, 9, 10, 11, 12, 15, 25, 28, 202, 60, 231, 38, 228)),
-        "aarch64": (0xC00000B7, (63, 64, 222, 226, 215, 214, 139, 216, 233, 98, 93, 94, 103, 113)),
+        "x86_64": (0xC000003E, (0, 1, 9, 10, 11, 12, 15, 25, 28, 202, 60, 231, 228)),
+        "aarch64": (0xC00000B7, (63, 64, 222, 226, 215, 214, 139, 216, 233, 98, 93, 94, 113)),
     }.get(platform.machine())
     return numbers and (numbers[0], dict(zip(names.split(), numbers[1], strict=True)))
 
@@ -1146,7 +1103,6 @@ def main(arguments: Sequence[str]) -> None:
     address_space = _PYTHON_BYTES + 4 * program.limits.memory_bytes
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)
     try:
         install_sandbox()
     except OSError as error:

@@ -13,22 +13,26 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
 
 from raftcache.cache.engine.fiber import checkpoint, wait
+from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.native import ENABLED, core
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.subprocess_worker import Worker, WorkerCpuError, WorkerError
+from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeoutError
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.replies import OK, REDIS_VERSION, error
 from raftcache.server.resp.scripting import lua
+from raftcache.server.resp.scripting.time_limit import TimeLimit
 
 ACL_CHECK: Final = lua.ACL_CHECK
 """The ``version`` with which ``redis.acl_check_cmd`` calls ``ScriptHost.call``."""
+POLL: Final = lua.POLL
+"""The ``version`` with which a long script calls ``ScriptHost.call`` about every 50 ms."""
 MAX_INTERPRETERS: Final = 8
 """Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
@@ -38,17 +42,16 @@ NEW_WORKER_DELAY_S: Final = 0.25
 MAX_ISOLATED_SCRIPTS: Final = 256
 """Maximum number of scripts that a node remembers to have needed a worker."""
 _MAX_SKIPPED_RUNS: Final = 256
-_WORKER_TIMEOUT_FACTOR: Final = 10
-"""Multiple of ``max_script_time`` after which a silent worker is killed. A worker enforces that
-limit itself, in CPU time, so this applies only if the worker is stopped or compromised.
-"""
+_MIN_WORKER_TIMEOUT_S: Final = 1.0
+"""Lower bound of the time after which a silent worker is killed, which is ``max_script_time``."""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
 _log = structlog.get_logger("raftcache.scripts")
 _encode = msgspec.msgpack.Encoder().encode
-_decode_query = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
+_Arguments = Annotated[list[bytes], msgspec.Meta(max_length=lua.MAX_COMMAND_ARGUMENTS)]
+_decode_query = msgspec.msgpack.Decoder(tuple[int, _Arguments]).decode
 
 
 class Script(NamedTuple):
@@ -70,7 +73,7 @@ class ScriptHost(Protocol):
         """Run a command, and return its reply in RESP ``version`` (2 or 3).
 
         If ``version`` is ``ACL_CHECK``, return the integer reply 1 if the user may run the command,
-        and 0 otherwise.
+        and 0 otherwise. If it is ``POLL``, check the script's ``TimeLimit``, and return ``OK``.
 
         Raises:
             RedisError: The command failed, which the script can catch. Any other exception, and
@@ -90,14 +93,18 @@ class CompileError(RedisError):
 class _NoHost:
     """The host of a script that is only compiled."""
 
+    def __init__(self, backend: Backend) -> None:
+        self._now = backend.service.runtime.now
+        self._time_limit = TimeLimit(backend.limits, self._now())
+
     def call(self, version: int, args: list[bytes], /) -> bytes:
-        raise RedisError("ERR commands cannot be called while a library is loaded")
+        if version != POLL:
+            raise RedisError("ERR commands cannot be called while a library is loaded")
+        self._time_limit.check(self._now())
+        return OK
 
     def restart(self) -> None:
         pass
-
-
-_NO_HOST: Final = _NoHost()
 
 
 class LuaRunner:
@@ -105,14 +112,12 @@ class LuaRunner:
 
     def __init__(self, backend: Backend) -> None:
         limits, service = backend.limits, backend.service
-        runtime = service.runtime
-        self._limits = lua.ScriptLimits(
-            limits.max_script_steps, limits.max_script_memory, limits.max_script_time
-        )
+        runtime, max_bytes = service.runtime, limits.max_payload_bytes
+        self._backend = backend
+        self._limits = lua.ScriptLimits(limits.max_script_steps, limits.max_script_memory)
         self._environment = lua.Environment(
-            runtime.now if runtime.cpu_clock else None,
-            runtime.cpu_clock,
-            lambda remaining_s: checkpoint(),
+            None if runtime.simulated else runtime.now,
+            checkpoint,
             service.random_int,
             _log_message,
             _error_reply,
@@ -127,14 +132,15 @@ class LuaRunner:
         will after the next failure. That number doubles, so one large run does not affect later
         runs, and a script that always needs a worker is rarely run twice.
         """
+        arguments = [*self._limits, max_bytes, REDIS_VERSION, core.__file__ if ENABLED else ""]
         self._workers = _WorkerPool(
             runtime,
             partial(
                 runtime.worker,
                 lua.__file__,
-                [*map(str, self._limits), REDIS_VERSION, core.__file__ if ENABLED else ""],
-                _WORKER_TIMEOUT_FACTOR * max(limits.max_script_time, 1.0),
-                2 * limits.max_script_memory + _MESSAGE_OVERHEAD_BYTES,
+                [*map(str, arguments)],
+                max(limits.max_script_time, _MIN_WORKER_TIMEOUT_S),
+                max_bytes + _MESSAGE_OVERHEAD_BYTES,
             ),
         )
 
@@ -170,7 +176,7 @@ class LuaRunner:
             CompileError: The source is invalid.
             LimitError: Loading exceeded a limit.
         """
-        return self._run(script, None, [], False, _NO_HOST, isolated)
+        return self._run(script, None, [], False, _NoHost(self._backend), isolated)
 
     def _run(
         self,
@@ -182,6 +188,8 @@ class LuaRunner:
         isolated: bool,
     ) -> bytes:
         code, name, _, library = script
+        if len(self._idle) < self._interpreters:
+            checkpoint()  # the longest steps of several scripts must not add up to one stall
         try:
             if isolated or (name in self._isolated and self._skip_attempt(name)):
                 interpreter = None
@@ -248,8 +256,9 @@ class LuaRunner:
                     inbox.take()
                     raise
                 worker.reply(reply)
-        except WorkerCpuError:
-            raise lua.ScriptLimitError(f"max_script_time ({self._limits.cpu_s:g} s)") from None
+        except WorkerTimeoutError:
+            limit = self._backend.limits.max_script_time
+            raise lua.ScriptLimitError(f"max_script_time ({limit:g} s)") from None
         except WorkerError as failure:
             raise LimitError(f"ERR {failure}; the script was not applied") from None
         finally:
@@ -258,6 +267,8 @@ class LuaRunner:
         kind, result = message[1:2], message[2:]
         if kind == lua.COMPILE_ERROR:
             raise lua.ScriptCompileError(result)
+        if kind == lua.TOO_LARGE:
+            raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
         if kind != lua.REPLY:
             raise lua.ScriptLimitError(result.decode(errors="replace"))
         return result

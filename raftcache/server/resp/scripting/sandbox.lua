@@ -5,7 +5,8 @@
 
 local functions, constants, null, guards = ...
 local as_function, sethook, getinfo = python.as_function, debug.sethook, debug.getinfo
-local raw_metatable, loadstring, setfenv = debug.getmetatable, loadstring, setfenv
+local raw_metatable, setfenv = debug.getmetatable, setfenv
+local loadstring = guards and guards.loadstring or loadstring
 local collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable =
   collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable
 local tonumber, tostring, type, unpack, xpcall = tonumber, tostring, type, unpack, xpcall

@@ -12,8 +12,11 @@ from typing import Any
 import pytest
 
 from raftcache.native import ENABLED
+from raftcache.runtime.tick import Tick
+from raftcache.server.resp.replies import bulk
 from raftcache.server.resp.scripting.runner import MAX_INTERPRETERS
 from tests.support.lua.driver import Lua
+from tests.support.lua.hostile import crowd
 from tests.support.paths import ROOT
 
 in_process = pytest.mark.skipif(not ENABLED, reason="pure Python runs all scripts in workers")
@@ -39,8 +42,10 @@ async def test_ordinary_scripts_run_in_process(lua: Lua) -> None:
             b":50000\r\n"
         ),
         "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({a = {1}})))": b'$9\r\n{"a":[1]}\r\n',
-        "for i = 1, 200 do setmetatable({}, {}) end": b"$-1\r\n",
-        "for i = 1, 200 do setmetatable({}, nil) end": b"$-1\r\n",
+        "for i = 1, 60 do setmetatable({}, {}) end": b"$-1\r\n",
+        "for i = 1, 60 do setmetatable({}, nil) end": b"$-1\r\n",
+        "return #table.concat(redis.call('RANGE', 3000), ',', 11)": b":25829\r\n",
+        "local a return " + "a or " * 3000 + "7": b":7\r\n",
         "local function f(a, b, c, ...) return #{...} end return f(1, 2, 3, 4)": b":1\r\n",
     }.items():
         assert await lua.run(source) == expected, source
@@ -58,10 +63,13 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
         "('x'):rep(5e6)",
         "('a'):rep(5000):find('.-.-.-a')",
         "cjson.decode(('1'):rep(3e5))",
-        "('a'):rep(999):gsub('b', ('%0'):rep(2000))",
+        "('a'):rep(999):gsub('b', ('%0'):rep(6000))",
         "struct.unpack(('c1'):rep(33), ('a'):rep(33))",
         "cmsgpack.unpack(('\\161a'):rep(33))",
-        "(function() for i = 1, 257 do setmetatable({}, {}) end end)()",
+        "(function() for i = 1, 65 do setmetatable({}, {}) end end)()",
+        f"(function() {crowd(1100)} end)()",
+        "('a'):rep(2000):gsub('(a)', '%1')",
+        "(''):format(unpack({}, 1, 2000))",
         "(function() local t = {} for i = 1, 5000 do t['k' .. i] = 1 end end)()",
     ):
         for catch in ("pcall(f)", "xpcall(f, type)", "pcall(string.gsub, 'a', '.', f)"):
@@ -77,9 +85,38 @@ async def test_variadic_function_with_many_parameters_runs_in_a_worker(lua: Lua)
 
 
 @in_process
-async def test_source_with_many_local_variables_is_compiled_in_a_worker(lua: Lua) -> None:
-    source = f"local function f({'a,' * 198}a) " * 40 + "end " * 40 + "return 1"
-    assert (await lua.run(source), lua.host.restarts) == (b":1\r\n", 1)
+async def test_compilation_can_be_suspended(lua: Lua, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Tick, "exhausted", True)
+    lua.run("local a return " + "a or " * 100_000 + "(")
+    assert lua.fiber.suspended and lua.workers[0].process is None
+    lua.fiber.cancel()
+
+
+@in_process
+async def test_colliding_strings_of_earlier_scripts_are_collected(lua: Lua) -> None:
+    for number in range(200):  # Lua's hash function skips the digits
+        reply = await lua.run("return #ARGV[1]", b"%03d" % number + bytes(2**14 - 3))
+        assert (reply, lua.host.restarts) == (b":16384\r\n", 0)
+
+
+@both_tiers
+async def test_table_concat_joins_long_ranges(lua: Lua, isolated: bool) -> None:
+    for first, last in ((1, 1024), (1, 1025), (0, 2047), (5, 2053), (3, 2)):
+        source = "local t = {} for i = 0, 3000 do t[i] = i end"
+        source += f" return table.concat(t, '-', {first}, {last})"
+        expected = "-".join(map(str, range(first, last + 1))).encode()
+        assert await lua.run(source, isolated=isolated) == bulk(expected)
+
+
+async def test_worker_sends_no_oversized_message() -> None:
+    lua = Lua(max_batch_bytes=2**20, max_response_bytes=2**20, max_value_bytes=2**19)
+    try:
+        reply = await lua.run("return ('x'):rep(2^22)", isolated=True)
+        assert b"exceeds max_response_bytes" in reply
+        reply = await lua.run("redis.pcall('SET', ('x'):rep(2^22))", isolated=True)
+        assert b"exceeded max_batch_bytes" in reply and not lua.host.calls
+    finally:
+        lua.runtime.close()
 
 
 @in_process
