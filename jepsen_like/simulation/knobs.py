@@ -76,6 +76,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "EPOCH_TIMEOUT_S": 0.002,
         "MAX_QUEUE_S": 0.02,
         "MAX_SHARED_WAIT_S": 0.0,
+        "STALL_S": 0.02,
     },
     "cluster.txn.slices": {"KEYS_PER_STEP": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
     "cluster.replica.touches": {

@@ -64,6 +64,9 @@ ENCODED_TOO_LARGE: Final = Result(
 )
 """Result of an operation that does not fit into a peer message."""
 
+DECLINED: Final = Result(Status.ABORTED, number=-1)
+"""Result of a ``Prepare`` that a busy leader has not logged. It counts as a no vote."""
+
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -433,9 +436,21 @@ def split_pipelines(batch: Batch) -> list[Batch]:
     batches, start = [], 0
     for length in batch.pipelines:
         span, start = slice(start, start + length), start + length
-        batches.append(Batch(batch.group, batch.kind, batch._attempt_ended, batch.deadline))
-        batches[-1].add(request, indexes[span], ops[span], keys_and_size(ops[span])[1])
+        part = Batch(batch.group, batch.kind, batch._attempt_ended, batch.deadline)
+        part.extensible_until = batch.extensible_until
+        part.add(request, indexes[span], ops[span], keys_and_size(ops[span])[1])
+        batches.append(part)
     return batches
+
+
+def can_be_declined(op: Op) -> bool:
+    """Return whether ``op`` requests a vote that should not wait for a large command.
+
+    The other groups of the transaction would keep its keys locked meanwhile, and an epoch would
+    delay transactions that do not involve the busy group. Effects are costly to compute again, and
+    therefore wait.
+    """
+    return type(op) is Prepare and not op.waits and type(op.part) is Atomic
 
 
 def key_of(op: Op) -> bytes | None:

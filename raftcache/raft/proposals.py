@@ -28,6 +28,8 @@ class ProposalOutcome(enum.Enum):
     """This replica cannot serve the read, which must be sent to the leader."""
     TOO_LARGE = 5
     """Not applied, because the encoded operations exceed the maximum size of a peer message."""
+    BUSY = 6
+    """Not applied, because the leader is working on a large command (see ``can_be_declined``)."""
 
 
 ProposalCallback = Callable[[ProposalOutcome, Any], None]

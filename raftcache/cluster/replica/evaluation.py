@@ -247,7 +247,7 @@ class Evaluator:
         self._runnable: deque[_Pipeline] = deque()
         self.blocked: list[_Pipeline] = []
         """The pipelines that wait for a lock."""
-        self._prepares: deque[Batch] = deque()
+        self.prepares: deque[Batch] = deque()
         """Batches of ``Prepare`` operations that contain commands.
 
         Each ``Prepare`` has effects of its own, which the effects of pipelines could invalidate.
@@ -289,12 +289,12 @@ class Evaluator:
     @property
     def operations(self) -> int:
         """Approximate number of waiting operations."""
-        return sum(len(each.ops) for each in self._submissions) + len(self._prepares)
+        return sum(len(each.ops) for each in self._submissions) + len(self.prepares)
 
     def submit(self, batch: Batch) -> None:
         """Queue a batch of the kind ``EVALUATE``."""
         if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
-            self._prepares.append(batch)
+            self.prepares.append(batch)
         else:
             submission, start = _Submission(batch, self._runtime.now()), 0
             for length in batch.pipelines:
@@ -306,11 +306,11 @@ class Evaluator:
 
     def stage(self, batch: Batch) -> None:
         """Queue a write batch for which ``has_large_effects`` holds."""
-        self._prepares.append(batch)
+        self.prepares.append(batch)
         self._update()
 
     def _update(self) -> None:
-        self.active = bool(self._runnable or self._prepares or self._evaluation)
+        self.active = bool(self._runnable or self.prepares or self._evaluation)
         self._schedule()
 
     # -- evaluation
@@ -318,7 +318,7 @@ class Evaluator:
     def start(self) -> None:
         """Evaluate the operations for one log entry, or until the evaluation is suspended."""
         evaluation = self._evaluation = _Evaluation(self._runtime.now())
-        prepares = bool(self._prepares) and (self._prepares_next or not self._runnable)
+        prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         self._prepares_next = not prepares
         run = self._evaluate_prepares if prepares else self._evaluate_pipelines
         evaluation.fiber = Fiber(self._runtime.tick, partial(self._run, run, evaluation))
@@ -459,8 +459,8 @@ class Evaluator:
 
     def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
         leader, work = self._leader, 0
-        while self._prepares and not self._is_full(evaluation, work):
-            batch: Batch | None = self._prepares.popleft()
+        while self.prepares and not self._is_full(evaluation, work):
+            batch: Batch | None = self.prepares.popleft()
             if batch is not None and batch.kind is not BatchKind.WRITE:
                 batch = leader.locks.without_locked(batch)
             if batch is not None:
@@ -488,7 +488,7 @@ class Evaluator:
         if prepared:
             evaluation.prepared[sub_batch(batch, range(len(prepared)), POSTPONED)] = prepared
         else:
-            self._prepares.appendleft(batch)
+            self.prepares.appendleft(batch)
 
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
         """Return the operation to log for ``op``. If the evaluation fails, it is a no vote.
@@ -766,8 +766,8 @@ class Evaluator:
         ends when their outcome is known.
         """
         self.cancel(outcome)
-        now, prepares, submissions = self._runtime.now(), self._prepares, [*self._submissions]
-        self._runnable, self.blocked, self._prepares, self.active = deque(), [], deque(), False
+        now, prepares, submissions = self._runtime.now(), self.prepares, [*self._submissions]
+        self._runnable, self.blocked, self.prepares, self.active = deque(), [], deque(), False
         for submission in submissions:
             submission.due = True
         for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))

@@ -29,7 +29,13 @@ from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import POSTPONED, Configure, Eval, Result, Stage, Status
-from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, MUTATING_KINDS, Batch, sub_batch
+from raftcache.cluster.batches import (
+    MAX_SHARED_BATCH_BYTES,
+    MUTATING_KINDS,
+    Batch,
+    can_be_declined,
+    sub_batch,
+)
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.evaluation import BUSY_S, Evaluator, has_large_effects, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
@@ -1064,6 +1070,8 @@ class Replica:
         self._check_transfers()
         self.locks.expire_waiters()
         self._isolated(self.evaluator.on_timer)
+        if self.busy:
+            self._decline_votes()
         if not self.raft.is_leader:
             if self._recency.due:
                 self._send_touches()
@@ -1072,6 +1080,14 @@ class Replica:
                 self._run_leader_duties()
         elif self._recency.due:
             self._recency.clear()
+
+    def _decline_votes(self) -> None:
+        """End the queued batches of votes that should not wait for a large command."""
+        for queue in (self._small, self._large, self.evaluator.prepares):
+            for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
+                mark("busy leader declines a vote")
+                queue.remove(batch)
+                batch.end_attempt(ProposalOutcome.BUSY)
 
     def _run_leader_duties(self) -> None:
         """Propose the log entries that the leader issues without a client request.

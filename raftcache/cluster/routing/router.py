@@ -50,6 +50,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.batches import (
+    DECLINED,
     ENCODED_TOO_LARGE,
     MUTATING_KINDS,
     PIPELINED_KINDS,
@@ -59,6 +60,7 @@ from raftcache.cluster.batches import (
     ExtensibleDeadline,
     FinishCallback,
     SharedRequest,
+    can_be_declined,
     final_deadline,
     keys_and_size,
     size_of,
@@ -145,15 +147,19 @@ class Router:
         """Number of operations in progress."""
         self.bytes = 0
         """Bytes of keys and values in the operations in progress."""
-        self._open: dict[tuple[int, BatchKind, bool, float | None, bool | None], Batch] = {}
+        self._open: dict[tuple[int, BatchKind, bool, float | None, object], Batch] = {}
         """Batches not yet dispatched, which further requests in this event-loop iteration may join.
 
-        The dictionary key is (group, kind, idempotent, staleness bound, may wait for locks). The
-        last element is set only for two-phase commit steps, because a step that releases locks must
-        not share a batch with a step that waits for locks.
+        The dictionary key is (group, kind, idempotent, staleness bound, class of step). The last
+        element is set only for two-phase commit steps. A step that releases locks must not share a
+        batch with a step that waits for locks, and a leader declines only whole batches.
         """
         self.outstanding: dict[Batch, None] = {}
         """All batches whose requests are awaiting results."""
+        self._steps: dict[Batch, float] = {}
+        """The outstanding batches of two-phase commit steps that do not wait for locks, each with
+        the monotonic time of its creation.
+        """
         self._parked: dict[int, list[Batch]] = {}
         """Batches waiting for their group to have a leader."""
 
@@ -319,10 +325,11 @@ class Router:
             max_staleness = None
         first: Any = ops[0]
         # Steps of a two-phase commit are never submitted together with other operations.
-        vote_may_wait = None
+        step, waits = None, True
         if type(first) in _TWO_PHASE_COMMIT:
-            vote_may_wait = type(first) is Prepare and first.waits
-        batch_key = (group, kind, idempotent, max_staleness, vote_may_wait)
+            waits = type(first) is Prepare and first.waits
+            step = waits, can_be_declined(first)
+        batch_key = (group, kind, idempotent, max_staleness, step)
         earlier = self._open.get(batch_key)
         if earlier is not None and earlier.can_accept(size, request.deadline):
             batch, earlier = earlier, None
@@ -332,6 +339,8 @@ class Router:
             self._allow_extension(batch)
             self._open[batch_key] = batch
             self.outstanding[batch] = None
+            if not waits:
+                self._steps[batch] = self._runtime.now()
             self._schedule()
         batch.add(request, indexes, ops, size)
         self.operations += len(ops)
@@ -453,6 +462,8 @@ class Router:
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else _STORAGE_FULL)
         elif outcome is ProposalOutcome.TOO_LARGE:
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else ENCODED_TOO_LARGE)
+        elif outcome is ProposalOutcome.BUSY and not batch.maybe_applied:
+            self._finish_all(batch, DECLINED)
         elif outcome is ProposalOutcome.AT_LEADER:
             batch.needs_leader = True
             self._dispatch(batch)
@@ -535,6 +546,8 @@ class Router:
     def _finish(self, batch: Batch, results: Sequence[Result]) -> None:
         batch.finished = True
         del self.outstanding[batch]
+        if self._steps:
+            self._steps.pop(batch, None)
         self.operations -= len(batch.ops)
         self.bytes -= batch.size
         self._call_guarded(lambda: batch.deliver(results))
@@ -591,6 +604,8 @@ class Router:
         rest.pipelines = [n for length in lengths if (n := sum(islice(flags, length)))]
         batch.finished = True
         del self.outstanding[batch]
+        if self._steps:
+            self._steps.pop(batch, None)
         self.operations -= len(batch.ops) - len(rest.ops)
         self.bytes -= batch.size - rest.size
         if rest.ops:
@@ -635,6 +650,13 @@ class Router:
         """Handle the disconnection of ``node``."""
         self.leaders.on_down(node)
         self.forwarder.on_down(node)
+
+    def awaited_groups(self, min_age_s: float = 0.0) -> set[int]:
+        """Return the groups that have left a two-phase commit step of this node unanswered for at
+        least ``min_age_s`` seconds.
+        """
+        latest = self._runtime.now() - min_age_s
+        return {batch.group for batch, created in self._steps.items() if created <= latest}
 
     def leaderless(self, group: int) -> bool:
         """Return whether requests to ``group`` must wait for a leader."""

@@ -40,7 +40,7 @@ from raftcache.cache.ops import (
     to_inspect_result,
     unchanged,
 )
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
@@ -137,6 +137,8 @@ class Transactions:
         without a local replica. An unknown reading counts as 0: the group then votes no and reports
         its clock for the next attempt.
         """
+        self.declined_at: dict[int, float] = {}
+        """The monotonic time at which each group last declined to vote because it was busy."""
         self._versions: dict[int, int] = {}
         """The latest value of each group's key version counter, as reported in a reply. See
         ``note_version``.
@@ -187,12 +189,19 @@ class Transactions:
         local = 0 if replica is None else replica.clock.now_ms()
         return max(local, time_ms + int((now - at) * 1000))
 
-    def note_time(self, group: int, time_ms: int) -> None:
-        """Record ``time_ms``, a reading of the group clock reported by the leader of ``group``.
+    def note_votes(self, voters: TransactionVoters, votes: Sequence[Result]) -> None:
+        """Record what the no votes among ``votes`` reveal about their groups.
 
-        The voting deadlines of later two-phase commits are computed from this reading.
+        A logged no vote has a reading of the group clock, from which the voting deadlines of later
+        two-phase commits are computed.
         """
-        self._clocks[group] = time_ms, self.runtime.now()
+        for (group, _), vote in zip(voters, votes, strict=False):
+            if vote.status is not Status.ABORTED:
+                continue
+            if vote == DECLINED:
+                self.declined_at[group] = self.runtime.now()
+            else:
+                self._clocks[group] = vote.number, self.runtime.now()
 
     def version_of(self, group: int) -> int:
         """Return the last key version that ``group`` has assigned, as far as this node knows."""
@@ -512,9 +521,7 @@ class Coordinator:
         owner = self._owner
         if buggify("vote reply lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
-        for (group, _), vote in zip(voters, votes, strict=False):
-            if vote.status is Status.ABORTED:
-                owner.note_time(group, vote.number)
+        owner.note_votes(voters, votes)
         statuses = {vote.status for vote in votes}
         commit = statuses == {Status.OK}
         # No group voted no, but a reply is missing. ``recover`` reads the votes from the logs.

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Call,
     Delete,
     Get,
+    Idempotent,
     Inspect,
     Move,
     Result,
@@ -33,7 +34,7 @@ from raftcache.cache.ops import (
     Simple,
     Status,
 )
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions
 from raftcache.cluster.txn.evaluation import needs_all_groups
@@ -83,6 +84,11 @@ class Member:
             )
             self.parts = None if self.evaluated else _parts_of(op, slots)
 
+    @property
+    def shares_evaluation(self) -> bool:
+        """Whether the transaction is evaluated, and may be evaluated together with others."""
+        return self.evaluated and type(self.op) is not Idempotent
+
     def result(self, parts: tuple[Result, ...]) -> Result:
         """Return the result of the transaction, given the results of its ``parts`` in an epoch."""
         op = self.op
@@ -131,8 +137,8 @@ class Epoch(Coordinator):
     Args:
         finish: Receives one result. If it is ``OK``, its ``parts`` are the results of ``members``.
             If it is ``UNKNOWN``, the epoch may have committed. Otherwise nothing was applied:
-            ``ABORTED`` and ``UNAVAILABLE`` report a transient cause, and any other status means
-            that the members must run alone to get their own results.
+            ``DECLINED`` reports a busy group, ``ABORTED`` and ``UNAVAILABLE`` another transient
+            cause, and any other status that the members must run alone to get their own results.
     """
 
     def __init__(
@@ -161,7 +167,9 @@ class Epoch(Coordinator):
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
         if not commit:
             causes = (vote.status for vote in votes if vote.status not in _TRANSIENT)
-            self._finish((Result(next(causes, Status.ABORTED)),))
+            status = next(causes, Status.ABORTED)
+            declined = status is Status.ABORTED and DECLINED in votes
+            self._finish((DECLINED if declined else Result(status),))
             return
         parts, results, start = self._results(votes), [], 0
         for member in self._members:

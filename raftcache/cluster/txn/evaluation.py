@@ -389,11 +389,8 @@ class _Evaluation:
                 transactions.router, requests, deadline, finish, before=unlocks
             ).begin()
         )
-        for (group, _), vote in (
-            zip(voters, votes, strict=False) if len(votes) == len(voters) else ()
-        ):
-            if vote.status is Status.ABORTED:
-                transactions.note_time(group, vote.number)
+        if len(votes) == len(voters):
+            transactions.note_votes(voters, votes)
         return [*votes[:-1], _UNKNOWN] if buggify("vote reply lost") else votes
 
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:

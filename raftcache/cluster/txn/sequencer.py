@@ -3,7 +3,8 @@
 Every node sends its cross-group writes to the leader of group 0. That node commits all waiting
 transactions that can share an epoch with one two-phase commit (see ``epochs``), and coordinates
 each of the others alone. It starts nothing whose keys are still locked by one of its own commits,
-so transactions normally do not conflict.
+so transactions normally do not conflict. A transaction on a group that is leaderless or stalled
+waits without locks, so that it delays no transaction on other groups.
 
 Only performance depends on there being a single sequencer, because the groups' locks and votes
 protect every transaction. A node that cannot reach the leader of group 0 uses its own sequencer.
@@ -13,14 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain, takewhile
 from typing import Final
 
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
-from raftcache.cluster.batches import Batch, FinishCallback, size_of
-from raftcache.cluster.txn.coordinator import Transactions, split_result
+from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
+from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.slices import SLICE_BYTES, count_keys, is_long
@@ -38,6 +38,11 @@ An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait fo
 """
 EPOCH_TIMEOUT_S: Final = 0.05
 """Time after which the next epoch starts even if a group has not acknowledged the previous one."""
+STALL_S: Final = 0.25
+"""Time after which a group that has not answered a step of a two-phase commit counts as stalled.
+
+A group that has declined to vote counts as stalled for this time in any case.
+"""
 MAX_CONFLICTS: Final = 3
 """Number of aborted epochs after which a transaction runs alone, and so can wait for locks."""
 MAX_QUEUE_S: Final = 1.0
@@ -49,7 +54,7 @@ MAX_SHARED_WAIT_S: Final = 0.25
 """Time for which a pipeline waits for locked keys while other clients wait for its batch.
 
 The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
-happens at once if the pipeline must run alone or wait for a leader.
+happens at once if the pipeline must run alone or wait for a group.
 """
 EXPIRY_MARGIN_S: Final = 0.1
 """Time before its deadline at which a waiting transaction fails, but at most 10% of its timeout.
@@ -73,10 +78,6 @@ def suits_sequencer(op: Atomic) -> bool:
     )
 
 
-def _can_share_evaluation(member: Member) -> bool:
-    return member.evaluated and type(member.op) is not Idempotent
-
-
 class _Submission:
     """A batch of transactions from the router, and the results so far."""
 
@@ -88,6 +89,12 @@ class _Submission:
         self.shared = len(batch.pipelines) > 1
         """Whether the batch has pipelines of several clients, which get their results together."""
         self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
+
+    def extend(self, deadline: float) -> None:
+        """Postpone the deadline because of a large command, as far as the client allows."""
+        self.batch.working = True
+        self.batch.extend(deadline)
+        self.expires_at = max(self.expires_at, self.batch.deadline - EXPIRY_MARGIN_S)
 
 
 class _Pipeline:
@@ -107,6 +114,27 @@ class _Pipeline:
         """Monotonic time at which the first of ``members`` began to wait."""
 
 
+class _Commit:
+    """The transactions that share a two-phase commit, from their selection to its end."""
+
+    __slots__ = ("decided_at", "keys", "members", "pipelines", "size")
+
+    def __init__(self) -> None:
+        self.pipelines: list[_Pipeline] = []
+        self.members: list[Member] = []
+        self.keys: list[Lockable] = []
+        """The keys of ``members`` that may be locked, with repetitions."""
+        self.size = 0
+        """Approximate bytes of keys and values."""
+        self.decided_at: float | None = None
+        """Monotonic time at which the outcome became known."""
+
+    @property
+    def deadline(self) -> float:
+        """The latest deadline. A client with an earlier one gets ``UNKNOWN`` from its own node."""
+        return max(each.submission.expires_at for each in self.pipelines)
+
+
 class Sequencer:
     """A node's scheduler for cross-group transactions."""
 
@@ -117,11 +145,11 @@ class Sequencer:
         self.counters = SequencerCounters()
         self._pipelines: list[_Pipeline] = []
         """The pipelines that have transactions without a result, in order of arrival."""
-        self._running: dict[int, Sequence[Member]] = {}
-        """The transactions of each commit that may hold locks, by the commit's number."""
-        self._number = 0
-        self._epoch: tuple[int, Cancellable] | None = None
-        """The number and the timeout of the epoch for which the next epoch waits, if any."""
+        self._running: dict[_Commit, None] = {}
+        self._locked: dict[Lockable, _Commit] = {}
+        """The latest of the running commits that may have locked each key."""
+        self._epoch: tuple[_Commit, Cancellable] | None = None
+        """The epoch for which the next epoch waits, if any, and its timeout."""
 
     @property
     def busy(self) -> bool:
@@ -160,6 +188,11 @@ class Sequencer:
 
     def on_timer(self) -> None:
         """Retry or fail the transactions that are waiting. Called every half heartbeat."""
+        now = self._runtime.now()
+        for commit in self._running:
+            decided_at = now if commit.decided_at is None else commit.decided_at
+            if now - decided_at > EPOCH_TIMEOUT_S and len(commit.keys) <= 2 * EPOCH_KEYS:
+                self._release(commit, except_groups=self._router.awaited_groups())
         self._schedule()
 
     def close(self) -> None:
@@ -195,97 +228,106 @@ class Sequencer:
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
         """Start the leading transactions of the ``waiting`` pipelines, if their keys are free."""
         router = self._router
-        groups = range(self._slots.groups)
+        groups, stalled = range(self._slots.groups), router.awaited_groups(STALL_S)
         failed = {group for group in groups if router.leaders.no_leader_expected(group)}
         leaderless = failed.union(filter(router.leaderless, groups))
-        locked: set[Lockable] = {
-            key for members in self._running.values() for each in members for key in each.keys
+        busy = {
+            group
+            for group, declined_at in self._transactions.declined_at.items()
+            if now - declined_at < (2 * STEP_TIMEOUT_S if group in stalled else STALL_S)
         }
-        epoch: list[Member] = []
-        merged: list[_Pipeline] = []
-        alone: list[_Pipeline] = []
-        evaluated: list[_Pipeline] = []
-        evaluated_keys: set[Lockable] = set()
-        merged_keys: set[Lockable] = set()
-        indexed = keys = size = 0
+        unavailable = leaderless | stalled | busy
+        epoch, evaluation, alone = _Commit(), _Commit(), list[_Commit]()
         for pipeline in waiting:
-            first, batch = pipeline.members[0], pipeline.submission.batch
-            stranded = leaderless and self._involves(first, leaderless)
-            waited_s = 0.0 if locked.isdisjoint(first.keys) else now - pipeline.since
-            if pipeline.submission.shared and (
+            first, submission = pipeline.members[0], pipeline.submission
+            stranded = unavailable and unavailable & self._groups_of(first)
+            waited_s = now - pipeline.since
+            if waited_s > MAX_SHARED_WAIT_S and self._is_free(first, epoch, evaluation):
+                waited_s = 0.0
+            if submission.shared and (
                 stranded or first.parts is None or waited_s > MAX_SHARED_WAIT_S
             ):
                 mark("pipeline leaves a shared batch of transactions")
                 self._complete(pipeline, [_LOCKED] * len(pipeline.members))
-                continue
-            if stranded:
-                if self._involves(first, failed):
+            elif stranded:
+                pipeline.since = now
+                if stranded & failed:
                     self._complete(pipeline, (_UNAVAILABLE,))
-                continue
-            overdue = waited_s > MAX_QUEUE_S
-            if first.parts is None or overdue:
-                merged_keys.update(chain.from_iterable(each.keys for each in epoch[indexed:]))
-                indexed = len(epoch)
-                if first.evaluated and not overdue and type(first.op) is not Idempotent:
-                    for member in takewhile(_can_share_evaluation, pipeline.members):
-                        if (
-                            len(evaluated_keys) >= EPOCH_KEYS
-                            or not evaluated_keys.issuperset(locked.intersection(member.keys))
-                            or not merged_keys.isdisjoint(member.keys)
-                            or (leaderless and self._involves(member, leaderless))
-                        ):
-                            break
-                        locked.update(member.keys)
-                        evaluated_keys.update(member.keys)
-                        pipeline.running += 1
-                    evaluated += [pipeline] if pipeline.running else []
-                elif overdue or (
-                    locked.isdisjoint(first.keys) and merged_keys.isdisjoint(first.keys)
-                ):
-                    locked.update(first.keys)
-                    alone.append(pipeline)
-                continue
-            for member in pipeline.members:
-                if (
-                    member.parts is None
-                    or keys >= EPOCH_KEYS
-                    or size >= EPOCH_BYTES
-                    or (locked and not locked.isdisjoint(member.keys))
-                    or (leaderless and self._involves(member, leaderless))
-                ):
-                    break
-                epoch.append(member)
-                pipeline.running += 1
-                keys += len(member.keys)
-                size += batch.size // len(batch.ops)
-            if pipeline.running:
-                merged.append(pipeline)
-        if epoch:
-            self._run_epoch(merged, epoch)
-        if evaluated:
-            self._evaluate(evaluated)
-        for pipeline in alone:
-            self._run_alone(pipeline)
+                elif stranded <= busy - leaderless:
+                    submission.extend(now + router.limits.default_timeout)
+            else:
+                shared = epoch if first.parts is not None else None
+                shared = evaluation if first.shares_evaluation else shared
+                if shared is not None:
+                    self._join(shared, pipeline, unavailable)
+                is_free = shared is None and self._is_free(first)
+                if is_free or (waited_s > MAX_QUEUE_S and not pipeline.running):
+                    alone.append(_Commit())
+                    self._add(alone[-1], pipeline)
+        commits = dict.fromkeys(each for each in (epoch, evaluation, *alone) if each.members)
+        self._running |= commits
+        for commit in commits:
+            if commit is epoch:
+                self._run_epoch(commit)
+            elif commit.members[0].evaluated:
+                self._evaluate(commit)
+            else:
+                self._run_alone(commit)
 
-    def _involves(self, member: Member, groups: set[int]) -> bool:
-        """Return whether ``member`` has a key in any of ``groups``."""
-        keys = [key for key in member.keys if type(key) is bytes]
-        return not groups.isdisjoint(self._slots.groups_of(keys))
+    def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
+        """Add as many leading transactions of ``pipeline`` to ``commit`` as can share it."""
+        evaluated = pipeline.members[0].evaluated
+        for member in pipeline.members:
+            if (
+                not (member.shares_evaluation if evaluated else member.parts is not None)
+                or len(commit.keys) >= EPOCH_KEYS
+                or commit.size >= EPOCH_BYTES
+                or not self._is_free(member, commit)
+                or (unavailable and unavailable & self._groups_of(member))
+            ):
+                break
+            self._add(commit, pipeline)
 
-    def _register(self, members: Sequence[Member]) -> int:
-        """Record that the keys of ``members`` are about to be locked, and number their commit."""
-        self._number += 1
-        self._running[self._number] = members
-        return self._number
+    def _is_free(self, member: Member, *ignored: _Commit) -> bool:
+        """Return whether no commit except for the ``ignored`` ones uses a key of ``member``."""
+        return {None, *ignored}.issuperset(map(self._locked.get, member.keys))
 
-    def _on_unlocked(self, number: int) -> None:
+    def _add(self, commit: _Commit, pipeline: _Pipeline) -> None:
+        """Add the next transaction of ``pipeline`` to ``commit``."""
+        member, batch = pipeline.members[pipeline.running], pipeline.submission.batch
+        if not pipeline.running:
+            commit.pipelines.append(pipeline)
+            batch.in_flight_write = True
+        pipeline.running += 1
+        commit.members.append(member)
+        commit.keys += member.keys
+        commit.size += batch.size // len(batch.ops)
+        self._locked.update(dict.fromkeys(member.keys, commit))
+
+    def _groups_of(self, member: Member) -> set[int]:
+        return {*self._slots.groups_of([key for key in member.keys if type(key) is bytes])}
+
+    def _release(self, commit: _Commit, except_groups: set[int]) -> None:
+        """Let other commits use the keys of ``commit``, except for those in some groups."""
+        keys, commit.keys, locked = commit.keys, [], self._locked
+        for key in keys:
+            if except_groups and type(key) is bytes and self._slots.group_of(key) in except_groups:
+                commit.keys.append(key)
+            elif locked.get(key) is commit:
+                del locked[key]
+
+    def _on_unlocked(self, commit: _Commit) -> None:
         """Handle the end of a commit.
 
         The groups' leaders have already resumed the commands that waited for its keys, so those
         commands precede the next epoch.
         """
-        del self._running[number]
-        if self._epoch is not None and self._epoch[0] == number:
+        del self._running[commit]
+        if self._running:
+            self._release(commit, set())
+        else:
+            self._locked.clear()
+        if self._epoch is not None and self._epoch[0] is commit:
             self._end_epoch()
         self._schedule()
 
@@ -298,94 +340,72 @@ class Sequencer:
 
     # -- execution
 
-    def _run_epoch(self, pipelines: Sequence[_Pipeline], members: Sequence[Member]) -> None:
-        number, deadline = self._register(members), 0.0
+    def _run_epoch(self, commit: _Commit) -> None:
         self._end_epoch()
-        self._epoch = number, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
-        for pipeline in pipelines:
-            batch = pipeline.submission.batch
-            batch.in_flight_write = True
-            # A client with an earlier deadline gets ``UNKNOWN`` from its own node.
-            deadline = max(deadline, pipeline.submission.expires_at)
-        finish = partial(self._on_epoch_result, pipelines)
-        on_end = partial(self._on_unlocked, number)
-        Epoch(self._transactions, members, deadline, finish, on_end).begin()
+        self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
+        finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)
+        Epoch(self._transactions, commit.members, commit.deadline, finish, on_end).begin()
 
-    def _on_epoch_result(self, pipelines: Sequence[_Pipeline], results: Sequence[Result]) -> None:
-        status, parts, start = results[0].status, results[0].parts, 0
-        if status is Status.OK:
-            self.counters.epoch_transactions.observe(len(parts))
-        elif status is not Status.UNKNOWN:
+    def _on_epoch_result(self, commit: _Commit, results: Sequence[Result]) -> None:
+        result = results[0]
+        if result.status is Status.OK:
+            self.counters.epoch_transactions.observe(len(result.parts))
+            self._on_results(commit, result.parts)
+        elif result.status is Status.UNKNOWN:
+            self._on_results(commit, [_UNKNOWN] * len(commit.members))
+        else:
             mark("epoch aborted")
             self.counters.aborted_epochs += 1
-        for pipeline in pipelines:
-            count, pipeline.running = pipeline.running, 0
-            if status is Status.OK:
-                self._complete(pipeline, parts[start : start + count])
-            elif status is Status.UNKNOWN:
-                self._complete(pipeline, [_UNKNOWN] * count)
-            else:
-                transient = status in (Status.ABORTED, Status.UNAVAILABLE)
-                for member in pipeline.members[:count]:
-                    member.conflicts += 1
-                    if not transient or member.conflicts >= MAX_CONFLICTS:
-                        member.parts = None
-            start += count
-        self._schedule()
+            transient = result.status in (Status.ABORTED, Status.UNAVAILABLE)
+            for member in () if result == DECLINED else commit.members:
+                member.conflicts += 1
+                if not transient or member.conflicts >= MAX_CONFLICTS:
+                    member.parts = None
+            self._on_results(commit, ())
 
-    def _evaluate(self, pipelines: Sequence[_Pipeline]) -> None:
-        """Evaluate the running transactions of ``pipelines`` on one overlay over all groups."""
-        members = [member for each in pipelines for member in each.members[: each.running]]
-        for pipeline in pipelines:
-            pipeline.submission.batch.in_flight_write = True
+    def _evaluate(self, commit: _Commit) -> None:
+        """Evaluate the transactions of ``commit`` on one overlay over all groups."""
 
         def finish(results: Sequence[Result]) -> None:
             self.counters.unmerged += len(results)
-            start = 0
-            for pipeline in pipelines:
-                count, pipeline.running = pipeline.running, 0
-                if start < len(results):
-                    self._complete(pipeline, results[start : start + count])
-                start += count
-            self._schedule()
+            self._on_results(commit, results)
 
         def renew(extra_s: float) -> float:
             deadline = self._runtime.now() + self._router.limits.default_timeout + extra_s
-            for submission in (each.submission for each in pipelines):
-                batch = submission.batch
-                batch.working = True
-                batch.extend(deadline)
-                submission.expires_at = max(submission.expires_at, batch.deadline - EXPIRY_MARGIN_S)
-            return max(each.submission.expires_at for each in pipelines)
+            for pipeline in commit.pipelines:
+                pipeline.submission.extend(deadline)
+            return commit.deadline
 
-        deadline = max(each.submission.expires_at for each in pipelines)
-        on_end = partial(self._on_unlocked, self._register(members))
-        self._evaluator.begin([each.op for each in members], deadline, finish, on_end, renew)
+        ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
+        self._evaluator.begin(ops, commit.deadline, finish, on_end, renew)
 
-    def _run_alone(self, pipeline: _Pipeline) -> None:
-        member, submission = pipeline.members[0], pipeline.submission
-        if member.evaluated:
-            pipeline.running = 1
-            self._evaluate((pipeline,))
-            return
-        op, deadline = member.op, submission.expires_at
-        pipeline.running, submission.batch.in_flight_write = 1, True
-        on_end = partial(self._on_unlocked, self._register((member,)))
+    def _run_alone(self, commit: _Commit) -> None:
+        (member,) = commit.members
         self.counters.unmerged += 1
-        is_transaction = isinstance(op, Atomic | Idempotent)
+        is_transaction = isinstance(member.op, Atomic | Idempotent)
 
         def finish(results: Sequence[Result]) -> None:
-            pipeline.running = 0
             if results[0].status is Status.CROSS_GROUP:  # a command used an undeclared key
-                member.evaluated = True
-                self._schedule()
-                return
-            self._complete(pipeline, results if is_transaction else split_result(results[0], 1))
+                member.evaluated, member.parts = True, None
+                self._on_results(commit, ())
+            else:
+                self._on_results(commit, results if is_transaction else split_result(results[0], 1))
 
         # The failure of a single operation, such as ``SET NX``, is its result.
-        independent = len(member.keys) == 1
-        atomic = op if is_transaction else Atomic((op,), independent)
-        self._transactions.begin(atomic, deadline, finish, on_end)
+        op = member.op if is_transaction else Atomic((member.op,), len(member.keys) == 1)
+        self._transactions.begin(op, commit.deadline, finish, partial(self._on_unlocked, commit))
+
+    def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
+        """Handle the results of leading transactions of ``commit``. The others wait again."""
+        start = 0
+        if not results or results[0].status is not Status.UNKNOWN:
+            commit.decided_at = self._runtime.now()
+        for pipeline in commit.pipelines:
+            count, pipeline.running = pipeline.running, 0
+            if start < len(results):
+                self._complete(pipeline, results[start : start + count])
+            start += count
+        self._schedule()
 
     def _complete(self, pipeline: _Pipeline, results: Sequence[Result]) -> None:
         """Record the results of the leading transactions of ``pipeline``, and end its batch if no

@@ -4,8 +4,22 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine.fiber import wait
+from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
-from raftcache.cache.ops import Atomic, Condition, Get, Incr, Match, Result, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Condition,
+    Eval,
+    Get,
+    Incr,
+    Match,
+    Result,
+    Set,
+    Status,
+)
+from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import cause_of
 from raftcache.native import ENABLED
@@ -95,6 +109,65 @@ def test_transactions_survive_loss_of_another_group(lost: int) -> None:
     stage.until(lambda: bool(stranded), 6.0)
     assert stranded[0].status is Status.UNAVAILABLE
     assert [stage.read(key).value for key in healthy] == [b"3", b"3"]
+
+
+@pytest.mark.parametrize("busy", [0, 2])
+def test_large_command_delays_only_transactions_on_its_group(busy: int) -> None:
+    stage = Stage(groups=3)
+    node, leader = stage.node(stage.leader(0)), stage.node(stage.leader(busy))
+    one, two, delayed = stage.key_of(1), stage.key_of(2 - busy), stage.key_of(busy)
+    duration_s = node.router.limits.default_timeout + 2.0
+
+    def run_script(op: Eval, overlay: Overlay) -> Result:
+        wait(lambda finish: leader.runtime.call_later(duration_s, finish, None))
+        return overlay.evaluate(Incr(op.key))
+
+    leader.run_script, large, waiting = run_script, list[Result](), list[Result]()
+    leader.submit((Eval(delayed, b""),), ExtensibleDeadline(leader.now() + 1.0), large.extend)
+    stage.wait(0.01)
+    node.atomically(increments(one, delayed), ExtensibleDeadline(node.now() + 2.0), waiting.extend)
+    for _ in range(20):  # the first shares an epoch with the delayed transaction
+        assert run_transaction(stage, increments(one, two)).status is Status.OK
+    assert stage.read(one).value == b"20"
+    assert not large and not waiting
+    stage.until(lambda: bool(waiting), 2 * duration_s)
+    assert [part.number for part in waiting[0].parts] == [21, 2]
+
+
+def test_unacknowledged_decision_delays_only_transactions_on_its_group() -> None:
+    stage = Stage(groups=3)
+    stage.lead(0, "n1")
+    one, two, delayed = (stage.key_of(group) for group in range(3))
+    replica = stage.node(stage.leader(2)).replicas[2]
+    node = stage.node("n1")
+    node.atomically(increments(one, delayed), node.now() + 5.0, lambda _: replica.pause())
+    stage.until(lambda: bool(replica.machine.participant.locks))
+    stage.wait(0.3)
+    first = start_transaction(stage, increments(one, stage.key_of(2, 1)))
+    assert run_transaction(stage, increments(one, two)).status is Status.OK
+    assert not first and counters(stage).unmerged == 0
+    replica.resume()
+    stage.until(lambda: bool(first))
+    assert first[0].parts[0].number == 3
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_collection_commands_are_not_starved_by_epochs(stage: Stage, via: str) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n1")
+    node, one = stage.node("n1"), stage.key_of(0)
+    push = operation_for(COMMANDS_BY_NAME["rpush"], (one, b"x"))
+    op = Atomic((push, Incr(stage.key_of(1))), True)
+
+    def repeat(_: object = None) -> None:
+        node.atomically(op, node.now() + 5.0, repeat)
+
+    repeat()
+    epochs = counters(stage).epoch_transactions
+    for _ in range(5):
+        before = epochs.count
+        assert stage.write(push, via).status is Status.OK
+        assert epochs.count - before < 8
 
 
 def test_crash_of_sequencer_is_reported_as_unknown_outcome(stage: Stage) -> None:
