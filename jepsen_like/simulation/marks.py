@@ -21,7 +21,11 @@ PROBABILITIES: Final = (0.01, 0.1, 0.5)
 
 A buggify point is a rare code path that the simulator takes at random.
 """
-ALWAYS_ENABLED: Final = {"transaction participants get zero reply size limit": 0.5}
+ALWAYS_ENABLED: Final = {
+    "transaction participants get zero reply size limit": 0.5,
+    "cross-group evaluation pauses after a read": 0.5,
+    "vote on an epoch lost": 0.05,
+}
 """Buggify points that are always enabled when a run uses buggify, each with its probability of
 firing.
 

@@ -9,6 +9,9 @@ A read returns all earlier tokens of its key in order. The dependency graph of t
 shows whether they are strictly serializable. In particular, it has a cycle if a script took effect
 although a key that it only read was no longer fresh. Units of one pipeline must also access each
 key in the order in which they were sent.
+
+Random units rarely form such a cycle across groups, even if the server allows it. In some rounds,
+the clients therefore send the units of a known anomaly (see ``_race``).
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import math
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import count, groupby
+from itertools import count, groupby, islice
 from typing import Any, Final
 
 from jepsen_like.checkers import cycles
@@ -31,12 +34,15 @@ from jepsen_like.simulation.commands.redis_tester import NOT_APPLIED_CODES, UNCE
 from jepsen_like.simulation.commands.resp import Error, Null, encode_command
 from jepsen_like.simulation.commands.wire import PipelinedTester
 from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.cluster.slots import SlotMap
 
 CLIENTS: Final = 3
 ROUND_S: Final = 0.3
 """Seconds between rounds. All clients send a pipeline at nearly the same time in each round."""
 DEPTHS: Final = (1, 2, 4, 8)
 """Possible numbers of units in a pipeline."""
+RACE_PROBABILITY: Final = 0.4
+"""Fraction of rounds in which the clients try to provoke an anomaly."""
 MAX_UNITS: Final = 48
 """Number of units after which the clients switch to new keys."""
 TYPES: Final = (b"string", b"list", b"stream")
@@ -68,6 +74,11 @@ LIBRARY: Final = (
     % DECLARING_SCRIPT
 )
 _NOT_LOADED: Final = (b"NOSCRIPT", b"ERR Function not found")
+_WATCHED_READ: Final = -1
+_SCRIPT_FORMS: Final = (b"EVAL", b"EVALSHA", b"FCALL", b"undeclared")
+
+Unit = tuple[list[MicroOp], bytes]
+"""The accesses of a unit, and the form in which it is sent (see ``_encode_unit``)."""
 
 
 @dataclass
@@ -126,12 +137,17 @@ class PipelineWorkload:
         self._key_sets: list[KeySet] = []
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
+        self.salt = cluster.scheduler.make_rng("pipelines").random()
+        """Seed for the choices that all clients make alike."""
         self.clients = [PipelineClient(number, self, cluster, target) for number in range(CLIENTS)]
 
     def current_keys(self) -> KeySet:
         """Return the keys for the next pipeline."""
         if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
-            self._key_sets.append(KeySet([next(self._tags), next(self._tags)]))
+            first, group_of = next(self._tags), SlotMap(self._cluster.groups).group_of
+            candidates = [*islice(self._tags, 4)]
+            second = max(candidates, key=lambda tag: group_of(tag) != group_of(first))
+            self._key_sets.append(KeySet([first, second]))
         return self._key_sets[-1]
 
     def check(self) -> None:
@@ -165,13 +181,20 @@ class PipelineClient(PipelinedTester):
         jitter_s = rng.uniform(0.0, 4 * self._cluster.network.latency)
         await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
         keys, wire = self._workload.current_keys(), self._pool[connection]
-        units = [self._draw_unit(keys) for _ in range(rng.choice(DEPTHS))]
-        keys.units += len(units)
+        shared = random.Random(f"{self._workload.salt} {scheduler.now // ROUND_S}")
+        if shared.random() < RACE_PROBABILITY:
+            drawn = self._race(keys, shared)
+        else:
+            drawn = [self._draw_unit(keys) for _ in range(rng.choice(DEPTHS))]
+        keys.units += len(drawn)
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
-            units.append([("get", (tag + kind).decode()) for tag in keys.tags for kind in TYPES])
-        requests = [_encode_unit(unit, rng) for unit in units]
+            reads: list[MicroOp] = [
+                ("get", (tag + kind).decode()) for tag in keys.tags for kind in TYPES
+            ]
+            drawn.append((reads, rng.choice((b"MULTI", *_SCRIPT_FORMS))))
+        units, requests = [unit for unit, _ in drawn], [_encode_unit(*each) for each in drawn]
         setup: list[Args] = []
-        if self._loads_library and any(each[0][0] == b"FCALL" for each, _ in requests):
+        if self._loads_library and any(form == b"FCALL" for _, form in drawn):
             setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
         commands = [*setup, *(args for each, _ in requests for args in each)]
         # Record the units with unknown outcomes first, because the replies may never arrive.
@@ -205,26 +228,58 @@ class PipelineClient(PipelinedTester):
             results = None
         return replace(unit, result=results, end=self._target.now(), ok=results is not None)
 
-    def _draw_unit(self, keys: KeySet) -> list[MicroOp]:
-        """Return the accesses of a random unit."""
+    def _append(self, key: str) -> MicroOp:
+        return "append", key, f"<{next(self._workload.numbers)}>"
+
+    def _draw_unit(self, keys: KeySet) -> Unit:
+        """Return a random unit."""
         rng = self._rng
         tags = keys.tags if rng.random() < 0.4 else [rng.choice(keys.tags)]
         kinds = TYPES[:1] if rng.random() < 0.3 else TYPES
         unit: list[MicroOp] = []
         for _ in range(rng.choice((1, 2, 2, 3))):
             key = (rng.choice(tags) + rng.choice(kinds)).decode()
-            token = f"<{next(self._workload.numbers)}>"
-            unit.append(("get", key) if rng.random() < 0.45 else ("append", key, token))
-        return unit
+            unit.append(("get", key) if rng.random() < 0.45 else self._append(key))
+        roll = rng.random()
+        if len(unit) == 1 and roll < 0.6:
+            return unit, b"plain"
+        if roll < 0.5:
+            return unit, b"MULTI" if roll < 0.35 else b"MULTI " + rng.choice(_SCRIPT_FORMS[::3])
+        return unit, rng.choice(_SCRIPT_FORMS)
+
+    def _race(self, keys: KeySet, shared: random.Random) -> list[Unit]:
+        """Return this client's pipeline for a round that provokes an anomaly.
+
+        Args:
+            shared: A generator that is in the same state for all clients.
+        """
+        near, far = shared.sample(keys.tags, 2)
+        one, two = ((near + kind).decode() for kind in shared.sample(TYPES, 2))
+        other, append, rng = (far + shared.choice(TYPES)).decode(), self._append, self._rng
+        if shared.random() < 0.5:
+            # Write skew between a cross-group unit and units that bypass the sequencer. The read
+            # after it must also see its write to a key that it may not have declared.
+            if self._number:
+                return [([("get", two), append(one)], rng.choice((b"MULTI", b"EVAL")))]
+            form = rng.choice((b"undeclared", b"undeclared", b"EVAL", b"WATCH"))
+            return [
+                ([("get", one), append(two), append(other)], form),
+                ([("get", other)], b"plain"),
+            ]
+        # A fractured read of undeclared keys, which the sequencer does not order with the writes.
+        if self._number:
+            return [([append(two), append(other)], b"MULTI") for _ in range(self._number)]
+        return [([("get", one), ("get", two), ("get", other)], b"undeclared")]
 
     def _results(
         self, unit: Sequence[MicroOp], sizes: Sequence[int], replies: Sequence[Any]
     ) -> list[str | None] | None:
-        """Return the result of each access of a unit, or None if its script was not loaded.
+        """Return the result of each access of a unit, or None if it was not applied because its
+        script was not loaded or a watched key had changed.
 
         Args:
-            sizes: For each command of the unit, the number of accesses if it is a script, and
-                otherwise 0.
+            sizes: For each command of the unit, the number of accesses if it is a script,
+                ``_WATCHED_READ`` if it is a read before ``MULTI``, and otherwise 0.
             replies: The replies to the unit's requests, including ``MULTI`` and ``EXEC``.
 
         Raises:
@@ -232,6 +287,14 @@ class PipelineClient(PipelinedTester):
             OutcomeUnknown: The unit may have been applied.
         """
         last = replies[-1]
+        if last is Null.ARRAY:
+            return None
+        if sizes[0] == _WATCHED_READ:
+            before, replies = replies[:2], replies[2:]
+            if isinstance(last, list):
+                if any(isinstance(each, Error) for each in before):
+                    raise OutcomeUnknown("the transaction ran without its read")
+                last, sizes = [before[1], *last], [0, *sizes[1:]]
         if isinstance(last, Error):
             first = next(each for each in replies if isinstance(each, Error))
             if first.text.startswith(_NOT_LOADED):
@@ -262,22 +325,29 @@ def _tokens(value: Any) -> str:
     return "" if value is Null.VALUE else str(value, "ascii")
 
 
-def _encode_unit(unit: Sequence[MicroOp], rng: random.Random) -> tuple[list[Args], list[int]]:
-    """Express the accesses of a unit as Redis commands, in a random way.
+def _encode_unit(unit: Sequence[MicroOp], form: bytes) -> tuple[list[Args], list[int]]:
+    """Express the accesses of a unit as Redis commands.
+
+    Args:
+        form: ``plain`` for a single command, ``MULTI``, ``WATCH`` for a transaction that is
+            preceded by its first access, one of ``_SCRIPT_FORMS``, or ``MULTI`` and one of those
+            for a transaction with a command and a script.
 
     Returns:
         The requests, and the ``sizes`` for ``PipelineClient._results``.
     """
-    roll = rng.random()
-    if len(unit) == 1 and roll < 0.6:
-        return [_command(unit[0])], [0]
-    if roll < 0.35:
-        return [(b"MULTI",), *map(_command, unit), (b"EXEC",)], [0] * len(unit)
-    if roll < 0.5:
-        script = _script_call(unit[1:], rng.choice((b"EVAL", b"undeclared")))
-        return [(b"MULTI",), _command(unit[0]), script, (b"EXEC",)], [0, len(unit) - 1]
-    form = rng.choice((b"EVAL", b"EVALSHA", b"FCALL", b"undeclared"))
-    return [_script_call(unit, form)], [len(unit)]
+    first, *others = map(_command, unit)
+    if form == b"plain":
+        return [first], [0]
+    if form == b"MULTI":
+        return [(b"MULTI",), first, *others, (b"EXEC",)], [0] * len(unit)
+    if form == b"WATCH":
+        requests = [(b"WATCH", first[1]), first, (b"MULTI",), *others, (b"EXEC",)]
+        return requests, [_WATCHED_READ] + [0] * len(others)
+    if form in _SCRIPT_FORMS:
+        return [_script_call(unit, form)], [len(unit)]
+    script = _script_call(unit[1:], form.removeprefix(b"MULTI "))
+    return [(b"MULTI",), first, script, (b"EXEC",)], [0, len(others)]
 
 
 def _command(access: MicroOp) -> Args:
@@ -303,8 +373,5 @@ def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
         b"FCALL": b"access",
     }.get(form)
     if script is None:
-        # Nodes remember which scripts use other groups, so such calls get a script of their own.
-        tags = sorted({key.partition(b"}")[0] for key in keys})
-        script = UNDECLARING_SCRIPT + b" --%b" % (tags[0] if len(tags) > 1 else b"")
-        form, keys = b"EVAL", keys[:1]
+        script, form, keys = UNDECLARING_SCRIPT, b"EVAL", keys[:1]
     return (form, script, b"%d" % len(keys), *keys, *args)

@@ -4,12 +4,16 @@ The log contains only ``Effects``, so the operations behind them are recorded wh
 evaluates them. When the effects are installed, the model executes the same operations on a copy of
 its state. The results and the changed keys must be equal. The model cannot run Lua, so evaluations
 with scripts are left to the clients' checkers.
+
+An evaluation over several groups is replayed once every group has validated its part, on the
+entries that the groups' models had at those moments.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -17,12 +21,20 @@ from unittest.mock import patch
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from jepsen_like.reference.model import ReferenceModel, effects_in, keys_of, locks_of, shifted
+from jepsen_like.reference.model import (
+    ReferenceEntry,
+    ReferenceModel,
+    effects_in,
+    keys_of,
+    locks_of,
+    shifted,
+)
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
 from raftcache.cache.engine.overlay import Overlay, evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import (
     Atomic,
     Effects,
@@ -33,9 +45,72 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
+from raftcache.cluster.txn import evaluation as cross_group
+from raftcache.cluster.txn.overlay import UNCOMMITTED, ClusterOverlay
 
 Evaluation = list[tuple[Any, Result]]
 """The operations that one overlay has evaluated, each with its result."""
+
+
+@dataclass
+class _CrossGroupEvaluation:
+    """An evaluation at a sequencer, and what the groups have done with its parts so far."""
+
+    evaluation: Evaluation
+    unix_ms: int
+    read: dict[bytes, Entry | None]
+    """The entries that the overlay has read. Their deadlines are Unix times."""
+    remaining: int
+    """Number of parts that have not been validated yet."""
+    keys: dict[bytes, tuple[ReferenceEntry | None, ReferenceEntry | None, int]] = field(
+        default_factory=dict
+    )
+    """Each key's entry before and after the installation of its part, and the group's time."""
+
+    def add(self, model: ReferenceModel, part: Effects) -> str:
+        """Record that ``part`` is valid in ``model``. If it is the last part, describe how the
+        effects differ from a replay, if they do.
+        """
+        installed = model.copy()
+        installed.on_valid_effects = None
+        installed.evaluate(part)
+        for key in keys_of(part):
+            self.keys[key] = model.entries.get(key), installed.entries.get(key), model.time_ms
+        self.remaining -= 1
+        return "" if self.remaining else self._replay()
+
+    def _replay(self) -> str:
+        model = ReferenceModel()
+        model.time_ms, model.version = self.unix_ms, UNCOMMITTED
+        for key, read in self.read.items():
+            if key not in self.keys:
+                return f"no group validated {key!r}, which {self.evaluation} used"
+            if (entry := self.keys[key][0]) is not None and read is not None:
+                model.entries[key] = entry._replace(deadline=read.deadline, unix_ms=read.date)
+        initial = dict(model.entries)
+        for op, result in self.evaluation:
+            # This model does not know whether a missing key has existed in the meantime.
+            if type(op) is Atomic and op.watched and result.status is Status.PRECONDITION_FAILED:
+                continue
+            if not _same_result(result, expected := model.evaluate(op)):
+                return f"the sequencer evaluated {op} to {result}, expected {expected}"
+        for key, (before, found, time_ms) in self.keys.items():
+            entry, old = model.entries.get(key), initial.get(key)
+            if found is None or entry is None:
+                same = found is entry
+            else:
+                kept = before and old and entry.deadline == old.deadline
+                same = (found.value, found.flags) == (entry.value, entry.flags) and (
+                    found.deadline == (entry.deadline and entry.deadline - self.unix_ms + time_ms)
+                    or found.unix_ms == entry.unix_ms != 0
+                    or bool(kept and before and found.deadline == before.deadline)
+                )
+            if not same:
+                return (
+                    f"the effects of {self.evaluation} at Unix time {self.unix_ms} leave {key!r} as"
+                    f" {found} at time {time_ms}, expected {entry}"
+                )
+        return ""
 
 
 class Evaluations:
@@ -43,13 +118,15 @@ class Evaluations:
 
     def __init__(self) -> None:
         self._pending: dict[Any, list[Evaluation]] = {}
+        self._parts: dict[Any, list[_CrossGroupEvaluation]] = {}
+        """The evaluations over several groups, by the identity of each unvalidated part."""
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the evaluations of all state machines for the duration of the context."""
-        pending = self._pending
+        pending, pending_parts = self._pending, self._parts
 
-        class RecordingOverlay(Overlay):
+        class Recorder(Overlay):
             evaluated: tuple[tuple[Any, Result], ...] = ()
 
             def evaluate(self, op: Any) -> Result:
@@ -67,12 +144,28 @@ class Evaluations:
                 self.evaluated += ((op, result),)
                 return result
 
+        class RecordingOverlay(Recorder):
             def effects(self, **options: Any) -> Effects:
                 effects = super().effects(**options)
                 pending.setdefault(_identity(effects), []).append([*self.evaluated])
                 return effects
 
-        with patch.object(state_machine, "Overlay", RecordingOverlay):
+        class RecordingClusterOverlay(Recorder, ClusterOverlay):
+            def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
+                read, parts = dict(self._stored), super().parts(groups)
+                if not any(_has_script(op) for op, _ in self.evaluated):
+                    used = [part for _, part in parts if keys_of(part)]
+                    whole = _CrossGroupEvaluation(
+                        [*self.evaluated], self.cache.time_ms, read, len(used)
+                    )
+                    for part in used:
+                        pending_parts.setdefault((_identity(part), part.reads), []).append(whole)
+                return parts
+
+        with (
+            patch.object(state_machine, "Overlay", RecordingOverlay),
+            patch.object(cross_group, "ClusterOverlay", RecordingClusterOverlay),
+        ):
             yield
 
     def difference(self, model: ReferenceModel, effects: Effects) -> str:
@@ -80,6 +173,9 @@ class Evaluations:
 
         ``model`` must be in the state on which the effects are about to be installed.
         """
+        if effects.version == UNCOMMITTED:
+            waiting = self._parts.pop((_identity(effects), effects.reads), ())
+            return max((each.add(model, effects) for each in waiting), default="")
         evaluation = next(iter(self._pending.get(_identity(effects), ())), [])
         same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):

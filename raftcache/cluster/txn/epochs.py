@@ -36,9 +36,10 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.slots import SlotMap
-from raftcache.cluster.txn.coordinator import Coordinator, Transactions
+from raftcache.cluster.txn.coordinator import Coordinator, Transactions, TransactionVoters
 from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.slices import split_by_group
+from raftcache.runtime.buggify import buggify
 
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
@@ -163,6 +164,13 @@ class Epoch(Coordinator):
         """Request the votes of all groups in parallel."""
         self._slices = split_by_group(self._atomic.ops, self._owner.slots.groups_of)
         self._prepare(sequential=False)
+
+    def _on_votes(
+        self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
+    ) -> None:
+        if buggify("vote on an epoch lost"):
+            votes = [*votes[:-1], Result(Status.UNKNOWN)]
+        super()._on_votes(txn, voters, sequential, votes)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
         if not commit:

@@ -26,6 +26,7 @@ from raftcache.cache.types.meter import Meter
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn.coordinator import Transactions
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
+from raftcache.runtime.buggify import buggify
 
 UNCOMMITTED: Final = 2**55
 """The versions of an evaluation over several groups start above this value, which no stored entry
@@ -89,9 +90,11 @@ class KeyReader:
         Raises:
             ReadFailedError: The key's group is unavailable, or the value is too large to transfer.
         """
-        if key not in self.found and (local := self._read_local(key)) is not None:
+        if key in self.found:
+            return self.found[key]
+        if (local := self._read_local(key)) is not None:
             self.found[key] = local
-        if key not in self.found:
+        else:
             for op in dict.fromkeys((self._operation(key), Export(key))):
                 (result,) = self._submit((op,))
                 if self.add(op, result) or result.status not in _FOUND:
@@ -99,6 +102,8 @@ class KeyReader:
             if key not in self.found:
                 known = result.status is not Status.UNKNOWN
                 raise ReadFailedError(result if known else Result(Status.UNAVAILABLE))
+        if buggify("cross-group evaluation pauses after a read"):
+            sleep(self._runtime, self._runtime.random.uniform(0.0, 0.05))
         return self.found[key]
 
     def add(self, op: Any, result: Result) -> bool:
