@@ -7,7 +7,7 @@ together with writes of every kind. In addition, these invariants are checked di
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
   faster clock could expire its key.
-- No copy of a key is granted while a write to that key is waiting.
+- No copy of a key is granted while a write to that key is waiting, or if the key is evictable.
 """
 
 from __future__ import annotations
@@ -231,9 +231,10 @@ class NearWorkload(SelfCheckingClient):
 
         A rolling restart would do the same, but its leader changes would hide most bugs.
         """
-        change: dict[str, Any] = self._random.choice(
-            ({"near_cache_prefixes": ()}, {"near_cache_lease": self._lease_s / 2})
-        )
+        change: dict[str, Any] = {"near_cache_lease": self._lease_s / 2}
+        # Without the prefix, the keys could be evicted, which the history does not allow for.
+        if not self._cluster.small_memory and self._random.random() < 0.6:
+            change = {"near_cache_prefixes": ()}
         for name, node in self._cluster.nodes.items():
             settings = node.settings
             if changed and not self._stopped:
@@ -290,6 +291,8 @@ class NearWorkload(SelfCheckingClient):
             await self._run_when_awake(holder)
             if (reply := holder.cache.receive(event)) is not None:
                 send(events.TextMessage(reply))
+                if self._random.random() < 0.4:  # a further revocation may be waiting
+                    await asyncio.sleep(0.3 * self._lease_s)
         send(events.TextMessage(holder.cache.release()))
         await connection.reply()
 
@@ -348,7 +351,7 @@ class NearWorkload(SelfCheckingClient):
         finally:
             cache.end_read(read, grant)
         if grant is not None:
-            self._check_lease(holder, read, int(grant.split()[0]))
+            self._check_lease(holder, read, grant)
             self._check_copies(holder)
         return True
 
@@ -371,12 +374,20 @@ class NearWorkload(SelfCheckingClient):
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
                 self._scheduler.violation("stale near cache copy", details)
 
-    def _check_lease(self, holder: _Holder, read: Copy, session_id: int) -> None:
+    def _check_lease(self, holder: _Holder, read: Copy, grant: bytes) -> None:
+        session_id, _, ttl_ms = map(int, grant.split())
         remaining_s = (read.until - holder.cache.now()) / holder.rate
+        if ttl_ms >= 0 and read.until > read.read_at + ttl_ms / 1000:
+            details = f"{read.key!r} is cached for longer than the granted {ttl_ms} ms"
+            self._scheduler.violation("near cache copy may outlive its key", details)
         for node, replica in self._cluster.replicas(self._slots.group_of(read.key)):
             for session in replica.leases.sessions.values():
+                if session.id != session_id or remaining_s <= 0:
+                    continue
+                if read.key not in replica.machine.cache.protected:
+                    self._scheduler.violation("near cache copy of an evictable key", repr(read.key))
                 assumed_s = (session.until - node.now()) / node.process.clock.rate
-                if session.id == session_id and remaining_s > max(0.0, assumed_s):
+                if remaining_s > assumed_s:
                     details = (
                         f"valid for {remaining_s:.4f} s, {node.name} assumes {assumed_s:.4f} s"
                     )
