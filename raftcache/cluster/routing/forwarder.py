@@ -275,7 +275,8 @@ class Forwarder:
             self._send_notices()
         if not self._sent:
             return
-        cutoff = self._runtime.now() - (0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S)
+        timeout_s = 0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S
+        cutoff = self._runtime.now() - timeout_s
         overdue = [
             (message_id, batch)
             for message_id, batch in self._sent.items()
@@ -287,7 +288,9 @@ class Forwarder:
                 self._remove_pending(message_id)
             else:
                 waiting.append((message_id, batch))
-        self._leaders.on_unresponsive({b.sent_to for _, b in waiting if b.kind not in _SLOW_KINDS})
+        # A node that still sends data is only slow. Avoiding a slow leader would fail all requests.
+        late = {batch.sent_to for _, batch in waiting if batch.kind not in _SLOW_KINDS}
+        self._leaders.on_unresponsive({x for x in late if self._peers.silence_s(x) >= timeout_s})
         for message_id, batch in waiting:
             node, group = batch.sent_to, batch.group
             if (

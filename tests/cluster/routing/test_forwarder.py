@@ -25,6 +25,10 @@ class StubPeers:
     def __init__(self) -> None:
         self.incarnations = {"b": 7}
         self.sent: list[tuple[str, wire.Message]] = []
+        self.silence = float("inf")
+
+    def silence_s(self, node: str) -> float:
+        return self.silence
 
     def incarnation_of(self, node: str) -> int:
         return self.incarnations.get(node, 0)
@@ -140,6 +144,14 @@ def test_slow_batch_kinds_do_not_mark_node_unresponsive(
     forward_batch(node, kind)
     assert node.unresponsive_after(0.0) == set()
     assert node.unresponsive_after(REPLY_TIMEOUT_S) == ({"b"} if unresponsive else set())
+
+
+def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
+    """A node without a replica would otherwise reach only the followers of a slow leader."""
+    node = StubNode()
+    forward_batch(node, BatchKind.WRITE)
+    node.peers.silence = REPLY_TIMEOUT_S / 2
+    assert node.unresponsive_after(REPLY_TIMEOUT_S) == set()
 
 
 def test_finished_batch_does_not_mark_node_unresponsive() -> None:
