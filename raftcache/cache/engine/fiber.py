@@ -47,6 +47,8 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
         self._function: Callable[[], object] | None = function
         self.canceled = False
         self.suspended = False
+        self.idle = False
+        """Whether the fiber is suspended in a ``wait`` during which it makes no progress."""
 
     def run(self) -> None:
         """Call the function. This is the entry point for greenlet; use ``start`` instead."""
@@ -80,12 +82,13 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
         _keep_meter(self.switch)
 
 
-def wait(begin: Callable[[Callable[[_T], None]], object]) -> _T:
+def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False) -> _T:
     """Start asynchronous work, and suspend the current fiber until the work has a result.
 
     Args:
         begin: Starts the work. It receives a callback, which it must call with the result, either
             immediately or later.
+        idle: Whether the work depends on another node, and so may never make progress.
 
     Raises:
         FiberCanceledError: The fiber was canceled.
@@ -101,7 +104,7 @@ def wait(begin: Callable[[Callable[[_T], None]], object]) -> _T:
     if not fiber.canceled:
         _keep_meter(begin, finish)
     while not (results or fiber.canceled):
-        fiber.suspended = True
+        fiber.suspended, fiber.idle = True, idle
         assert fiber.parent is not None
         _keep_meter(fiber.parent.switch)
     if fiber.canceled:

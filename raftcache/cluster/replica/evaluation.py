@@ -273,10 +273,10 @@ class Evaluator:
     def busy(self) -> bool:
         """Whether an evaluation has made progress for longer than ``BUSY_S``, and still does.
 
-        Waiting for a stage to be stored is not progress, because the leader may have no quorum.
+        Waiting for other nodes is not progress, because the leader may be partitioned.
         """
         evaluation, now = self._evaluation, self._runtime.now()
-        if evaluation is None or not evaluation.fiber.suspended:
+        if evaluation is None or not evaluation.fiber.suspended or evaluation.fiber.idle:
             return False
         progress_at = now if evaluation.stage_proposed is None else evaluation.stage_proposed
         return now - progress_at <= BUSY_S < progress_at - evaluation.started

@@ -275,6 +275,10 @@ class Replica:
         """Number of backups that have paused this replica's proposals and not yet resumed them."""
         self._transfers: list[Batch] = []
         self.clock = GroupClock(runtime.now, options.raft.max_clock_drift)
+        self._evaluation_epoch_ms = 0
+        """The value of ``_epoch_ms`` when the latest evaluation started. Its log entry carries the
+        same value, so that the Unix time of the state does not fall behind the evaluation's.
+        """
         self._epoch_ms = 0
         """Unix time in milliseconds at which the group clock read 0, or 0 if unknown.
 
@@ -542,6 +546,7 @@ class Replica:
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):
                 return
+            self._evaluation_epoch_ms = self._epoch_ms
             evaluator.start()
         if evaluator.suspended:
             return
@@ -550,13 +555,14 @@ class Replica:
         if batches:
             self._small[:0], self._large_next = batches, False
         if (self._small or self._large) and (batches := self._admit_next()):
-            self._propose(batches, extra)
+            self._propose(batches, extra, self._evaluation_epoch_ms)
         self._plain_next = bool(self._small or self._large)
         self._schedule()
 
     def overlay(self) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
-        overlay = self.machine.overlay(self.clock.now_ms(), self._epoch_ms, owns=self._owns)
+        now_ms, epoch_ms = self.clock.now_ms(), self._evaluation_epoch_ms
+        overlay = self.machine.overlay(now_ms, epoch_ms, owns=self._owns)
         overlay.run_script = self._host.run_script
         return overlay
 
@@ -696,16 +702,17 @@ class Replica:
         del waiting[:count]
         return taken
 
-    def _propose(self, batches: Sequence[Batch], extra: int = 0) -> None:
+    def _propose(self, batches: Sequence[Batch], extra: int = 0, epoch_ms: int = 0) -> None:
         """Propose one log entry that contains ``batches``, a timestamp for key expiration, and the
         recently read keys for LRU/LFU eviction.
 
         Args:
             extra: Number of client operations that the entry stands for in addition to its own
                 operations. One ``Effects`` can replace many operations.
+            epoch_ms: The entry's ``LogCommand.epoch_ms``, or 0 for the current value.
         """
         now = self._runtime.now()
-        now_ms, epoch_ms = self.clock.at_ms(now), self._epoch_ms or self._update_epoch()
+        now_ms, epoch_ms = self.clock.at_ms(now), epoch_ms or self._epoch_ms or self._update_epoch()
         touched = self._recency.take() if self._recency.waiting else ()
         ops = [batch.ops for batch in batches]
         term = self.raft.log.term

@@ -63,8 +63,8 @@ def entries(metrics: GroupMetrics) -> int:
 class SuspendedScript:
     """A stand-in for Lua. Each run increments its key, and the first run then waits."""
 
-    def __init__(self, stage: Stage) -> None:
-        self.runs = 0
+    def __init__(self, stage: Stage, *, idle: bool = False) -> None:
+        self.runs, self._idle = 0, idle
         self.unwound = False
         self._finish: Callable[[None], None] | None = None
         self._stage, self.leader, self.key = stage, stage.leader(0), stage.key_of(0)
@@ -76,7 +76,7 @@ class SuspendedScript:
         overlay.evaluate(Incr(op.key))
         if self.runs == 1:
             try:
-                wait(lambda finish: setattr(self, "_finish", finish))
+                wait(lambda finish: setattr(self, "_finish", finish), idle=self._idle)
             finally:
                 self.unwound = True
         return OK
@@ -139,6 +139,29 @@ def test_suspended_evaluation_delays_only_the_writes_of_its_group(stage: Stage) 
     script.resume()
     stage.until(lambda: bool(write))
     assert results == [OK] and write[0].number == 2 and script.runs == 1
+
+
+def test_log_entry_has_the_unix_time_of_its_evaluation(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, a hash field that a script found expired could be read again afterward."""
+    script = SuspendedScript(stage)
+    results, cache = script.start(), leader_of(stage).machine.cache
+    epoch_ms = cache.epoch_ms
+    monkeypatch.setattr(stage.node(script.leader).clock, "epoch_ms", lambda *_: epoch_ms - 500)
+    stage.wait(0.5)
+    script.resume()
+    stage.until(lambda: bool(results))
+    assert cache.epoch_ms == epoch_ms
+    run(stage, script.leader, call("sadd", stage.key_of(0, 1), b"a"))
+    assert cache.epoch_ms == epoch_ms - 500
+
+
+@pytest.mark.parametrize("idle", [False, True])
+def test_evaluation_that_waits_for_another_node_is_not_busy(stage: Stage, idle: bool) -> None:
+    SuspendedScript(stage, idle=idle).start()
+    stage.wait(2 * evaluation.BUSY_S)
+    assert leader_of(stage).busy is not idle
 
 
 def test_write_that_waited_for_an_evaluation_gets_its_full_ttl(stage: Stage) -> None:

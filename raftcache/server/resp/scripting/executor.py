@@ -94,8 +94,9 @@ class ScriptExecutor:
         source = self._store.available(op.sha)
         if buggify("script source fetched again") and op.node != self._backend.service.name:
             source = None
-        code: bytes | None
-        code = source.code if source else wait(partial(self._store.fetch, op.node, op.sha))
+        code: bytes | None = source and source.code
+        if code is None:
+            code = wait(partial(self._store.fetch, op.node, op.sha), idle=True)
         if code is None:
             return None
         if op.function:
