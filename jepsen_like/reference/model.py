@@ -285,6 +285,7 @@ class ReferenceModel:
         self.staged: list[Stage] = []
         self._evaluated: set[bytes] | None = None
         """The keys that ``evaluate`` has changed, or None if it has not been called."""
+        self._reserved_reply_bytes = 0
         self.on_valid_effects: Callable[[Effects], None] | None = None
         """Called with each ``Effects`` that passes validation, before it changes the state."""
 
@@ -388,11 +389,14 @@ class ReferenceModel:
                 return replace(command, ops=tuple(ops))
         return command
 
-    def evaluate(self, op: Any) -> Result:
+    def evaluate(self, op: Any, reply_bytes: int = 0) -> Result:
         """Apply one operation as the leader evaluates it: at the current time, and without evicting
         keys or dropping idempotency sessions.
+
+        Args:
+            reply_bytes: ``Prepare.reply_bytes``, if ``op`` is the ``Atomic`` of a ``Prepare``.
         """
-        self._evaluated = self._evaluated or set()
+        self._evaluated, self._reserved_reply_bytes = self._evaluated or set(), reply_bytes
         return self._run(op, None)
 
     def read(self, key: bytes) -> Result:
@@ -995,7 +999,8 @@ class ReferenceModel:
         """
         before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
         parts = op.ops if type(op) is Atomic else (op,)
-        result = self._batch(op) if type(op) is Atomic else self._apply_if_fits(op)
+        reserved = self._reserved_reply_bytes
+        result = self._batch(op, reserved) if type(op) is Atomic else self._apply_if_fits(op)
         grows = any(map(_grows, parts))
         if type(op) is Atomic and result.status is not Status.OK:
             self._roll_back(before, version)

@@ -48,8 +48,14 @@ from raftcache.cache.ops import (
 from raftcache.cluster.txn import evaluation as cross_group
 from raftcache.cluster.txn.overlay import UNCOMMITTED, ClusterOverlay
 
-Evaluation = list[tuple[Any, Result]]
-"""The operations that one overlay has evaluated, each with its result."""
+
+class Evaluation(list[tuple[Any, Result]]):
+    """The operations that one overlay has evaluated, each with its result."""
+
+    def __init__(self, evaluated: Iterable[tuple[Any, Result]] = (), reply_bytes: int = 0) -> None:
+        super().__init__(evaluated)
+        self.reply_bytes = reply_bytes
+        """``Prepare.reply_bytes``, if the operation is the part of a cross-group transaction."""
 
 
 @dataclass
@@ -128,11 +134,13 @@ class Evaluations:
 
         class Recorder(Overlay):
             evaluated: tuple[tuple[Any, Result], ...] = ()
+            reserved_reply_bytes = 0
 
             def evaluate(self, op: Any) -> Result:
                 return self._record(super().evaluate, op)
 
             def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
+                self.reserved_reply_bytes = reply_bytes
                 return self._record(super().evaluate_part, op, reply_bytes)
 
             def _record(self, function: Any, op: Any, *args: Any) -> Result:
@@ -147,7 +155,8 @@ class Evaluations:
         class RecordingOverlay(Recorder):
             def effects(self, **options: Any) -> Effects:
                 effects = super().effects(**options)
-                pending.setdefault(_identity(effects), []).append([*self.evaluated])
+                evaluation = Evaluation(self.evaluated, self.reserved_reply_bytes)
+                pending.setdefault(_identity(effects), []).append(evaluation)
                 return effects
 
         class RecordingClusterOverlay(Recorder, ClusterOverlay):
@@ -156,7 +165,7 @@ class Evaluations:
                 if not any(_has_script(op) for op, _ in self.evaluated):
                     used = [part for _, part in parts if keys_of(part)]
                     whole = _CrossGroupEvaluation(
-                        [*self.evaluated], self.cache.time_ms, read, len(used)
+                        Evaluation(self.evaluated), self.cache.time_ms, read, len(used)
                     )
                     for part in used:
                         pending_parts.setdefault((_identity(part), part.reads), []).append(whole)
@@ -176,7 +185,7 @@ class Evaluations:
         if effects.version == UNCOMMITTED:
             waiting = self._parts.pop((_identity(effects), effects.reads), ())
             return max((each.add(model, effects) for each in waiting), default="")
-        evaluation = next(iter(self._pending.get(_identity(effects), ())), [])
+        evaluation = next(iter(self._pending.get(_identity(effects), ())), None)
         same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
             return ""
@@ -188,7 +197,7 @@ class Evaluations:
         aborted, committed = _unlocked(model, commit=False), _unlocked(model, commit=True)
         return _replay(aborted, evaluation, effects) or _replay(committed, evaluation, effects)
 
-    def take(self, op: Any, result: Result) -> Evaluation:
+    def take(self, op: Any, result: Result) -> list[tuple[Any, Result]]:
         """Return the evaluated operations that took effect when ``op`` was applied."""
         effects = effects_in(op)
         waiting = None if effects is None else self._pending.get(_identity(effects))
@@ -230,7 +239,7 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
         # Expired entries use memory until a log entry removes them.
         if result.status is Status.OUT_OF_MEMORY and model.changed:
             continue
-        expected = replayed.evaluate(op)
+        expected = replayed.evaluate(op, evaluation.reply_bytes)
         if not _same_result(result, expected):
             return f"the leader evaluated {op} to {result}, expected {expected}"
     installed.evaluate(effects)

@@ -282,6 +282,8 @@ class QueueWorkload(SelfCheckingClient):
         first = min(self._queued(key), key=lambda x: (x.wait.since, x.client), default=None)
         if first is None:
             return
+        # A client whose node has lost the leader makes an attempt regardless of its position.
+        queued_on = {each.client[0] for each in self._queued(key)}
         client = self._target.resp(self._random.choice(self._target.nodes))
         try:
             _, popped = await client.send([("RPUSH", key, "fair"), ("LPOP", key)], TIMEOUT_S)
@@ -291,8 +293,7 @@ class QueueWorkload(SelfCheckingClient):
         self._cluster.counts["pushes to a blocked client"] += 1
         takers = ["a nonblocking pop"] if popped == "fair" else []
         for node, consumer in blocked.items():
-            # A client whose node has lost the leader makes an attempt regardless of its position.
-            later = node != first.client[0] and self._target.is_healthy(node, since)
+            later = node in queued_on - {first.client[0]} and self._target.is_healthy(node, since)
             if later and consumer.done() and consumer.result():
                 takers.append(f"the later client on {node}")
         if takers and first in self._queued(key):
