@@ -9,11 +9,11 @@ any other collection. This exposes both aliasing bugs in copies and bugs in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec
+from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.cache.commands.context import WRONG_TYPE, Args, Expiry, Keys
 from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import PREFIXES, database_of, name_of
@@ -107,11 +107,44 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     if old is not None and type(old) is not spec.kind:
         raise RedisError(WRONG_TYPE)
     if spec.kind is bytes:
-        return CallResult(spec.handler(old, args, *parsed), [])
+        outcome = spec.handler(old, args, *parsed)
+        return CallResult(_bitfield(old or b"", op.args) if op.name == "bitfield" else outcome, [])
     assert spec.kind is not None
     new = deep_copy(spec.kind() if old is None else old)
     reply = spec.handler(new, args, *parsed)
     return CallResult(reply, [(op.key, new if new.exists else None, True)] if new.changed else [])
+
+
+def _bitfield(old: bytes, args: Sequence[bytes]) -> list[int | None] | StringUpdate:
+    """Execute a valid ``BITFIELD`` on a string of binary digits, as a check of its handler."""
+    digits, rest, overflow = "".join([f"{byte:08b}" for byte in old]), iter(args), b"WRAP"
+    replies: list[int | None] = []
+    for name in map(bytes.upper, rest):
+        if name == b"OVERFLOW":
+            overflow = next(rest).upper()
+            continue
+        kind, position = next(rest), next(rest)
+        size = int(kind[1:])
+        start = int(position[1:]) * size if position.startswith(b"#") else int(position)
+        lowest = -(2 ** (size - 1)) if kind.startswith(b"i") else 0
+        before = (int(digits[start : start + size].ljust(size, "0"), 2) - lowest) % 2**size + lowest
+        if name == b"GET":
+            replies.append(before)
+            continue
+        digits, number = digits.ljust(-(-(start + size) // 8) * 8, "0"), int(next(rest))
+        if name == b"INCRBY":
+            number += before
+        elif not lowest:
+            number %= 2**64
+        nearest = min(max(number, lowest), lowest + 2**size - 1)
+        if overflow == b"FAIL" and number != nearest:
+            replies.append(None)
+            continue
+        number = nearest if overflow == b"SAT" else (number - lowest) % 2**size + lowest
+        digits = f"{digits[:start]}{number % 2**size:0{size}b}{digits[start + size :]}"
+        replies.append(before if name == b"SET" else number)
+    new = int(digits or "0", 2).to_bytes(len(digits) // 8)
+    return replies if new == old else StringUpdate(replies, Edit(((0, new),), len(new)))
 
 
 def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:

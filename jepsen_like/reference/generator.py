@@ -126,7 +126,11 @@ class EntryGenerator:
         refresh = TakeRefreshLease(key, 0, 500), events[0], Set(key, b"1", 5, condition=leased)
         offset = b"%d" % rng.randrange(12)
         edit = Execute(rng.choice(("setrange", "setbit")), key, (offset, b"1"))
-        edits = (Atomic((Set(key, b"abcdef", 5), edit, Get(key))),)
+        overflow = b"OVERFLOW", rng.choice((b"WRAP", b"SAT", b"FAIL"))
+        field = rng.choice((b"u3", b"i5", b"i64")), rng.choice((offset, b"#" + offset))
+        change = rng.choice((b"SET", b"INCRBY")), *field, b"%d" % rng.randint(-20, 20)
+        bitfield = Execute("bitfield", key, (*overflow, *change, b"GET", *field))
+        edits = (Atomic((Set(key, b"abcdef", 5), edit, bitfield, Get(key))),)
         recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh, edits
         return rng.choice(recipes)
 
