@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.reference.model import ReferenceModel
+from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table, rows
 from raftcache.cache.ops import (
     Atomic,
+    ConfigOverride,
     Configure,
     Idempotent,
     LogCommand,
@@ -70,4 +72,45 @@ def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget:
         follower.apply_payload(encode_command(entry))
         assert contents(leader) == contents(follower) == contents(direct)
         assert leader.cache.table.events == direct.cache.table.events
+        model.time_ms, model.version = direct.time_ms, direct.cache.table.version
+
+
+def names_later_version(op: Any, version: int) -> bool:
+    """Return whether a condition in ``op`` anticipates a version above ``version``."""
+    inner = op.op if type(op) is Idempotent else op
+    if type(inner) is Atomic:
+        watched = any(max(token, ~token) > version for _, token in inner.watched)
+        return watched or any(names_later_version(part, version) for part in inner.ops)
+    condition = getattr(inner, "condition", None)
+    return condition is not None and any(each > version for each in condition.versions)
+
+
+@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@settings(max_examples=5, deadline=None)
+@given(seed=st.integers(0, 2**32))
+def test_effects_that_pass_validation_equal_a_later_evaluation(table: Any, seed: int) -> None:
+    """Other operations are applied between the evaluation and its effects."""
+    rng = random.Random(seed)
+    direct, leader, model = Machine(), Machine(table_type=table), ReferenceModel()
+    generator = EntryGenerator(rng, model)
+    for _ in range(100):
+        command, others = generator.command(), generator.command().ops
+        for machine in (direct, leader):  # remove expired data first
+            machine.apply(replace(command, ops=()))
+        version = direct.cache.table.version
+        ops = [op for op in command.ops if isinstance(op, (*get_args(Simple), Atomic, Idempotent))]
+        ops = [op for op in ops if not names_later_version(op, version)]
+        entry, results = evaluate(leader, replace(command, ops=tuple(ops)))
+        others = tuple(op for op in others if not isinstance(op, Configure | ConfigOverride))
+        for machine in (direct, leader):
+            apply(machine, replace(command, ops=others))
+        (installed,) = leader.apply(entry)
+        if installed.status is Status.OK:
+            done = [x for x in zip(ops, results, strict=True) if x[1].status is not Status.LOCKED]
+            later, expected = evaluate(direct, replace(command, ops=tuple(op for op, _ in done)))
+            assert [rebase(each, version, installed.number) for _, each in done] == expected
+            direct.apply(later)
+        else:
+            direct.apply(replace(command, ops=()))
+        assert contents(leader) == contents(direct)
         model.time_ms, model.version = direct.time_ms, direct.cache.table.version
