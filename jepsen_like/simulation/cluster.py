@@ -32,7 +32,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
 from raftcache.config import Member, Settings
@@ -256,10 +256,16 @@ class SimReplica(Replica):
         super()._serve_read(batch, now_ms)
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
-        if not self.applying:
-            self.machine.cache.table.evicted = []
-            self.node.fail_if_injected(self.id, self.raft.applied_index + 1)
-        return super().advance(data, decoded)
+        if self.applying:
+            return super().advance(data, decoded)
+        self.machine.cache.table.evicted = []
+        self.node.fail_if_injected(self.id, self.raft.applied_index + 1)
+        complete = super().advance(data, decoded)
+        if not complete:  # no simulated time passes between steps, so clients rarely read then
+            self.node.process.call_soon(
+                self.submit, Batch(self.id, BatchKind.STALE_READ, lambda *_: None)
+            )
+        return complete
 
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None

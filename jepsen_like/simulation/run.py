@@ -248,7 +248,7 @@ class SimRun:
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits
         )
-        self.pipelines = PipelineWorkload(self.cluster, self.target)
+        self.pipelines = PipelineWorkload(self.cluster, self.target, self.invariants.state_checker)
         if not options.clients:
             other_keys = self._probe_keys()
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]

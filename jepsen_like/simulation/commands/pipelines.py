@@ -12,6 +12,9 @@ key in the order in which they were sent.
 
 Random units rarely form such a cycle across groups, even if the server allows it. In some rounds,
 the clients therefore send the units of a known anomaly (see ``_race``).
+
+A script that appends to a string also derives the string's expiration time from the token. After
+each log entry, that time must correspond to the last token that a script has appended.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import hashlib
 import math
 import random
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, groupby, islice
@@ -28,11 +32,13 @@ from jepsen_like.checkers import cycles
 from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.transactions import MicroOp
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.commands import resp
 from jepsen_like.simulation.commands.redis_tester import NOT_APPLIED_CODES, UNCERTAIN, Args
 from jepsen_like.simulation.commands.resp import Error, Null, encode_command
 from jepsen_like.simulation.commands.wire import PipelinedTester
+from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.slots import SlotMap
 
@@ -47,6 +53,8 @@ MAX_UNITS: Final = 48
 """Number of units after which the clients switch to new keys."""
 TYPES: Final = (b"string", b"list", b"stream")
 """The data types of the keys. A key's name ends with its type."""
+EXPIRES_MS: Final = 4 * 10**12
+"""Unix time to which a script adds the number of a token, to obtain an expiration time."""
 
 _BODY: Final = b"""local replies = {}
 for first = 1, #ARGV, 2 do
@@ -54,6 +62,7 @@ for first = 1, #ARGV, 2 do
   local kind, reply = key:sub(-4), nil
   if kind == 'ring' then
     reply = token == '' and redis.call('GET', key) or token ~= '' and redis.call('APPEND', key, token)
+    if token ~= '' then redis.call('PEXPIREAT', key, %d + token:sub(2, -2)) end
   elseif kind == 'list' then
     reply = token == '' and redis.call('LRANGE', key, 0, -1) or redis.call('RPUSH', key, token)
   else
@@ -63,11 +72,11 @@ for first = 1, #ARGV, 2 do
   if token:find('7%%D*$') then newproxy() end  -- forces a rerun in a worker process
 end
 return replies"""  # noqa: E501
-DECLARING_SCRIPT: Final = _BODY % b"KEYS[(first + 1) / 2]"
+DECLARING_SCRIPT: Final = _BODY % (b"KEYS[(first + 1) / 2]", EXPIRES_MS)
 """Lua script that takes pairs of a key and a token. It appends the token, or reads the key if the
 token is empty. All keys are also passed in ``KEYS``.
 """
-UNDECLARING_SCRIPT: Final = _BODY % b"ARGV[first]"
+UNDECLARING_SCRIPT: Final = _BODY % (b"ARGV[first]", EXPIRES_MS)
 """The same script for calls that pass only their first key in ``KEYS``, as job queues do."""
 LIBRARY: Final = (
     b"#!lua name=pipelines\nredis.register_function('access', function(KEYS, ARGV)\n%b\nend)"
@@ -130,8 +139,11 @@ def _positions(unit: Operation, longest: dict[str, str]) -> Iterator[tuple[str, 
 class PipelineWorkload:
     """The clients of the workload, and the keys that they share."""
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
+    def __init__(self, cluster: Cluster, target: SimTarget, checker: StateChecker) -> None:
         self._cluster = cluster
+        self.scripted: set[bytes] = set()
+        """The arguments of all script calls, which include their tokens."""
+        checker.entry_listeners.append(self._check_expirations)
         tags = (f"{{pipeline-{number}}}" for number in count(1))
         self._tags = (tag.encode() for tag in tags if not target.evicts(tag))
         self._key_sets: list[KeySet] = []
@@ -149,6 +161,20 @@ class PipelineWorkload:
             second = max(candidates, key=lambda tag: group_of(tag) != group_of(first))
             self._key_sets.append(KeySet([first, second]))
         return self._key_sets[-1]
+
+    def _check_expirations(self, group: int, index: int, model: ReferenceModel) -> None:
+        """Check the expiration times of the workload's strings that a log entry has changed."""
+        for key in model.changed if self.scripted else ():
+            if key.startswith(b"{pipeline-") and key.endswith(b"string") and key in model.entries:
+                entry = model.entries[key]
+                tokens = [x for x in re.findall(rb"<\d+>", entry.value) if x in self.scripted]
+                expected = EXPIRES_MS + int(tokens[-1][1:-1]) if tokens else 0
+                if entry.unix_ms != expected:
+                    self._cluster.scheduler.violation(
+                        "wrong expiration time",
+                        f"group {group}, entry {index}: {key!r} with the value {entry.value!r}"
+                        f" expires at {entry.unix_ms}, expected {expected}",
+                    )
 
     def check(self) -> None:
         """Check the history. Call this after the clients have stopped."""
@@ -197,6 +223,8 @@ class PipelineClient(PipelinedTester):
         if self._loads_library and any(form == b"FCALL" for _, form in drawn):
             setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
         commands = [*setup, *(args for each, _ in requests for args in each)]
+        scripts = (args for args in commands if args[0].startswith((b"EVAL", b"FCALL")))
+        self._workload.scripted.update(*scripts)
         # Record the units with unknown outcomes first, because the replies may never arrive.
         start, pipeline, first = self._target.now(), next(self._workload.numbers), len(keys.history)
         keys.history += [

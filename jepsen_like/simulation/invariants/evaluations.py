@@ -211,10 +211,16 @@ class Evaluations:
         return [(each, shifted(x, effects.version, result.number)) for each, x in evaluation]
 
 
-def as_logged(machine: state_machine.Machine, command: LogCommand) -> LogCommand:
+def as_logged(
+    machine: state_machine.Machine, command: LogCommand, *, late: bool = False
+) -> LogCommand:
     """Return ``command`` with its Redis commands evaluated on ``machine``, as by a leader.
 
     Their effects become the first operation. Commands on locked keys are omitted.
+
+    Args:
+        late: Whether the effects become the last operation instead, so that the other operations
+            can invalidate them.
     """
     new_overlay = partial(machine.overlay, command.now_ms, command.epoch_ms, command.min_version)
     overlay, ops, evaluated = new_overlay(), list[Any](), False
@@ -228,7 +234,9 @@ def as_logged(machine: state_machine.Machine, command: LogCommand) -> LogCommand
             else:
                 overlay.evaluate(op)
                 evaluated = True
-    return replace(command, ops=(overlay.effects(), *ops) if evaluated else tuple(ops))
+    if evaluated:
+        ops.insert(len(ops) if late else 0, overlay.effects())
+    return replace(command, ops=tuple(ops))
 
 
 def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> str:

@@ -75,6 +75,8 @@ COMPARE_INTERVAL: Final = 50
 """Number of log entries between full state comparisons."""
 RANDOM_ENTRIES: Final = 20
 """Number of random log entries used to test a restored snapshot against the reference model."""
+LATE_EFFECTS_PROBABILITY: Final = 0.3
+"""Fraction of the random log entries whose effects follow other writes, which may outdate them."""
 MAX_KEYS: Final = 1000
 """Maximum size of a restored state machine that is tested with random log entries.
 
@@ -549,7 +551,6 @@ class _GroupChecker:
         model.
         """
         model = self._model.copy()
-        model.on_valid_effects = partial(self._replay, model)
         if len(model.entries) + len(model.sessions) > MAX_KEYS:
             return ""
         if self._group in self._cluster.corrupted:
@@ -562,7 +563,10 @@ class _GroupChecker:
         )
         command = LogCommand(model.time_ms, (), retries)
         for _ in range(RANDOM_ENTRIES):
-            machine.cache.table.evicted, command = [], as_logged(machine, command)
+            late = self._rng.random() < LATE_EFFECTS_PROBABILITY
+            # Validation does not cover the settings, so late effects may differ from a replay.
+            model.on_valid_effects = None if late else partial(self._replay, model)
+            machine.cache.table.evicted, command = [], as_logged(machine, command, late=late)
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
