@@ -417,10 +417,15 @@ class Table:
 
     def record_removal(self, key: bytes, version: int) -> None:
         """Record the ``version`` of a removed entry, so that the table can later determine since
-        which version ``key`` has been missing.
+        which version ``key`` has been missing, and add the key to ``changed``.
+
+        This includes an entry that was never stored, because one transaction, epoch or ``Effects``
+        both created and deleted it. A client may have read it in between, and cached the value.
         """
         bucket = hash_of(key) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))
+        if self.changed is not None:
+            self.changed.append(key)
 
     # -- fast path
 
@@ -547,8 +552,6 @@ class Table:
         self._count(key, -1)
         del self.entries[key]
         self._access_generations.pop(key, None)
-        if self.changed is not None:
-            self.changed.append(key)
         return True
 
     def remove_expired(self, key: bytes) -> None:

@@ -460,13 +460,6 @@ static uint64_t removed_version(Table *table, Span key)
     return entry != NULL && version < entry->version ? entry->version : version;
 }
 
-static inline void record_removal(Table *table, Span key, uint64_t version)
-{
-    uint64_t *removal = removal_of(table, key);
-    if (*removal < version)
-        *removal = version;
-}
-
 /* Append a key to ``list``, unless that is NULL or None. Returns false on a Python error. */
 static int append_key(PyObject *list, Span key)
 {
@@ -495,6 +488,14 @@ static inline void report_changed(Table *table, Span key)
         drop_changed(table);
 }
 
+static inline void record_removal(Table *table, Span key, uint64_t version)
+{
+    uint64_t *removal = removal_of(table, key);
+    if (*removal < version)
+        *removal = version;
+    report_changed(table, key);
+}
+
 /* Append an ``expired`` or ``evicted`` event for a key to ``Table.events``, unless that list is
  * None. */
 static void report_event(Table *table, const char *name, Span key)
@@ -511,7 +512,6 @@ static void report_event(Table *table, const char *name, Span key)
 static void remove_entry(Table *table, Entry *entry)
 {
     Span key = key_span(entry);
-    report_changed(table, key);
     record_removal(table, key, entry->version);
     Slot *slot = index_find(&table->index, index_hash(&table->index, key), key);
     count_entry(table, entry, -1);

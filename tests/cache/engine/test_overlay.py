@@ -12,12 +12,14 @@ from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import overlay as overlay_module
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     KEEP_TTL,
     Append,
     Atomic,
     Change,
     Configure,
+    Decide,
     Delete,
     Effects,
     Eval,
@@ -128,6 +130,22 @@ def test_effects_are_installed_before_fields_expire() -> None:
     entry = entry_for(machine, command("hincrby h n 1"), now_ms=1)
     assert status_of(machine, replace(entry, now_ms=9)) is Status.OK
     assert apply_ops(machine, command("hlen h"), now_ms=9)[0].value == b":2\r\n"
+
+
+@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@pytest.mark.parametrize("form", ["effects", "epoch", "transaction"])
+def test_key_that_exists_only_within_one_entry_is_reported_as_changed(
+    table: Any, form: str
+) -> None:
+    """The reader may be a client with ``CLIENT TRACKING``, which needs an invalidation."""
+    machine, ops = Machine(table_type=table), (Set(b"k", b"v"), Get(b"k"), Delete(b"k"))
+    machine.cache.table.changed = []
+    epoch = Prepare(b"txn", ((0, 1000),), 1000, Atomic(ops)), Decide(b"txn", 1000, commit=True)
+    logged: Any = {"effects": entry_for(machine, *ops).ops, "epoch": epoch}.get(
+        form, (Atomic(ops),)
+    )
+    machine.apply_payload(encode_command(LogCommand(0, (), logged)))
+    assert machine.cache.table.changed == [b"k"]
 
 
 def test_memory_is_refused_per_command() -> None:
