@@ -549,13 +549,13 @@ class Evaluator:
         elif any(each.batch.is_abandoned(now) for each in submissions):
             mark("evaluation discarded after a timeout")
             self._discard(pipelines)
-        elif evaluation.serving and buggify("evaluation with blocked clients discarded"):
-            self._discard(pipelines)
         elif evaluation.effects is None:
             self._isolate(pipelines, _INVALID)
         else:
             for submission in submissions:
                 submission.batch.in_flight_write = True
+            if buggify("effects made to fail validation"):
+                evaluation.effects = replace(evaluation.effects, staged=(0, 0))
             ended: AttemptEnded = partial(
                 self._on_entry_ended,
                 pipelines,
