@@ -38,13 +38,15 @@ enum {
     WATCHDOG_MAX_GARBAGE_BYTES = 4 * 1024 * 1024, /* see watchdog_needs_collection */
     WATCHDOG_MAX_ARGUMENTS = 16384, /* of one function call */
     WATCHDOG_MAX_ARGUMENT_BYTES = 8 * 1024 * 1024,
+    WATCHDOG_MAX_C_CALLS = 100, /* see watchdog_calls_too_deep */
+    WATCHDOG_MAX_CALLS = 10000,
     WATCHDOG_DIRECT_ARGUMENTS = 64, /* see watchdog_dispatch */
     WATCHDOG_MAX_BUSY_NS = 25 * 1000 * 1000, /* CPU time of one library function that allocates */
 };
 
 /* Definitions from Lua 5.1's lua.h, lobject.h and lstate.h, for 64-bit platforms. */
 enum { LUA_HOOKCALL = 0, LUA_MASKCALL = 1, LUA_MASKCOUNT = 8, LUA_TSTRING = 4, LUA_GLOBALSINDEX = -10002 };
-enum { LUA_MULTRET = -1, LUA_NODE_BYTES = 40 };
+enum { LUA_MULTRET = -1, LUA_NODE_BYTES = 40, LUA_CALL_BYTES = 40 };
 typedef struct lua_State lua_State;
 typedef struct {
     int event; /* the other fields are not used */
@@ -68,6 +70,9 @@ struct lua_State { /* the start of it */
     uint8_t type, marked, status;
     void *top, *base;
     const LuaGlobals *globals;
+    const char *call, *instruction, *stack_end, *stack, *calls_end, *calls;
+    int stack_size, calls_size;
+    unsigned short c_calls;
 };
 
 static struct {
@@ -142,6 +147,14 @@ static int watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *
     return bytes > WATCHDOG_MAX_ARGUMENT_BYTES;
 }
 
+/* Return whether calls are nested so deeply that Lua could soon report a stack overflow, at 200 C calls or 16,384
+ * calls. The garbage collector calls lupa's finalizers whenever Python creates a Lua value. If such a call overflowed,
+ * Lua's longjmp would cross Python's frames, and the process would deadlock or crash. */
+static int watchdog_calls_too_deep(const lua_State *state)
+{
+    return state->c_calls > WATCHDOG_MAX_C_CALLS || state->call - state->calls > WATCHDOG_MAX_CALLS * LUA_CALL_BYTES;
+}
+
 static void watchdog_hook(lua_State *state, lua_Debug *event)
 {
     void *data;
@@ -151,7 +164,7 @@ static void watchdog_hook(lua_State *state, lua_Debug *event)
         return;
     if (event->event == LUA_HOOKCALL) {
         watchdog->steps++;
-        watchdog->exceeded |= watchdog_arguments_too_large(watchdog, state);
+        watchdog->exceeded |= watchdog_calls_too_deep(state) || watchdog_arguments_too_large(watchdog, state);
     } else {
         watchdog->steps += watchdog->stride;
         int stride = watchdog->large_blocks ? 1 : WATCHDOG_STRIDE;
@@ -323,7 +336,8 @@ static PyObject *watchdog_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     lua_State *thread;
     if (!PyArg_ParseTuple(args, "sKp", &path, &address, &timed) || (thread = watchdog_thread(path, address)) == NULL)
         return NULL;
-    if (thread->globals->allocate != lua.getallocf(thread, NULL))
+    if (thread->globals->allocate != lua.getallocf(thread, NULL)
+        || thread->calls_end - thread->calls != (thread->calls_size - 1) * LUA_CALL_BYTES)
         return PyErr_Format(PyExc_OSError, "%s does not have the data structures of Lua 5.1", path);
     LuaWatchdog *watchdog = (LuaWatchdog *)type->tp_alloc(type, 0);
     if (watchdog == NULL)

@@ -26,6 +26,7 @@ def crowd(count: int) -> str:
 
 
 _ONES = "local t = {} for i = 1, 2^18 do t[i] = 1 end "
+_SELF = "local t = {} for i = 1, 30000 do t[i] = t end "
 MANY_LOCALS = (
     f"function f({'a,' * 198}a) " * 150
     + f"function f() return {{{'1,' * 16_400}{'b,' * 15_000}}} end"
@@ -146,6 +147,14 @@ SLOW = {
     "colliding struct fields": _COLLIDING + "struct.unpack(('c503'):rep(7800), s)",
     "colliding MessagePack values": _COLLIDING + "cmsgpack.unpack(s)",
     "empty captures": "return ('a'):rep(999):gsub('(b?)', ('%1'):rep(4990))",
+    "references in JSON": _SELF + "cjson.encode(t)",
+    "references in MessagePack": _SELF + "cmsgpack.pack(t)",
+    "finalizer at the C stack limit": """
+        local function descend(n)
+            if n > 0 then return pcall(descend, n - 1) end
+            for i = 1, 6000 do redis.status_reply('a') end
+        end
+        for depth = 194, 198 do pcall(cjson.decode, '?') descend(depth) end""",
     "nested source": "return " + "(" * 30_000,
     "deep C stack": "local function f() ('a'):gsub('.', f) end f()",
     "garbage": "local t = {} for i = 1, 2^18 do t[i] = {i} end for i = 1, 1e6 do t[1] = {} end",

@@ -69,6 +69,8 @@ collector.
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
 """The watchdog's limits on strings and arrays, which it cannot enforce while Python builds one."""
+_IN_PROCESS_RESERVED_BYTES: Final = 8 * 1024 * 1024
+"""Limit on ``Interpreter.reserve``. Python frees the values of a callback in one step."""
 _CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
@@ -407,6 +409,7 @@ class Interpreter:
     def reserve(self, size: int) -> None:
         """Count ``size`` bytes that Python holds until the current callback returns."""
         self._reserved += size
+        self.check_size(self._reserved, _IN_PROCESS_RESERVED_BYTES)
         if self._reserved > self._max_memory:
             raise MemoryError
 

@@ -46,6 +46,8 @@ async def test_ordinary_scripts_run_in_process(lua: Lua) -> None:
         "for i = 1, 60 do setmetatable({}, nil) end": b"$-1\r\n",
         "return #table.concat(redis.call('RANGE', 3000), ',', 11)": b":25829\r\n",
         "local a return " + "a or " * 3000 + "7": b":7\r\n",
+        "local function f(n) return n > 0 and 1 + f(n - 1) or 0 end return f(9e3)": b":9000\r\n",
+        "local function f(n) if n > 0 then pcall(f, n - 1) end end f(90)": b"$-1\r\n",
         "local function f(a, b, c, ...) return #{...} end return f(1, 2, 3, 4)": b":1\r\n",
     }.items():
         assert await lua.run(source) == expected, source
@@ -70,6 +72,8 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
         f"(function() {crowd(1100)} end)()",
         "('a'):rep(2000):gsub('(a)', '%1')",
         "(''):format(unpack({}, 1, 2000))",
+        "(function(g) g(g, 110) end)(function(g, n) if n > 0 then pcall(g, g, n - 1) end end)",
+        "(function(g) g(g, 11e3) end)(function(g, n) if n > 0 then g(g, n - 1) end end)",
         "(function() local t = {} for i = 1, 5000 do t['k' .. i] = 1 end end)()",
     ):
         for catch in ("pcall(f)", "xpcall(f, type)", "pcall(string.gsub, 'a', '.', f)"):
@@ -82,6 +86,12 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
 async def test_variadic_function_with_many_parameters_runs_in_a_worker(lua: Lua) -> None:
     source = "local x = 'a' local function g() return x, function(a, b, c, d, ...) end end return 1"
     assert (await lua.run(source), lua.host.restarts) == (b":1\r\n", 1)
+
+
+@in_process
+async def test_library_function_with_a_large_table_runs_in_a_worker(lua: Lua) -> None:
+    source = "local t = {} for i = 1, 14e4 do t[i] = true end return #cmsgpack.pack(t)"
+    assert (await lua.run(source), lua.host.restarts) == (b":140005\r\n", 1)
 
 
 @in_process
