@@ -62,6 +62,7 @@ COMPILED_CACHE_BYTES: Final = 1024 * 1024
 """Maximum total source size of the cached compiled scripts."""
 CALL_STEPS: Final = 100
 """Number of steps that one ``redis.call`` counts toward ``max_script_steps``."""
+_CALLBACK_STEPS: Final = 20
 IN_PROCESS_MEMORY_BYTES: Final = 32 * 1024 * 1024
 """Memory above which a script moves to a worker process. This bounds the pauses of Lua's garbage
 collector.
@@ -247,6 +248,9 @@ class Interpreter:
     def _callbacks(self) -> dict[str, Callable[..., Any]]:
         """Return the Python functions that Lua calls, by their Lua names."""
         functions: dict[str, Callable[..., Any]] = {
+            "redis.call": partial(self._call_command, True, None),
+            "redis.pcall": partial(self._call_command, False, None),
+            "redis.acl_check_cmd": partial(self._call_command, True, ACL_CHECK),
             "redis.setresp": self._set_resp,
             "redis.sha1hex": self._sha1hex,
             "redis.log": self._log,
@@ -274,9 +278,6 @@ class Interpreter:
         }
         callbacks: dict[str, Callable[..., Any]]
         callbacks = {name: self._wrap_callback(each) for name, each in functions.items()} | {
-            "redis.call": self._command_callback(raises=True),
-            "redis.pcall": self._command_callback(raises=False),
-            "redis.acl_check_cmd": self._command_callback(raises=True, acl_check=True),
             "node.poll": self._on_hook,
             "node.fail": partial(_finished_generator().throw, _FAILURE),
             "node.call_pushed": lambda name: callbacks[name.decode()](*self._pushed),
@@ -461,7 +462,7 @@ class Interpreter:
             try:
                 if self._abort is None:
                     self._reserved = 0
-                    self.spend(20)
+                    self.spend(_CALLBACK_STEPS)
                     return function(*args)
             except (TypeError, ValueError, OverflowError, RecursionError):
                 self._record(libraries.located_error("bad argument"))
@@ -540,52 +541,29 @@ class Interpreter:
 
     # -- the ``redis`` table
 
-    def _command_callback(self, *, raises: bool, acl_check: bool = False) -> Callable[..., Any]:
-        """Return ``redis.call``, ``redis.pcall`` or ``redis.acl_check_cmd``.
+    def _call_command(self, raises: bool, version: int | None, *args: Any) -> Any:
+        """Implement ``redis.call``, ``redis.pcall`` and ``redis.acl_check_cmd``.
 
         In the node's process, ``native/lua_bridge.h`` handles most calls of the first two.
+
+        Args:
+            raises: Whether an error reply raises a Lua error.
+            version: ``ACL_CHECK``, or None to run the command.
         """
-        clock, table = self._clock, self._table
-        ok = {b"ok": b"OK"}
-
-        def call(*args: Any) -> Any:
-            try:
-                if self._abort is None:
-                    command, reply = [*args], b""
-                    for arg in args:
-                        if type(arg) is not bytes:
-                            reply = _format_arguments(command)
-                            break
-                    try:
-                        if not args:
-                            reply = _NO_ARGUMENTS
-                        elif not reply:
-                            version = ACL_CHECK if acl_check else self._resp_version
-                            reply = self._call_node(version, command)  # type: ignore[misc]
-                    except Exception as error:
-                        reply = self._on_command_error(error) or b""
-                        if not reply:
-                            raise
-                    self._steps = steps = self._steps + CALL_STEPS
-                    if clock() > self._poll_at or steps > self._poll_at_steps:
-                        self._poll()
-                    kind = reply[0]
-                    if kind == 58:  # ":"
-                        return reply == b":1\r\n" if acl_check else float(reply[1:])
-                    if reply == b"+OK\r\n":
-                        return table(ok)
-                    if kind == 45 and raises:  # "-"
-                        raise libraries.LuaLibraryError({b"err": reply[1:-2]})
-                    if len(reply) > 1024:
-                        self.spend(len(reply) // 64)
-                        self.check_size(len(reply), 2 * _IN_PROCESS_STRING_BYTES)
-                    return self._to_lua(reply, 0)[0]
-            except BaseException as error:
-                self._record(error)
-            args = command = arg = None  # type: ignore[assignment]
-            raise _FAILURE.with_traceback(None)
-
-        return call
+        assert self._call_node is not None
+        command = [*args]
+        reply = _format_arguments(command) if args else _NO_ARGUMENTS
+        try:
+            reply = reply or self._call_node(version or self._resp_version, command)
+        except Exception as error:
+            reply = self._on_command_error(error) or b""
+            if not reply:
+                raise
+        self.spend(CALL_STEPS - _CALLBACK_STEPS + len(reply) // 64)
+        if raises and reply.startswith(b"-"):
+            raise libraries.LuaLibraryError({b"err": reply[1:-2]})
+        self.check_size(len(reply), 2 * _IN_PROCESS_STRING_BYTES)
+        return reply == b":1\r\n" if version else self._to_lua(reply, 0)[0]
 
     def _on_command_error(self, error: BaseException) -> bytes | None:
         """Return the error reply for an exception of a ``CallNode``, or abort the script."""

@@ -59,7 +59,7 @@ def functions(context: Context) -> dict[str, Callable[..., Any]]:
     """Return the functions of all libraries except ``cjson``, by their Lua names."""
     return {
         "cmsgpack.pack": partial(_pack_all, context),
-        "cmsgpack.unpack": partial(_unpack_all, context),
+        "cmsgpack.unpack": lambda *args: _unpack(context, string_argument("unpack", args, 1), 0, 0),
         "cmsgpack.unpack_one": lambda *args: _unpack(
             context,
             string_argument("unpack_one", args, 1),
@@ -373,7 +373,7 @@ def _escape(found: re.Match[bytes]) -> bytes:
 
 
 # -- cmsgpack, compatible with lua-cmsgpack 0.4
-# Its strings are arbitrary bytes rather than UTF-8, so msgspec can decode only the usual input.
+# Its strings are arbitrary bytes rather than UTF-8, so msgspec cannot decode them.
 
 MSGPACK_CONSTANTS: Final = {
     b"_NAME": b"cmsgpack",
@@ -381,12 +381,6 @@ MSGPACK_CONSTANTS: Final = {
     b"_DESCRIPTION": b"MessagePack C implementation for Lua",
     b"_COPYRIGHT": b"Copyright (C) 2012, Salvatore Sanfilippo",
 }
-_MSGSPEC_BYTES: Final = 16384
-_LONG_HEADER: Final = re.compile(rb"\xdc[^\0]|\xdd")
-"""Matches the header of any array of 256 or more elements, for which msgspec would allocate memory
-before it has seen the elements.
-"""
-_decode_msgpack: Final = msgspec.msgpack.Decoder().decode
 _MAX_PACK_DEPTH: Final = 16
 """Maximum nesting depth for ``cmsgpack.pack``. More deeply nested tables are encoded as nil."""
 _NUMBERS: Final = dict(zip(range(0xCA, 0xD4), "fdBHIQbhiq", strict=True))
@@ -465,42 +459,6 @@ def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
         if struct.unpack(">B" + code, packed)[1] == number:
             break
     return packed
-
-
-def _unpack_all(context: Context, *args: Any) -> Any:
-    """Implement ``cmsgpack.unpack``."""
-    data = string_argument("unpack", args, 1)
-    if len(data) <= _MSGSPEC_BYTES and not _LONG_HEADER.search(data):
-        try:
-            return _from_msgspec(context, _decode_msgpack(data), 0)
-        except (msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError):
-            pass
-    return _unpack(context, data, 0, 0)
-
-
-def _from_msgspec(context: Context, value: Any, depth: int) -> Any:
-    """Convert a value that msgspec has decoded to a Lua value.
-
-    Raises:
-        TypeError: ``cmsgpack`` may treat the input differently.
-    """
-    kind = type(value)
-    if kind is str:
-        return value.encode()
-    if kind is int:
-        return float(value)
-    if kind is float or kind is bool or value is None:
-        return value
-    if kind is list and depth < MAX_DEPTH:
-        return context.array([_from_msgspec(context, each, depth + 1) for each in value])
-    if kind is dict and depth < MAX_DEPTH:
-        return context.mapping(
-            {
-                str.encode(key): _from_msgspec(context, each, depth + 1)
-                for key, each in value.items()
-            }
-        )
-    raise TypeError
 
 
 def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any, ...]:

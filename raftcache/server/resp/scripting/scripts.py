@@ -33,14 +33,12 @@ from raftcache.server.resp.replies import (
     integer,
 )
 from raftcache.server.resp.scripting.declared_keys import uses_only_declared_keys
+from raftcache.server.resp.scripting.lua import FLAGS
 from raftcache.server.resp.scripting.runner import LuaRunner, Script
 from raftcache.server.resp.session import Session
 
 _command = partial(CommandSpec, "scripting")
 _CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
-_FLAGS: Final = frozenset(
-    (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
-)
 _COUNTS: Final = {b"%d" % count: count for count in range(64)}
 """The usual values of ``numkeys``."""
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -64,7 +62,7 @@ def parse_script(source: bytes, sha: bytes) -> Script:
         if not option.startswith(b"flags="):
             raise RedisError(f"ERR Unknown lua shebang option: {option.decode('latin-1')}")
         flags.update(option[6:].split(b","))
-    for flag in flags - _FLAGS - {b""}:
+    for flag in flags - {*FLAGS, b""}:
         raise RedisError(f"ERR Unexpected flag in script shebang: {flag.decode('latin-1')}")
     return Script(newline + rest, sha, b"no-writes" in flags)
 
