@@ -117,6 +117,38 @@ async def test_scripts_fail_while_worker_cannot_start(
     assert await lua.run("return 2") == b":2\r\n"
 
 
+COMPROMISED = r"""
+import os
+os.write(0, b"\1\0\0\0!")
+os.read(0, 4096)
+size, message = %r
+os.write(0, (size or len(message)).to_bytes(4, "little") + message)
+os.read(0, 1)
+"""
+"""A worker that replies to a request with the given size prefix and message."""
+
+
+@pytest.mark.parametrize(
+    ("size", "message", "reason"),
+    [
+        (2**28, b"?", b"oversized"),
+        (0, b"?\x92\x02\xdd\0\1\0\1" + b"\xc4\0" * (2**16 + 1), b"invalid"),
+    ],
+    ids=["bytes", "arguments"],
+)
+async def test_large_query_of_compromised_worker_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, size: int, message: bytes, reason: bytes
+) -> None:
+    (program := tmp_path / "worker.py").write_text(COMPROMISED % ((size, message),))
+    monkeypatch.setattr("raftcache.server.resp.scripting.lua.__file__", str(program))
+    lua = Lua(script_isolation="process")
+    try:
+        assert (await lua.run("return 1")).startswith(b"-ERR the worker sent an " + reason)
+        assert not lua.host.calls
+    finally:
+        lua.runtime.close()
+
+
 async def test_worker_startup_failure_reports_cause() -> None:
     outcome = asyncio.get_running_loop().create_future()
     ProcessWorker("/nowhere/lua.py", (), max_s=1.0, max_bytes=1).start(b"", outcome.set_result)
