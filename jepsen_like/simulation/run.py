@@ -251,7 +251,7 @@ class SimRun:
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits
         )
-        self.pipelines = PipelineWorkload(self.cluster, self.target)
+        self.pipelines = PipelineWorkload(self.cluster, self.target, self.invariants.state_checker)
         if not options.clients and "near" in options.testers:
             self.strict, self.participants = [], [self._near_workload()]
             return

@@ -275,10 +275,10 @@ class Evaluator:
     def busy(self) -> bool:
         """Whether an evaluation has made progress for longer than ``BUSY_S``, and still does.
 
-        Waiting for a stage to be stored is not progress, because the leader may have no quorum.
+        Waiting for other nodes is not progress, because the leader may be partitioned.
         """
         evaluation, now = self._evaluation, self._runtime.now()
-        if evaluation is None or not evaluation.fiber.suspended:
+        if evaluation is None or not evaluation.fiber.suspended or evaluation.fiber.idle:
             return False
         progress_at = now if evaluation.stage_proposed is None else evaluation.stage_proposed
         return now - progress_at <= BUSY_S < progress_at - evaluation.started
@@ -552,13 +552,13 @@ class Evaluator:
         elif any(each.batch.is_abandoned(now) for each in submissions):
             mark("evaluation discarded after a timeout")
             self._discard(pipelines)
-        elif evaluation.serving and buggify("evaluation with blocked clients discarded"):
-            self._discard(pipelines)
         elif evaluation.effects is None:
             self._isolate(pipelines, _INVALID)
         else:
             for submission in submissions:
                 submission.batch.in_flight_write = True
+            if buggify("effects made to fail validation"):
+                evaluation.effects = replace(evaluation.effects, staged=(0, 0))
             ended: AttemptEnded = partial(
                 self._on_entry_ended,
                 pipelines,
