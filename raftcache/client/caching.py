@@ -103,15 +103,19 @@ class Recaching:
         try:
             while available:
                 target = key_target(name, b"?recache=%dms" % self._lease_ms)
-                response = await keys._send(Request(Retry.READ, b"GET", target))
-                entry = entry_of(response)
+                request = Request(Retry.REPEATABLE, b"GET", target)
+                entry = entry_of(response := await keys._send(request))
                 if response.headers.get(b"raftcache-recache") == b"granted":
                     token = int(response.headers.get(b"raftcache-recache-token", 0))
                     break
+                if entry is None and request.is_repeated:
+                    # The lost response may have granted the lease. A deletion ends it.
+                    await keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name)))
+                    continue
                 entry = entry or entry_of(await keys._wait_for_change(name, 0, WAIT_INTERVAL_S))
                 if entry is not None:
                     return entry.value
-        except Unavailable:
+        except (Unavailable, OutcomeUnknown):
             pass
         if entry is not None and self._is_fresh(entry):
             await self._end_lease(name, token)  # the value was stored after the first read

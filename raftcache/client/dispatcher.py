@@ -50,6 +50,11 @@ NODE_TIMEOUT_FRACTION: Final = 0.8
 MAX_NODE_TIMEOUT_S: Final = 60.0
 """The default of the nodes' ``max_timeout`` setting."""
 MAX_RETRY_INTERVAL_S: Final = 0.2
+FIRST_CONTACT_ROUNDS: Final = 3
+"""Connection attempts per URL after which a client that has never reached a node gives up.
+
+A DNS name or a load balancer may select another node each time.
+"""
 MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
 PROBE_AFTER_S: Final = 0.1
@@ -95,6 +100,8 @@ class Request:
     is_batch = False
     """Whether the response reports failures per operation."""
     in_doubt = False
+    is_repeated = False
+    """Whether the last attempt followed one in doubt."""
     session: tuple[bytes, int] | None = None
     """The idempotency key and the sequence number."""
     response: Response | None = None
@@ -142,12 +149,13 @@ class AttemptError(Exception):
     """An attempt has failed, and another node may succeed.
 
     Args:
-        connected: Whether a connection to the node was established.
+        was_sent: Whether the node may have received the request.
+        is_tls_failure: Whether the node is reachable, but the TLS handshake failed.
     """
 
-    def __init__(self, reason: str, *, connected: bool = True) -> None:
+    def __init__(self, reason: str, *, was_sent: bool = True, is_tls_failure: bool = False) -> None:
         super().__init__(reason)
-        self.connected = connected
+        self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
 
 
 class Dispatcher:
@@ -268,7 +276,7 @@ class Dispatcher:
         if request.body:
             patience += len(request.body) / MIN_BYTES_PER_S
         failures: dict[str, str] = {}
-        attempts, connected, now = 0, False, monotonic()
+        attempts, connected, sent, now = 0, False, False, monotonic()
         while True:
             if self.closed:
                 if request.in_doubt:
@@ -279,8 +287,9 @@ class Dispatcher:
                 response = await self._attempt(driver, process, node, request, limit, deadline)
             except AttemptError as failure:
                 failures[node.url] = f"{node.url}: {failure}"
-                connected |= failure.connected
-                if failure.connected and monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
+                connected |= failure.was_sent or failure.is_tls_failure
+                sent |= failure.was_sent
+                if failure.was_sent and monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
                     patience *= ATTEMPT_GROWTH
             else:
                 self._healthy = True
@@ -292,7 +301,8 @@ class Dispatcher:
             if request.in_doubt and request.retry is Retry.NEVER:
                 break
             if attempts >= len(self.nodes):
-                if not connected and not any(each.reached for each in self.nodes):
+                unknown = not sent and not any(each.reached for each in self.nodes)
+                if unknown and attempts >= FIRST_CONTACT_ROUNDS * len(self.nodes):
                     break  # the URLs or the TLS settings are probably wrong
                 await back_off(driver, attempts, min(MAX_RETRY_INTERVAL_S, timeout / 20))
             now = monotonic()
@@ -320,7 +330,7 @@ class Dispatcher:
         """
         until, once = monotonic() + limit, request.retry is Retry.NEVER
         connection = _take_idle(process, node) or await self.connect(driver, node, until)
-        doubted, is_write = request.in_doubt, request.retry is not Retry.READ
+        doubted = request.is_repeated = request.in_doubt
         try:
             if once:
                 if len(self.nodes) > 1 and monotonic() - connection.used_at > PROBE_AFTER_S:
@@ -333,7 +343,8 @@ class Dispatcher:
             is_fast = self._healthy and not (once or request.is_slow)
             node_timeout = 0.0 if is_fast else limit * NODE_TIMEOUT_FRACTION
             try:
-                request.in_doubt = is_write  # also if the caller is interrupted from here on
+                # The doubt also remains if the caller is interrupted from here on.
+                request.in_doubt = request.retry is not Retry.READ
                 await connection.send(driver, request.encode(node, node_timeout), until)
             except OSError as error:
                 request.in_doubt = doubted
@@ -348,7 +359,7 @@ class Dispatcher:
             connection.close()
             process.idle.pop(node.url, None)  # the other connections have probably failed too
             failure = _describe(error, node, connected=True)
-            if not failure.connected:
+            if not failure.was_sent:
                 request.in_doubt = doubted
             raise failure from None
         except BaseException:
@@ -374,7 +385,7 @@ class Dispatcher:
                 status = await _cluster_status(driver, connection, node, deadline)
                 if status.get("cluster_id") != node.cluster_id or not connection.reusable:
                     connection.close()
-                    raise AttemptError("not a member of this cluster", connected=False)
+                    raise AttemptError("not a member of this cluster", was_sent=False)
         except OSError as error:
             raise _describe(error, node, connected=False) from None
         return connection
@@ -462,6 +473,8 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
     status = response.status
     if status == 200:
         codes = {result["code"] for result in response.json()["results"]}
+        if doubted and 507 in codes:
+            raise _failure(request, "A retry was rejected: a group is out of memory.")
         if codes.isdisjoint(_RETRY_STATUSES):
             return
         if codes <= {503, 424}:
@@ -489,12 +502,13 @@ def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
 
         # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
         if isinstance(error, ssl.SSLError) and (not connected or tls.rejects_certificate(error)):
-            return AttemptError(tls.describe_failure(error, "the node", "your"), connected=False)
+            reason = tls.describe_failure(error, "the node", "your")
+            return AttemptError(reason, was_sent=False, is_tls_failure=True)
     if connected:
         return AttemptError(f"no response: {error.strerror or error}")
     if node.path is not None:
-        return AttemptError(str(error.strerror or error), connected=False)
-    return AttemptError(describe_address_error(error, node.host, node.port), connected=False)
+        return AttemptError(str(error.strerror or error), was_sent=False)
+    return AttemptError(describe_address_error(error, node.host, node.port), was_sent=False)
 
 
 def _failure(request: Request, reason: str, connected: bool = True) -> Error:
