@@ -13,9 +13,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Unpack
 from urllib.parse import quote
 
+from cachetools import LRUCache
+
+from raftcache.client import Client
+from raftcache.client.options import Options
 from raftcache.testing import local_cluster
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.testing.relay import RelayProcess
@@ -23,6 +27,7 @@ from raftcache.tools import http_client
 
 WAIT_TIMEOUT_S: Final = 60.0
 """Maximum time to wait for nodes to become ready or for a leader to be elected."""
+NEAR_CACHE_KEYS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.02
 _log: Final = logging.getLogger(__name__)
 
@@ -83,6 +88,7 @@ class Cluster:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
         self._numbers = range(1, nodes + 1)
         self._password = str(settings.get("password") or "")
+        self._has_near_keys = bool(settings.get("near_cache_prefixes"))
         self._first_node_leads = not settings.keys() & {"leader_placement", "replication"}
         self._balancer = free_ports(3)
         pairs = list(itertools.permutations(self._numbers, 2))
@@ -130,6 +136,20 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         self._exit_stack.close()
+
+    def client(self, **options: Unpack[Options]) -> Client:
+        """Return a new client of all nodes, starting with node 1. It is closed with the cluster.
+
+        Args:
+            **options: Arguments for ``Client``. By default, it has the cluster's password, and a
+                near cache if the cluster has ``near_cache_prefixes``.
+        """
+        if "token" not in options:
+            options.setdefault("password", self._password)
+        if self._has_near_keys:
+            options.setdefault("near", LRUCache(NEAR_CACHE_KEYS))
+        client = Client([node.http_url for node in self.nodes], **options)
+        return self._exit_stack.enter_context(client)
 
     # -- inspection
 

@@ -1,4 +1,4 @@
-"""pytest plugin that provides the ``raftcache_cluster`` fixture and the ``raftcache`` marker."""
+"""pytest plugin with the ``raftcache_cluster`` and ``raftcache_client`` fixtures."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
+    from raftcache.client import Client
     from raftcache.testing.cluster import Cluster
 
 
@@ -38,3 +39,15 @@ def raftcache_cluster(
     with Cluster(directory=tmp_path_factory.mktemp("raftcache"), **settings) as cluster:
         print(f"raftcache: data and logs are in {cluster.directory}")
         yield cluster
+
+
+@pytest.fixture
+def raftcache_client(raftcache_cluster: Cluster) -> Client:
+    """Provide a ``raftcache.Client`` that is connected to ``raftcache_cluster``.
+
+    It uses node 1 until that node fails, and has a near cache if the cluster has
+    ``near_cache_prefixes``. In an ``async`` test, use its attribute ``aio``.
+    """
+    client = raftcache_cluster.client()
+    client.get_json("/healthz")
+    return client
