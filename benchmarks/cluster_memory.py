@@ -15,7 +15,7 @@ from pathlib import Path
 
 import uvloop
 
-from raftcache.config.units import parse_size
+from raftcache.runtime.units import parse_size
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS

@@ -6,28 +6,31 @@ import base64
 import json
 import os
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 import typer
 
+import raftcache
 from raftcache.cli.options import UrlsOption, with_connection_options
+from raftcache.runtime.units import parse_duration
 from raftcache.tools import http_client
 
-DEFAULT_TIMEOUT_S = 5
-DEFAULT_TIMEOUT = f"{DEFAULT_TIMEOUT_S}s"
+DEFAULT_TIMEOUT = "5s"
 _PANEL = "Keys"
 NEVER = "never"
 """The TTL displayed and accepted for a key that does not expire."""
-_MAX_DELETION_WAIT = "1h"
-"""Time for which ``del --prefix`` waits for the response if no timeout is given."""
 
 TimeoutOption = Annotated[
     str,
-    typer.Option("--timeout", metavar="DURATION", help="Request timeout, such as 500ms, 5s or 1m."),
+    typer.Option(
+        "--timeout",
+        metavar="DURATION",
+        help="Request timeout, including retries, such as 500ms, 5s or 1m.",
+    ),
 ]
 IfVersionOption = Annotated[
     int | None,
@@ -71,20 +74,23 @@ def get(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Print the value of KEY. Strings are printed verbatim, other types as JSON."""
-    query = {} if consistency == "linearizable" else {"consistency": consistency}
-    response = _request(url, "GET", http_client.key_path(key), query, timeout)
-    if response.status == 404:
+    name = os.fsencode(key)
+    with _connect(url, timeout) as client:
+        while True:
+            try:
+                entry = client.entry(name, consistency=consistency)  # type: ignore[arg-type]
+                break
+            except raftcache.WrongType:
+                kind = _query(client, "TYPE", name).decode()
+            if kind in _READ_COMMANDS:  # otherwise, the key changed between the two requests
+                command, *rest = _READ_COMMANDS[kind].split()
+                reply = _to_json(_query(client, command, name, *rest))
+                typer.echo(json.dumps(reply, ensure_ascii=False))
+                return
+    if entry is None:
         raise typer.Exit(http_client.EXIT_FAILURE)
-    if response.status == 409:
-        kind = _run_command(url, timeout, "TYPE", key)
-        if kind not in _READ_COMMANDS:  # the key changed between the two requests
-            return get(key, consistency, url, timeout)
-        name, *rest = _READ_COMMANDS[kind].split()
-        typer.echo(json.dumps(_run_command(url, timeout, name, key, *rest), ensure_ascii=False))
-        return None
-    sys.stdout.buffer.write(_check_response(response).body)
+    sys.stdout.buffer.write(entry.value)
     sys.stdout.buffer.flush()
-    return None
 
 
 _READ_COMMANDS = {
@@ -96,12 +102,31 @@ _READ_COMMANDS = {
 }
 
 
-def _run_command(urls: list[str] | None, timeout: str, *args: str) -> Any:
-    """Execute a Redis command through the HTTP API and return its result."""
-    body = json.dumps([{"$base64": base64.b64encode(os.fsencode(x)).decode()} for x in args])
-    headers = {"Content-Type": "application/json"}
-    response = _request(urls, "POST", "/v1/commands", None, timeout, body.encode(), headers)
-    return _check_response(response).json["result"]
+def _query(client: raftcache.Client, *arguments: str | bytes) -> Any:
+    """Execute a read-only Redis command and return its reply."""
+    try:
+        return client.command(*arguments, idempotent=True)
+    except raftcache.OutcomeUnknown as error:
+        raise raftcache.Unavailable(str(error).rpartition("\n")[0]) from None
+
+
+def _to_json(reply: Any) -> Any:
+    """Convert a command's reply to the JSON format of ``/v1/commands``."""
+    if isinstance(reply, list):
+        return [*map(_to_json, reply)]
+    if isinstance(reply, dict):
+        return {_field_name(name): _to_json(value) for name, value in reply.items()}
+    try:
+        return reply.decode() if isinstance(reply, bytes) else reply
+    except UnicodeDecodeError:
+        return {"$base64": base64.b64encode(reply).decode()}
+
+
+def _field_name(name: bytes) -> str:
+    text = _to_json(name)
+    if isinstance(text, str) and not text.startswith("$base64"):
+        return text
+    return "$base64:" + base64.b64encode(name).decode()
 
 
 def set_(
@@ -129,12 +154,10 @@ def set_(
     """Set KEY to VALUE and print the new version."""
     if if_absent and if_version is not None:
         raise typer.BadParameter("--if-absent and --if-version are mutually exclusive")
-    headers = {"If-None-Match": "*"} if if_absent else _precondition_headers(if_version)
-    headers["Content-Type"] = "application/octet-stream"
-    query = {} if ttl is None else {"ttl": ttl}
-    body = _read_value(value)
-    response = _request(url, "PUT", http_client.key_path(key), query, timeout, body, headers)
-    typer.echo(_check_response(response).headers.get("ETag", "").strip('"'))
+    seconds, data = None if ttl is None else _duration(ttl, "--ttl"), _read_value(value)
+    with _connect(url, timeout) as client:
+        version = 0 if if_absent else if_version
+        typer.echo(client.set(os.fsencode(key), data, ttl=seconds, if_version=version))
 
 
 def delete(
@@ -155,26 +178,14 @@ def delete(
     ] = None,
 ) -> None:
     """Delete KEY, or all keys with the prefix KEY."""
-    if prefix:
-        if if_version is not None:
-            raise typer.BadParameter("--prefix and --if-version are mutually exclusive")
-        _delete_prefix(os.fsencode(key), url, timeout)
-        return
-    timeout = timeout or DEFAULT_TIMEOUT
-    path = http_client.key_path(key)
-    response = _request(url, "DELETE", path, {}, timeout, headers=_precondition_headers(if_version))
-    if response.status == 404:
-        raise typer.Exit(http_client.EXIT_FAILURE)
-    _check_response(response)
-
-
-def _delete_prefix(prefix: bytes, urls: list[str] | None, timeout: str | None) -> None:
-    if timeout is None:
-        target = f"/v1/keys?prefix={quote(prefix, safe='')}"
-        response = _request(urls, "DELETE", target, None, _MAX_DELETION_WAIT)
-    else:
-        response = _request(urls, "DELETE", "/v1/keys", {"prefix": prefix}, timeout)
-    typer.echo(_check_response(response).json["deleted"])
+    if prefix and if_version is not None:
+        raise typer.BadParameter("--prefix and --if-version are mutually exclusive")
+    with _connect(url, timeout or DEFAULT_TIMEOUT) as client:
+        if prefix:
+            limit = None if timeout is None else _duration(timeout, "--timeout")
+            typer.echo(client.delete_prefix(os.fsencode(key), timeout=limit))
+        elif not client.delete(os.fsencode(key), if_version=if_version):
+            raise typer.Exit(http_client.EXIT_FAILURE)
 
 
 def incr(
@@ -184,19 +195,18 @@ def incr(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Increment the integer at KEY and print the new value. A missing key counts as 0."""
-    response = _request(url, "POST", http_client.key_path(key, "/incr"), {"by": str(by)}, timeout)
-    typer.echo(_check_response(response).json["value"])
+    with _connect(url, timeout) as client:
+        typer.echo(client.incr(os.fsencode(key), by))
 
 
 def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAULT_TIMEOUT) -> None:
     """Print the remaining TTL of KEY, or "never" if it does not expire."""
-    response = _request(url, "HEAD", http_client.key_path(key), {}, timeout)
-    if response.status == 404:
-        raise typer.Exit(http_client.EXIT_FAILURE)
-    if response.status == 409:  # not a string
-        ttl_ms = _run_command(url, timeout, "PTTL", key)
-    else:
-        ttl_ms = int(_check_response(response).headers.get("Raftcache-TTL-Ms", -1))
+    with _connect(url, timeout) as client:
+        try:
+            entry = client.entry(os.fsencode(key))
+            ttl_ms = -2 if entry is None else -1 if entry.ttl is None else entry.ttl * 1000
+        except raftcache.WrongType:
+            ttl_ms = _query(client, "PTTL", os.fsencode(key))
     if ttl_ms == -2:
         raise typer.Exit(http_client.EXIT_FAILURE)
     typer.echo(NEVER if ttl_ms < 0 else f"{ttl_ms / 1000:.3f}s")
@@ -217,21 +227,13 @@ def expire(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Set the TTL of KEY and print the new version."""
-    from raftcache.config.units import parse_duration_ms
-
-    with suppress(ValueError):  # the node reports invalid durations
-        if parse_duration_ms(after) == 0:
-            raise typer.BadParameter(
-                'DURATION must not be 0; use "never" to remove the TTL, or `raftcache del` to'
-                " delete the key"
-            )
-    path, query = http_client.key_path(key, "/expire"), {"ttl": "0" if after == NEVER else after}
-    response = _request(
-        url, "POST", path, query, timeout, headers=_precondition_headers(if_version)
-    )
-    if response.status == 404:
+    hint = '; use "never" to remove the TTL, or `raftcache del` to delete the key'
+    seconds = None if after == NEVER else _duration(after, "DURATION", hint)
+    with _connect(url, timeout) as client:
+        version = client.expire(os.fsencode(key), seconds, if_version=if_version)
+    if version is None:
         raise typer.Exit(http_client.EXIT_FAILURE)
-    typer.echo(_check_response(response).json["version"])
+    typer.echo(version)
 
 
 def keys(
@@ -253,25 +255,26 @@ def keys(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """List keys, one per line, in no particular order."""
-    query = {"prefix": os.fsencode(prefix), "limit": b"1000"}
-    if values:
-        query["values"] = b"true"
-    found = False
-    while True:
-        page = _check_response(_request(url, "GET", "/v1/keys", query, timeout)).json
-        names = [*map(str.encode, page["keys"]), *map(base64.b64decode, page["keys_base64"])]
-        if values:
-            names = [json.dumps(entry, ensure_ascii=False).encode() for entry in page["entries"]]
-        sys.stdout.buffer.writelines(name + (b"\0" if null else b"\n") for name in names)
-        found = found or bool(names)
-        if page["cursor"] is None:
-            break
-        query["cursor"] = page["cursor"].encode()
+    found, start = False, os.fsencode(prefix)
+    with _connect(url, timeout) as client:
+        for line in _entries(client, start) if values else client.keys(start):
+            sys.stdout.buffer.write(line.encode(errors="surrogateescape"))
+            sys.stdout.buffer.write(b"\0" if null else b"\n")
+            found = True
     sys.stdout.buffer.flush()
     if "*" in prefix and not found:
         typer.echo(
             "raftcache: no keys found; PREFIX is not a pattern, so * is matched literally", err=True
         )
+
+
+def _entries(client: raftcache.Client, prefix: bytes) -> Iterator[str]:
+    """Yield each key that has ``prefix`` with its value and metadata, as JSON."""
+    query = {"prefix": prefix, "limit": 1000, "values": "true", "cursor": ""}
+    while query["cursor"] is not None:
+        page = client.get_json("/v1/keys?" + urlencode(query))
+        yield from (json.dumps(entry, ensure_ascii=False) for entry in page["entries"])
+        query["cursor"] = page["cursor"]
 
 
 def flush(
@@ -282,10 +285,11 @@ def flush(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Delete all keys in the cluster. Prompts for confirmation on a terminal."""
-    if not yes and sys.stdin.isatty():
-        name = _check_response(_request(url, "GET", "/v1/cluster", None, timeout)).json["cluster"]
-        typer.confirm(f"Delete all keys in cluster {name!r}?", abort=True, err=True)
-    _check_response(_request(url, "POST", "/v1/flush", {}, timeout))
+    with _connect(url, timeout) as client:
+        if not yes and sys.stdin.isatty():
+            name = client.get_json("/v1/cluster")["cluster"]
+            typer.confirm(f"Delete all keys in cluster {name!r}?", abort=True, err=True)
+        client.flush()
 
 
 def _read_value(argument: str) -> bytes:
@@ -301,65 +305,47 @@ def _read_value(argument: str) -> bytes:
     return os.fsencode(argument)
 
 
-def _precondition_headers(version: int | None) -> dict[str, str]:
-    return {} if version is None else {"If-Match": f'"{version}"'}
-
-
-def _parse_timeout(timeout: str) -> float:
-    """Return the value of ``--timeout`` in seconds."""
-    if timeout == DEFAULT_TIMEOUT:
-        return DEFAULT_TIMEOUT_S  # importing ``raftcache.config`` would delay every command
-    from raftcache.config.units import parse_duration
-
+def _duration(text: str, name: str, zero_hint: str = "") -> float:
+    """Parse the positive duration in the argument ``name``, and return it in seconds."""
     try:
-        return parse_duration(timeout)
+        seconds = parse_duration(text)
     except ValueError as error:
-        raise typer.BadParameter(f"--timeout: {error}") from None
+        raise typer.BadParameter(f"{name}: {error}") from None
+    if not seconds:
+        raise typer.BadParameter(f"{name} must not be 0{zero_hint}")
+    return seconds
 
 
-def _request(
-    urls: list[str] | None,
-    method: str,
-    path: str,
-    query: Mapping[str, str | bytes] | None,
-    timeout: str,
-    body: bytes | None = None,
-    headers: dict[str, str] | None = None,
-) -> http_client.HttpResponse:
-    timeout_s = _parse_timeout(timeout)
-    target = path
-    if query is not None:
-        target += "?" + urlencode({**query, "timeout": timeout})
+@contextmanager
+def _connect(addresses: list[str] | None, timeout: str) -> Iterator[raftcache.Client]:
+    """Provide a client, and turn its errors into a message and an exit status."""
+    seconds, urls = _duration(timeout, "--timeout"), http_client.base_urls(addresses)
+    secure = any(url.startswith("https:") for url in urls)
     try:
-        # The node enforces the timeout. Allow an extra second for its response to arrive.
-        return http_client.request(
-            http_client.base_urls(urls), method, target, body, headers, timeout_s + 1
-        )
-    except http_client.UnavailableError as error:
-        _fail(str(error), http_client.EXIT_UNAVAILABLE)
-    except http_client.OutcomeUnknownError as error:
-        _fail(f"{error}; the write may or may not have been applied", http_client.EXIT_UNKNOWN)
+        with raftcache.Client(
+            urls,
+            timeout=seconds,
+            discover=False,
+            user=http_client.configured_user(),
+            password=http_client.configured_password(),
+            tls=http_client.ssl_context() if secure else None,
+        ) as client:
+            yield client
+    except raftcache.Error as error:
+        _fail(error)
 
 
-_EXIT_CODES = {
-    400: http_client.EXIT_USAGE,
-    404: http_client.EXIT_FAILURE,
-    409: http_client.EXIT_FAILURE,
-    412: http_client.EXIT_FAILURE,
-    413: http_client.EXIT_USAGE,
-}
-
-
-def _check_response(response: http_client.HttpResponse) -> http_client.HttpResponse:
-    if response.status >= 300:
-        default = (
-            http_client.EXIT_UNKNOWN if response.outcome_unknown else http_client.EXIT_UNAVAILABLE
-        )
-        _fail(response.detail, _EXIT_CODES.get(response.status, default))
-    return response
-
-
-def _fail(message: str, code: int) -> NoReturn:
-    for line in message.splitlines():
+def _fail(error: raftcache.Error) -> NoReturn:
+    lines = [*map(http_client.add_tls_hint, str(error).splitlines())]
+    if error.problem == "unauthorized":
+        lines = [http_client.describe_auth_failure()]
+    elif isinstance(error, raftcache.Unreachable):
+        lines.append(http_client.NO_CLUSTER_HINT)
+    for line in lines:
         typer.echo(f"raftcache: {line}", err=True)
-    raise typer.Exit(code)
+    if isinstance(error, raftcache.Conflict | raftcache.WrongType) or error.problem == "overflow":
+        raise typer.Exit(http_client.EXIT_FAILURE)
+    if isinstance(error, raftcache.InvalidRequest | raftcache.TooLarge):
+        raise typer.Exit(http_client.EXIT_USAGE)
+    unknown = isinstance(error, raftcache.OutcomeUnknown)
+    raise typer.Exit(http_client.EXIT_UNKNOWN if unknown else http_client.EXIT_UNAVAILABLE)

@@ -9,7 +9,7 @@ the defaults, in order of precedence. All problems are reported in a single ``Se
 per line; nothing is silently ignored.
 
 - ``schema``: the settings. ``limits``: the settings that limit requests.
-- ``types``: value types and their syntax. ``units``: durations and sizes.
+- ``types``: value types and their syntax.
 - ``settings``: validation across settings, and derived values.
 - ``load``: reads flags, environment and file.
 - ``reference``: describes the settings for ``--help``.

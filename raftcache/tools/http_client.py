@@ -1,5 +1,6 @@
-"""Synchronous HTTP client for the CLI.
+"""Connection settings of the CLI, and the HTTP client of its administrative commands.
 
+These commands address individual nodes, unlike the key commands, which use ``raftcache.Client``.
 The client uses ``http.client`` because it imports about 10 times faster than aiohttp, and a shell
 command sends one request at a time. If a node is unreachable or returns 503, the request was not
 applied and the next node is tried. A write that was sent but received no response is never retried.
@@ -16,7 +17,6 @@ import functools
 import http.client
 import json
 import os
-import re
 import socket
 import ssl
 import tomllib
@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlsplit
 
 from raftcache.runtime.addresses import describe_address_error
 from raftcache.tools.errors import UsageError
@@ -78,11 +78,7 @@ class HttpResponse:
     def detail(self) -> str:
         """The error message: ``detail`` from the problem document (RFC 9457), or the status."""
         if self.status == 401:
-            if configured_password() is None:
-                return "authentication required: set RAFTCACHE_PASSWORD"
-            if (user := configured_user()) is not None:
-                return f"authentication failed: invalid RAFTCACHE_PASSWORD for user {user}"
-            return "authentication failed: invalid RAFTCACHE_PASSWORD"
+            return describe_auth_failure()
         try:
             return str(self.json["detail"])
         except (ValueError, KeyError, TypeError):
@@ -131,6 +127,15 @@ def configured_password() -> str | None:
         return password
     lines = (_read_env_file("PASSWORD_FILE") or b"").splitlines()
     return next((os.fsdecode(line) for line in lines if line.strip()), None)
+
+
+def describe_auth_failure() -> str:
+    """Return the message for status 401."""
+    if configured_password() is None:
+        return "authentication required: set RAFTCACHE_PASSWORD"
+    if (user := configured_user()) is not None:
+        return f"authentication failed: invalid RAFTCACHE_PASSWORD for user {user}"
+    return "authentication failed: invalid RAFTCACHE_PASSWORD"
 
 
 def auth_headers() -> dict[str, str]:
@@ -307,11 +312,6 @@ def member_url(member: Mapping[str, Any], source_url: str) -> str:
     return url.replace("http://", "https://") if source_url.startswith("https:") else url
 
 
-def key_path(key: str, action: str = "") -> str:
-    """Return the URL path for a command-line key, which may contain arbitrary bytes."""
-    return "/v1/keys/" + quote(os.fsencode(key), safe="") + action
-
-
 class _UnixConnection(http.client.HTTPConnection):
     def __init__(self, path: str, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
@@ -361,8 +361,9 @@ def certificate_rejection_reason(error: BaseException) -> str | None:
 
     A node that rejects the certificate has not read the request.
     """
-    reason = getattr(error, "reason", None) or ""
-    if isinstance(error, ssl.SSLError) and re.search("ALERT_.*(CERTIFICATE|_CA|DECRYPT_E)", reason):
+    from raftcache.runtime import tls
+
+    if isinstance(error, ssl.SSLError) and tls.rejects_certificate(error):
         return describe_tls_error(error)
     return None
 
@@ -371,7 +372,11 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS handshake failure and suggest a remedy if one is known."""
     from raftcache.runtime import tls
 
-    reason = tls.describe_failure(error, "the node", "your")
+    return add_tls_hint(tls.describe_failure(error, "the node", "your"))
+
+
+def add_tls_hint(reason: str) -> str:
+    """Append a remedy to ``reason`` if it describes a TLS failure that has one."""
     for fragment, hint in (
         ("is not signed by a trusted CA", "specify its CA with --cacert"),
         ("requires a certificate", "provide one with --cert and --key"),

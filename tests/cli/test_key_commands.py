@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from urllib.parse import unquote_to_bytes
 
 import pytest
 
@@ -15,20 +16,25 @@ from tests.support.cli.stub import StubFactory
 pytestmark = pytest.mark.integration
 
 KEYS = "/v1/keys/"
+ETAG = {"ETag": '"17"'}
+BRIEFLY = ("--timeout", "300ms")
 
 
-def problem(detail: str) -> bytes:
-    return json.dumps({"type": "about:blank", "detail": detail}).encode()
+def problem(detail: str, kind: str = "other") -> bytes:
+    return json.dumps({"type": f"urn:raftcache:problem:{kind}", "detail": detail}).encode()
+
+
+MISS = problem("none", "key-not-found")
 
 
 def test_get_writes_value_verbatim(stub: StubFactory) -> None:
     value = bytes(range(256)) + b"\r\n"
-    result = raftcache("get", "k", "--url", stub(200, value).url)
+    result = raftcache("get", "k", "--url", stub(200, value, **ETAG).url)
     assert (result.returncode, result.stdout) == (0, value)
 
 
 def test_get_missing_key_exits_1_silently(stub: StubFactory) -> None:
-    result = raftcache("get", "k", "--url", stub(404, problem("none")).url)
+    result = raftcache("get", "k", "--url", stub(404, MISS).url)
     assert (result.returncode, result.stdout, result.stderr) == (1, b"", b"")
 
 
@@ -37,12 +43,8 @@ def test_key_argument_is_binary_safe(stub: StubFactory, key: bytes) -> None:
     node = stub(200)
     raftcache("get", key, "--url", node.url)
     path = node.requests[0].target.partition("?")[0]
-    assert path == KEYS + "".join(
-        chr(byte)
-        if chr(byte).isascii() and (chr(byte).isalnum() or byte in b"_.-~")
-        else f"%{byte:02X}"
-        for byte in key
-    )
+    assert unquote_to_bytes(path.removeprefix(KEYS)) == key
+    assert path.count("/") == KEYS.count("/") and ".." not in path
 
 
 def test_set_sends_value_and_prints_version(stub: StubFactory) -> None:
@@ -51,7 +53,7 @@ def test_set_sends_value_and_prints_version(stub: StubFactory) -> None:
     assert (result.returncode, result.stdout) == (0, b"17\n")
     request = node.requests[0]
     assert (request.method, request.body) == ("PUT", b"v\xff")
-    assert "ttl=30s" in request.target
+    assert "ttl=30000ms" in request.target
 
 
 def test_set_reads_value_from_stdin(stub: StubFactory) -> None:
@@ -92,16 +94,16 @@ def test_incr_prints_new_value(stub: StubFactory) -> None:
 
 
 def test_ttl_output_is_valid_expire_input(stub: StubFactory) -> None:
-    persistent, expiring = stub(200, b"value"), stub(200, **{"Raftcache-TTL-Ms": "29874"})
+    persistent, expiring = stub(200, **ETAG), stub(200, **ETAG, **{"Raftcache-TTL-Ms": "29874"})
     assert raftcache("ttl", "k", "--url", persistent.url).stdout == b"never\n"
     assert raftcache("ttl", "k", "--url", expiring.url).stdout == b"29.874s\n"
-    assert raftcache("ttl", "k", "--url", stub(404).url).returncode == 1
+    assert raftcache("ttl", "k", "--url", stub(404, MISS).url).returncode == 1
     node = stub(200, b'{"version":7,"ttl_ms":null}')
     assert raftcache("expire", "k", "never", "--url", node.url).stdout == b"7\n"
     raftcache("expire", "k", "29.874s", "--url", node.url)
     assert [request.target.split("&")[0] for request in node.requests] == [
-        f"{KEYS}k/expire?ttl=0",
-        f"{KEYS}k/expire?ttl=29.874s",
+        f"{KEYS}k/expire?ttl=0ms",
+        f"{KEYS}k/expire?ttl=29874ms",
     ]
 
 
@@ -110,7 +112,7 @@ def test_keys_prints_binary_keys_verbatim(stub: StubFactory) -> None:
     node = stub(200, page)
     result = raftcache("keys", b"a +*\xff", "--null", "--url", node.url)
     assert result.stdout == "grün\0a\nb\0".encode() + b"\xff\xfe\0"
-    assert "prefix=a+%2B%2A%FF&" in node.requests[0].target
+    assert "prefix=a%20%2B%2A%FF&" in node.requests[0].target
 
 
 def test_keys_warns_that_prefix_is_not_a_pattern(stub: StubFactory) -> None:
@@ -153,7 +155,7 @@ def test_key_command_help_includes_example() -> None:
 
 
 def test_unreachable_node_is_skipped(stub: StubFactory, dead_url: str) -> None:
-    node = stub(200, b"v")
+    node = stub(200, b"v", **ETAG)
     result = raftcache("get", "k", RAFTCACHE_URLS=f"{dead_url},{node.url}")
     assert (result.returncode, result.stdout) == (0, b"v")
 
@@ -165,16 +167,21 @@ def test_unapplied_write_is_retried_on_next_node(stub: StubFactory) -> None:
     assert (len(first.requests), len(second.requests)) == (1, 1)
 
 
-def test_write_without_response_is_not_retried_and_exits_4(stub: StubFactory) -> None:
-    first, second = stub(0), stub(200)
-    result = raftcache("incr", "k", "--url", first.url, "--url", second.url)
+def test_write_without_response_is_retried_with_same_idempotency_key(stub: StubFactory) -> None:
+    first, second = stub(0), stub(200, b'{"value":1,"version":9}')
+    assert raftcache("incr", "k", "--url", first.url, "--url", second.url).stdout == b"1\n"
+    (lost,), (retry,) = first.requests, second.requests
+    assert lost.headers["Idempotency-Key"] == retry.headers["Idempotency-Key"]
+
+
+def test_write_without_any_response_exits_4(stub: StubFactory) -> None:
+    result = raftcache("incr", "k", "--url", stub(0).url, *BRIEFLY)
     assert result.returncode == 4
     assert b"may or may not have been applied" in result.stderr
-    assert second.requests == []
 
 
 def test_read_without_response_is_retried_on_next_node(stub: StubFactory) -> None:
-    first, second = stub(0), stub(200, b"v")
+    first, second = stub(0), stub(200, b"v", **ETAG)
     assert raftcache("get", "k", "--url", first.url, "--url", second.url).stdout == b"v"
 
 
@@ -183,7 +190,7 @@ def test_server_error_exits_4_unless_nothing_was_applied(
     stub: StubFactory, status: int, exit_code: int
 ) -> None:
     node = stub(status, problem("server error"))
-    assert raftcache("del", "k", "--url", node.url).returncode == exit_code
+    assert raftcache("del", "k", "--url", node.url, *BRIEFLY).returncode == exit_code
 
 
 def test_no_reachable_node_exits_3_and_lists_urls(dead_url: str) -> None:
@@ -206,12 +213,12 @@ def test_commands_suggest_demo_when_no_cluster_is_running(
 
 
 def test_unready_node_does_not_trigger_demo_hint(stub: StubFactory) -> None:
-    result = raftcache("get", "k", "--url", stub(503, problem("later")).url)
+    result = raftcache("get", "k", "--url", stub(503, problem("later")).url, *BRIEFLY)
     assert (result.returncode, result.stderr.count(b"\n")) == (3, 1)
 
 
 def test_password_is_read_only_from_environment(stub: StubFactory) -> None:
-    node = stub(401, problem("curl -u"))
+    node = stub(401, problem("curl -u", "unauthorized"))
     missing = raftcache("get", "k", "--url", node.url)
     assert b"set RAFTCACHE_PASSWORD" in missing.stderr
     wrong = raftcache("get", "k", "--url", node.url, RAFTCACHE_PASSWORD="x")
@@ -231,6 +238,7 @@ def test_password_is_read_only_from_environment(stub: StubFactory) -> None:
         ("set", "k", "v", "--if-absent", "--if-version", "1"),
         ("incr", "k", "--by", "one"),
         ("expire", "k", "0s"),
+        ("set", "k", "v", "--ttl", "soon"),
         ("nonsense",),
     ],
 )

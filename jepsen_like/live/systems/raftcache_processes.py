@@ -43,10 +43,10 @@ from jepsen_like.live.systems.proxy import ProxyNetwork
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.settings import ENV_PREFIX
-from raftcache.config.units import parse_duration_ms
 from raftcache.raft import messages as wire
 from raftcache.runtime import tls
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from raftcache.runtime.units import parse_duration_ms
 from raftcache.testing.local_cluster import serve_command, settings_toml, write_private
 from raftcache.tools.ca import CaDirectory
 

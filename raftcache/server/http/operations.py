@@ -26,7 +26,7 @@ from raftcache.cache.ops import (
     Set,
 )
 from raftcache.config.limits import Limits
-from raftcache.config.units import DURATION_PATTERN, parse_duration_ms
+from raftcache.runtime.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http import query as q
 from raftcache.server.http.conditions import ABSENT, EXISTS, NEVER, Token
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request

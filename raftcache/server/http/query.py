@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from raftcache.cache.ops import MAX_TTL_MS
 from raftcache.config.limits import Limits
-from raftcache.config.units import DURATION_PATTERN, parse_duration_ms
+from raftcache.runtime.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.validation import describe_parameter_error
 

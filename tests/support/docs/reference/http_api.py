@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftcache.config.limits import Limits
-from raftcache.config.units import DURATION_PATTERN
+from raftcache.runtime.units import DURATION_PATTERN
 from raftcache.server.http.endpoint import ENDPOINTS, Json
 from raftcache.server.http.openapi import TAGS, build_document
 from raftcache.server.http.problems import REQUEST_PROBLEMS, TYPE_PREFIX
