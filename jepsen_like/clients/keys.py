@@ -85,6 +85,8 @@ class KeyKind(enum.Enum):
     ``HASH``, ``LIST``, ``SET`` and ``SORTED_SET`` are the equivalents for the other collection
     types.
     """
+    NEAR = ("near", 3)
+    """A register whose prefix is listed in the ``near_cache_prefixes`` setting."""
 
     def __init__(self, prefix: str, in_use: int) -> None:
         self.prefix: Final = prefix

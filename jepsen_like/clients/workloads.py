@@ -15,6 +15,10 @@ from jepsen_like.clients.target import Target
 
 TYPES: Final = {f"type-{kind.name.lower().replace('_', '-')}": (kind,) for kind in COLLECTIONS}
 """Collection workloads, from ``type-hash`` to ``type-stream``."""
+PYTHON_WORKLOAD: Final = "client"
+"""The workload that adds workers with raftcache's Python client and its near cache."""
+PYTHON: Final = "python"
+"""The protocol of these workers, and the capability of a system that provides it."""
 WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
     "register": (KeyKind.REGISTER,),
     "counter": (KeyKind.COUNTER,),
@@ -26,6 +30,7 @@ WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
     "idempotent": (KeyKind.IDEMPOTENT_REGISTER, KeyKind.IDEMPOTENT_COUNTER),
     "batch": (KeyKind.BATCH_REGISTER, KeyKind.BATCH_COUNTER),
     **TYPES,
+    PYTHON_WORKLOAD: (KeyKind.NEAR,),
 }
 """The kinds of keys that each workload uses, by its name in ``--workloads``."""
 READS: Final = ("stale", "lease")
@@ -51,6 +56,7 @@ REQUIRED_OPERATIONS: Final = {
     "idempotent": ("get", "set", "incr", "idempotent"),
     "batch": ("get", "set", "incr", "del", "batch"),
     **dict.fromkeys(TYPES, ("commands",)),
+    PYTHON_WORKLOAD: ("get", "set", PYTHON),
     "stale": ("stale",),
     "lease": ("lease",),
 }
@@ -73,8 +79,11 @@ SHARES: Final = {
     KeyKind.BATCH_COUNTER: 3,
     **dict.fromkeys(COLLECTIONS, 16),
     KeyKind.STREAM: 32,
+    KeyKind.NEAR: 5,
 }
 """Relative probability with which a request accesses each kind of key."""
+NEAR_SHARE: Final = 0.5
+"""Fraction of a Python worker's requests that read a key which its near cache may hold."""
 TTLS_MS: Final = (50, 100, 300, 1000, 3000)
 COUNTER_DELTAS: Final = (1, 1, 1, 5, -2)
 """Deltas for counter increments."""
@@ -223,6 +232,8 @@ class Workload:
                 return self._final_request(final_key)
         if keys.ending or not self._kinds:
             return None
+        if self._protocol == PYTHON and self._rng.random() < NEAR_SHARE:
+            return WorkloadRequest(self._rng.choice(keys.in_use[KeyKind.NEAR]), "get", ())
         (kind,) = self._rng.choices(self._kinds, cum_weights=self._weights)
         in_use = keys.in_use[kind]
         if kind is KeyKind.ELEMENT:

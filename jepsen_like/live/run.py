@@ -25,7 +25,7 @@ from typing import Final
 from jepsen_like.clients.keys import Key, KeyPool
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.worker import Pacing, Worker, WorkerContext
-from jepsen_like.clients.workloads import Workload, kinds_of
+from jepsen_like.clients.workloads import PYTHON, PYTHON_WORKLOAD, Workload, kinds_of
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live import membership, nemeses
 from jepsen_like.live.fault_context import FaultContext
@@ -281,10 +281,11 @@ class LiveRun:
             idempotency_prefix=f"{plan.seed}-{time.time_ns():x}",
             on_failure=self.faults.check_graceful if graceful else None,
         )
+        protocols = (*system.protocols, *[PYTHON] * (PYTHON_WORKLOAD in plan.workloads))
         workers = []
         for number in range(plan.concurrency if plan.workloads else 0):
             rng = random.Random(f"run/{plan.seed}/worker/{number}")
-            protocol = system.protocols[number % len(system.protocols)]
+            protocol = protocols[number % len(protocols)]
             workload = Workload(number, rng, self.keys, system, protocol, plan.workloads)
             workers.append(Worker(number, plan.concurrency, protocol, rng, shared, workload))
         return workers

@@ -31,7 +31,7 @@ from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.linearizability import LinearizabilityReport, Verdict, check
 from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.clients.keys import evictable
-from jepsen_like.clients.workloads import NAMES, NEEDS_MEMORY_PRESSURE
+from jepsen_like.clients.workloads import NEEDS_MEMORY_PRESSURE, supported_workloads
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.faults.schedule import Fault, applicable, schedule
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
@@ -239,7 +239,8 @@ class SimRun:
         self.invariants = InvariantChecker(self.cluster)
         small = self.cluster.small_memory
         self.target = SimTarget(self.cluster)
-        eligible = [name for name in NAMES if small or name not in NEEDS_MEMORY_PRESSURE]
+        supported = supported_workloads(self.target)
+        eligible = [name for name in supported if small or name not in NEEDS_MEMORY_PRESSURE]
         workloads = random_workloads(scheduler.make_rng("workloads"), eligible)
         self.clients = WorkerPool(scheduler, self.target, options.clients, options.load, workloads)
         self._ready: set[str] = set()

@@ -43,6 +43,7 @@ def test_short_run_with_faults_is_valid(tmp_path: Path) -> None:
     assert verdict["verdict"] == "valid"
     assert set(verdict["faults"]) >= {"partition-leader", "pause-leader", "kill-one"}
     assert verdict["operations"] > 500
+    assert verdict["near_cache_hits"] > 0
     assert len(load(out / "history.jsonl")) == verdict["operations_checked"]
     assert all((out / "nodes" / f"n{i}.log").stat().st_size for i in (1, 2, 3))
     assert (out / "report.html").read_text().startswith("<!doctype html>")

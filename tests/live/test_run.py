@@ -139,6 +139,7 @@ def test_run_rejects_out_of_range_groups(groups: str, capsys: pytest.CaptureFixt
 
 def test_only_supported_workloads_are_selected() -> None:
     fake = FakeSystem()
+    fake.operations |= {workloads.PYTHON}
     assert select_workloads("all", fake) == workloads.NAMES
     assert select_workloads("counter,register", fake) == ("register", "counter")
     fake.operations = frozenset({"get", "set"})

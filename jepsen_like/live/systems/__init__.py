@@ -4,6 +4,7 @@
 - ``processes``: the base class that runs nodes as child processes.
 - ``raftcache_processes``: raftcache as ``raftcache serve`` processes.
 - ``raftcache_containers``: raftcache in Docker containers.
+- ``python_client``: test clients that use raftcache's Python client and its near cache.
 - ``proxy``: a network of TCP proxies on loopback.
 - ``namespaces``: a network of Linux network namespaces.
 - ``machine_faults``: clock skew (using ``wall_clock.c``), slow disks and full disks.

@@ -28,6 +28,7 @@ from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.request_connection import TlsAddress
 from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejected
+from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.live.system import (
     ANY_NODE,
     FaultKind,
@@ -36,6 +37,7 @@ from jepsen_like.live.system import (
     StartError,
     SystemOptions,
 )
+from jepsen_like.live.systems import python_client
 from jepsen_like.live.systems.machine_faults import MachineFaults
 from jepsen_like.live.systems.namespaces import NamespaceNetwork
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, node_names
@@ -46,9 +48,9 @@ from raftcache.config.settings import ENV_PREFIX
 from raftcache.raft import messages as wire
 from raftcache.runtime import tls
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
-from raftcache.runtime.units import parse_duration_ms
 from raftcache.testing.local_cluster import serve_command, settings_toml, write_private
 from raftcache.tools.ca import CaDirectory
+from raftcache.units import parse_duration_ms
 
 STATUS_TIMEOUT_S: Final = 0.5
 """Timeout for status and administrative requests."""
@@ -115,6 +117,10 @@ class RaftcacheSystem(ProcessSystem):
         readonly = options.settings.get("readonly_staleness", f"{staleness}ms")
         replacement = {"dead_node_timeout": DEAD_NODE_TIMEOUT} if options.spares else {}
         self._extra_settings = {**replacement, **options.settings, "readonly_staleness": readonly}
+        self._python_clients: dict[str, python_client.PythonClient] = {}
+        if options.old_release is None:  # an older release may not have the setting
+            self.operations |= {PYTHON}
+            self._extra_settings.setdefault("near_cache_prefixes", KeyKind.NEAR.prefix)
         self.staleness_ms = {"http": (10, 100, 1000), "resp": (parse_duration_ms(readonly),)}
         self._slots = SlotMap(self._groups)
         self._tls = options.tls
@@ -258,14 +264,33 @@ class RaftcacheSystem(ProcessSystem):
         """Close the HTTP connections used for status requests, and stop the cluster."""
         for client in self._status_clients.values():
             await client.close()
+        for shared in self._python_clients.values():
+            await shared.library.close()
         await super().stop()
+
+    @property
+    def near_cache_hits(self) -> int:
+        """The number of reads that the Python clients have served from their near caches."""
+        return sum(client.near_cache_hits for client in self._python_clients.values())
 
     def supports(self, protocol: str, op: str) -> bool:
         """Return whether ``protocol`` supports the operation ``op``."""
+        if protocol == PYTHON:
+            return op not in python_client.UNSUPPORTED
         return op not in PROTOCOLS[protocol].unsupported
 
     def connect(self, node: str, protocol: str) -> Client:
-        """Return a new client for ``node`` that uses ``protocol``."""
+        """Return a client for ``node`` that uses ``protocol``.
+
+        Workers share one Python client per node, which fails over to the other nodes.
+        """
+        if protocol == PYTHON:
+            if node not in self._python_clients:
+                scheme = "http" if self._context is None else "https"
+                addresses = (self.network.client(x, "http") for x in (node, *self.nodes))
+                urls = [f"{scheme}://{format_address(address)}" for address in addresses]
+                self._python_clients[node] = python_client.PythonClient(urls, self._context)
+            return self._python_clients[node]
         return PROTOCOLS[protocol].client(self._client_address(node, protocol), self._versions)
 
     def evicts(self, key: str) -> bool:

@@ -57,6 +57,7 @@ def summarize(
         "operations": total,
         "operations_per_s": round(total / load[1], 1) if load[1] else 0.0,
         "by_operation": dict(sorted(measurements.by_op.items())),
+        "near_cache_hits": getattr(system, "near_cache_hits", 0),
         "failed": failed,
         "availability": _success_rate(total, failed),
         "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
@@ -256,6 +257,8 @@ def format_summary(run_summary: RunSummary) -> str:
         f"recovery time ({len(run_summary['episodes'])} fault episodes): median"
         f" {recovery['median']} s, max {recovery['max']} s",
     ]
+    if hits := run_summary["near_cache_hits"]:
+        lines.append(f"reads from a near cache: {hits}")
     full = run_summary["storage_full"]
     if full["attempts"]:
         lines.append(

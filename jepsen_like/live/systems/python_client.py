@@ -1,0 +1,123 @@
+"""Test clients that use ``raftcache.AsyncClient`` with a near cache, for the ``client`` workload.
+
+The library performs its own failover and retries. Its results enter the history like any others, so
+the check covers reads from the near cache and writes that the library has sent more than once.
+"""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from cachetools import LRUCache
+
+import raftcache
+from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
+
+UNSUPPORTED: Final = ("stale", "idempotent", "batch", "order", "commands")
+"""The entries of ``target.OPERATIONS`` that these test clients do not support."""
+TIMEOUT_S: Final = 2.0
+"""The library's timeout for a request, including its retries."""
+NEAR_CACHE_KEYS: Final = 100
+
+
+class PythonClient:
+    """Implementation of ``target.Client`` that several workers share.
+
+    Args:
+        urls: The base URLs of the nodes, in the order in which they are tried.
+    """
+
+    def __init__(self, urls: Sequence[str], context: ssl.SSLContext | None) -> None:
+        self.library = raftcache.AsyncClient(
+            urls, timeout=TIMEOUT_S, tls=context, near=LRUCache(NEAR_CACHE_KEYS)
+        )
+        self.near_cache_hits = 0
+
+    async def invoke(
+        self,
+        op: str,
+        key: str,
+        args: tuple[Any, ...],
+        timeout_s: float,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        try:
+            return await self._invoke(op, key, args, time.monotonic() + timeout_s)
+        except raftcache.OutcomeUnknown as error:
+            raise OutcomeUnknown(str(error)) from None
+        except raftcache.Unavailable as error:
+            full = "disks" in str(error)
+            raise (StorageFull if full else Rejected)(str(error)) from None
+        except raftcache.Error as error:
+            raise ValueError(f"unexpected {error!r}") from None
+
+    async def _invoke(self, op: str, key: str, args: tuple[Any, ...], deadline: float) -> Any:
+        library = self.library
+        match op:
+            case "get":
+                assert library._near is not None
+                self.near_cache_hits += library._near.get(key.encode()) is not None
+                return _text(await library.get(key))
+            case "lease":
+                entry = await library.entry(key, consistency="lease")
+                return entry and entry.value.decode()
+            case "set" | "ttl":
+                await library.set(key, args[0], ttl=args[1] / 1000 if op == "ttl" else None)
+                return None
+            case "cas":
+                return await self._compare_and_set(key, *args)
+            case "incr":
+                return await library.incr(key, args[0])
+            case "del":
+                return await library.delete(key)
+            case "txn":
+                return await library.transaction(_execute)(args, deadline)
+        raise ValueError(f"the Python client does not support {op}")
+
+    async def _compare_and_set(self, key: str, expected: str | None, new: str) -> bool:
+        """No value is written twice, so a different version implies a different value."""
+        if expected is None:
+            return await self.library.add(key, new)
+        entry = await self.library.entry(key)
+        if entry is None or entry.value.decode() != expected:
+            return False
+        try:
+            await self.library.set(key, new, if_version=entry.version)
+        except raftcache.Conflict:
+            return False
+        return True
+
+    async def close(self) -> None:
+        """Do nothing, because other workers may still use the library."""
+
+
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode()
+
+
+async def _execute(
+    tx: raftcache.AsyncTransaction[bytes], micro_ops: tuple[Any, ...], deadline: float
+) -> list[Any]:
+    """Execute the micro-operations of a ``txn``, and return their results."""
+    if time.monotonic() > deadline:
+        raise Rejected("the transaction conflicted until the timeout")
+    results: list[Any] = []
+    for name, key, *args in micro_ops:
+        result: str | int | None = None
+        match name:
+            case "get":
+                result = _text(await tx.get(key))
+            case "set":
+                tx.set(key, args[0])
+            case "append":
+                tx.set(key, await tx.get(key, b"") + args[0].encode())
+            case "incr":
+                tx.incr(key, args[0])
+                result = int(await tx.get(key, b""))
+            case "del":
+                tx.delete(key)
+        results.append(result)
+    return results
