@@ -78,7 +78,7 @@ format: $(VENV)/installed-dev ## Format the code and apply automatic lint fixes
 	@$(BIN)/clang-format -i $(C_FILES)
 
 bench: $(VENV)/installed-dev ## Run the benchmarks, including comparisons with other installed systems
-	@set -e; for name in compare everyday memory cluster_memory failover growth hit_ratio; do \
+	@set -e; for name in compare everyday memory cluster_memory failover growth hit_ratio python_client; do \
 	    echo "== benchmarks/$$name.py"; $(BIN)/python benchmarks/$$name.py; done
 
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import uvloop
 
-from raftcache.runtime.units import parse_size
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS
 from raftcache.tools.loadgen.workload import Workload
+from raftcache.units import parse_size
 
 
 def resident_bytes(pid: int) -> int:
