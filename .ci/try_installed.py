@@ -11,20 +11,28 @@ import tempfile
 import urllib.request
 from importlib import resources
 
+from cachetools import LRUCache
+
+from raftcache import Client
 from raftcache.native import ENABLED
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 
 if not ENABLED:
     sys.exit("expected the C extension, but raftcache runs in pure Python")
 assert resources.files("raftcache.native").joinpath("_core.pyi").is_file()
+assert resources.files("raftcache").joinpath("py.typed").is_file()
 assert resources.files("raftcache.cli").joinpath("raftcache.service").is_file()
 os.chdir(tempfile.gettempdir())  # otherwise the nodes would import from the checkout
-with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
+with LocalCluster(
+    ClusterSpec(port=0, memory=True, settings={"near_cache_prefixes": "g"})
+) as cluster:
     cluster.wait_until_ready()
     script = json.dumps(["EVAL", "return redis.call('SET', KEYS[1], 'hello')", "1", "greeting"])
     headers = {"Content-Type": "application/json"}
     first, second, third = cluster.urls
     urllib.request.urlopen(urllib.request.Request(f"{first}/v1/commands", script.encode(), headers))
     assert urllib.request.urlopen(f"{second}/v1/keys/greeting").read() == b"hello"
+    with Client(cluster.urls, near=LRUCache(1)) as client:
+        assert client.get("greeting") == b"hello"
     assert b"<html" in urllib.request.urlopen(f"{third}/ui").read()
     assert b"swagger-ui-bundle.js" in urllib.request.urlopen(f"{third}/docs").read()

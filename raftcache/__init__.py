@@ -20,6 +20,7 @@ A package may import only those listed after it; ``make lint`` enforces the orde
 - ``native``: the C extension.
 - ``config``: settings.
 - ``runtime``: time, randomness, network and disk, which the simulator replaces.
+- ``units``: parsing and formatting of durations and sizes.
 """
 
 from typing import TYPE_CHECKING

@@ -1,14 +1,16 @@
 """A cache backend for Django: ``"BACKEND": "raftcache.django.Cache"``.
 
-``LOCATION`` contains the URLs, and ``OPTIONS`` the other arguments of ``Client``. Values are
-pickled, as in Django's own backends, except that integers are decimal text, so that the cluster can
-increment them.
+``LOCATION`` contains the URLs, and ``OPTIONS`` the other arguments of ``Client``. The option
+``near`` may also be the number of keys of an LRU cache. Values are pickled, as in Django's own
+backends, except that integers are decimal text, so that the cluster can increment them.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import pickle
+import threading
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -27,6 +29,8 @@ from raftcache.client.drivers import run
 
 _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
+_creating: Final[dict[int, threading.Lock]] = {}
+"""A lock for each process ID, so that a forked child does not inherit a held lock."""
 _CLEAR_ATTEMPTS: Final = 3
 
 
@@ -42,6 +46,17 @@ class _Codec:
         return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
 
 
+def _create_client(identity: str, urls: str | list[str], near: Any, options: Any) -> None:
+    """Add a client to ``_clients``, unless another thread does so first."""
+    if isinstance(near, int):
+        from cachetools import LRUCache
+
+        near = LRUCache(near) if near else None
+    with _creating.setdefault(os.getpid(), threading.Lock()):
+        if identity not in _clients:
+            _clients[identity] = Client(urls or None, near=near, **options)
+
+
 class Cache(BaseCache):  # type: ignore[misc]
     """Django's cache API on a `Client`. The `async` methods do not use threads.
 
@@ -55,9 +70,11 @@ class Cache(BaseCache):  # type: ignore[misc]
         options = dict(params.get("OPTIONS", {}))
         for name in ("MAX_ENTRIES", "CULL_FREQUENCY"):  # the cluster's eviction policy applies
             options.pop(name, None)
-        identity = repr((urls, options))
+        # The representation of a ``cachetools`` cache changes with its contents.
+        near = options.pop("near", None)
+        identity = repr((urls, options, near if isinstance(near, int) else id(near)))
         if identity not in _clients:
-            _clients.setdefault(identity, Client(urls or None, **options))
+            _create_client(identity, urls, near, options)
         self.client = _clients[identity]
         self._values = self.client.namespace(codec=_Codec)
         self._blocking = self._values._keys

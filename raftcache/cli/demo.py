@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shlex
 import signal
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from raftcache.testing.local_cluster import LocalCluster
 
 _POLL_INTERVAL_S = 0.2
+NEAR_CACHE_PREFIX = "flags:"
 
 
 class StopSignal(BaseException):
@@ -116,6 +118,13 @@ def demo(
             show_default=False,
         ),
     ] = None,
+    near_cache_prefixes: Annotated[
+        str,
+        typer.Option(
+            metavar="PREFIXES",
+            help="Prefixes of the keys that Python clients may keep in a near cache.",
+        ),
+    ] = NEAR_CACHE_PREFIX,
     run: Annotated[
         str | None,
         typer.Option(
@@ -138,6 +147,8 @@ def demo(
 
     settings = {"max_memory": max_memory, "policy": policy, "no_evict_prefixes": no_evict_prefixes}
     overrides = {name: value for name, value in settings.items() if value is not None}
+    if near_cache_prefixes:
+        overrides["near_cache_prefixes"] = near_cache_prefixes
     plan = ClusterSpec(nodes, groups, port, resp_port, data_dir, memory, overrides, tls=tls)
     _set_signal_handlers(_raise_stop)
     try:
@@ -173,7 +184,8 @@ def _run_cluster(plan: Any, command: str | None) -> int:
         console.print(f"Starting {count} node{'s' if count > 1 else ''} ...")
         cluster.wait_until_ready()
         seconds = time.monotonic() - started
-        _print_banner(console, cluster, seconds, brief=command is not None)
+        near_prefixes = plan.settings.get("near_cache_prefixes", "")
+        _print_banner(console, cluster, seconds, near_prefixes, brief=command is not None)
         try:
             monitor = ExitMonitor(console, cluster)
             if command is None:
@@ -263,7 +275,9 @@ def _run_command(cluster: LocalCluster, monitor: ExitMonitor, command: str) -> i
     return 128 - process.returncode if process.returncode < 0 else process.returncode
 
 
-def _print_banner(console: Console, cluster: LocalCluster, seconds: float, *, brief: bool) -> None:
+def _print_banner(
+    console: Console, cluster: LocalCluster, seconds: float, near_prefixes: str, *, brief: bool
+) -> None:
     """Print the node addresses and example commands."""
     from raftcache.cli.status import new_table
 
@@ -284,6 +298,11 @@ def _print_banner(console: Console, cluster: LocalCluster, seconds: float, *, br
         if comment:
             console.print(f"  [dim]# {comment}[/]", soft_wrap=True)
         console.print(f"  {line}", markup=False, soft_wrap=True)
+    if near_prefixes and cluster.certs is None:
+        key = near_prefixes.split(",")[0].strip() + "beta"
+        console.print("  [dim]# read a key 100,000 times from a near cache[/]", soft_wrap=True)
+        line = near_cache_example(cluster.urls[0], key)
+        console.print(f"  {line}", markup=False, emoji=False, soft_wrap=True)
     console.print(
         "\n[bold]Add a node[/] (run in another terminal; the cluster rebalances automatically)\n"
     )
@@ -319,6 +338,14 @@ def _tls_flags(cluster: LocalCluster) -> str:
         cert, key = cluster.certs.files("client")
         flags += "--cert", cert, "--key", key
     return " " + shlex.join(map(str, flags))
+
+
+def near_cache_example(url: str, key: str) -> str:
+    """Return a command that measures reads of ``key`` from a near cache."""
+    client = f"raftcache.Client({json.dumps(url)}, near=cachetools.LRUCache(100))"
+    setup = f"import cachetools, raftcache; c = {client}; c.get({json.dumps(key)})"
+    timeit = [sys.executable, "-m", "timeit", "-n", "100000", "-r", "1"]
+    return shlex.join([*timeit, "-s", setup, f"c.get({json.dumps(key)})"])
 
 
 def example_commands(

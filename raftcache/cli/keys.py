@@ -16,8 +16,8 @@ import typer
 
 import raftcache
 from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.runtime.units import parse_duration
 from raftcache.tools import http_client
+from raftcache.units import parse_duration
 
 DEFAULT_TIMEOUT = "5s"
 _PANEL = "Keys"
@@ -124,9 +124,7 @@ def _to_json(reply: Any) -> Any:
 
 def _field_name(name: bytes) -> str:
     text = _to_json(name)
-    if isinstance(text, str) and not text.startswith("$base64"):
-        return text
-    return "$base64:" + base64.b64encode(name).decode()
+    return text if isinstance(text, str) else "$base64:" + text["$base64"]
 
 
 def set_(

@@ -84,8 +84,9 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
         try:
             parts = urlsplit(text if "://" in text else f"http{'s' * secure}://{text}")
             address = parts.netloc.rpartition("@")[2]
-            valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-            valid = valid and address.encode("idna") and address.isascii() and " " not in address
+            address.encode("idna")  # rejects empty and overlong labels
+            valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+            valid = valid and address.isascii() and " " not in address
         except ValueError:
             valid = False
         if not valid or parts.path.strip("/") or parts.query:

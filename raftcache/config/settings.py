@@ -22,7 +22,7 @@ from raftcache.config.types import (
     split_addresses,
     split_binds,
 )
-from raftcache.runtime.units import format_size
+from raftcache.units import format_size
 
 ENV_PREFIX: Final = "RAFTCACHE_"
 _DEFAULT_PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}

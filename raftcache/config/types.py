@@ -11,7 +11,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 from pydantic_settings import NoDecode
 
-from raftcache.runtime.units import format_duration, format_size, parse_duration, parse_size
+from raftcache.units import format_duration, format_size, parse_duration, parse_size
 
 _HOST_NAME: Final = r"\*|\.?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*"
 IDENTIFIER: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"

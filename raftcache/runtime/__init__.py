@@ -21,5 +21,4 @@
 - ``callbacks``: helpers for callbacks and futures.
 - ``fatal``: exits the process after an error that may have left Raft state inconsistent.
 - ``checksums``: CRC-32.
-- ``units``: parsing and formatting of durations and sizes.
 """

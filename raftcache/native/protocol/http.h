@@ -236,7 +236,7 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
     return hosts && (!sequences || session->key.length > 0) && has_same_credentials(client, authorization);
 }
 
-/* Parse a positive duration (see ``runtime.units.parse_duration_ms``). Returns false if it is invalid or a fraction. */
+/* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or a fraction. */
 static int parse_duration(Span text, int64_t *ttl_ms)
 {
     static const struct {

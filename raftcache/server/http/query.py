@@ -17,9 +17,9 @@ from msgspec import Meta
 
 from raftcache.cache.ops import MAX_TTL_MS
 from raftcache.config.limits import Limits
-from raftcache.runtime.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.validation import describe_parameter_error
+from raftcache.units import DURATION_PATTERN, parse_duration_ms
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 

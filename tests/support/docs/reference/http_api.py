@@ -12,10 +12,10 @@ from itertools import pairwise
 from typing import Final
 
 from raftcache.config.limits import Limits
-from raftcache.runtime.units import DURATION_PATTERN
 from raftcache.server.http.endpoint import ENDPOINTS, Json
 from raftcache.server.http.openapi import TAGS, build_document
 from raftcache.server.http.problems import REQUEST_PROBLEMS, TYPE_PREFIX
+from raftcache.units import DURATION_PATTERN
 from tests.support.docs.reference.markdown import codes, join, paragraphs, prose, table, wrap
 
 _INTRODUCTION: Final = """
