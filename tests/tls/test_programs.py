@@ -9,11 +9,13 @@ import subprocess
 import sys
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
 from pymemcache.client.base import Client as Memcached
 
+from raftcache import Client, Forbidden, Unavailable
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from tests.support.cli.runner import invoke, terminal
@@ -28,6 +30,28 @@ from tests.support.processes.tls import (
 )
 from tests.support.programs import program
 from tests.support.waiting import wait_until
+
+# -- the Python client
+
+
+@pytest.mark.integration
+async def test_python_client_over_mutual_tls_and_unix_socket(secured: TlsCluster) -> None:
+    cert, key = secured.certs.files("client")
+    options: Any = {"password": PASSWORD, "ca_file": secured.certs.ca, "timeout": 60}
+    with Client(secured.strict.url, cert_file=cert, key_file=key, **options) as client:
+        value = os.urandom(500_000)
+        client.set("large", value)
+        assert await client.aio.get("large") == value
+        assert client.delete("large")
+    with Client(f"unix:{secured.strict.unix['http']}", **options) as client:
+        assert client.get("greeting") == GREETING
+    with pytest.raises(Unavailable, match="requires a certificate"):
+        Client(secured.strict.url, **options).set("k", "v")
+    with pytest.raises(Unavailable, match="not signed by a trusted CA"):
+        Client(secured.other.url, password=PASSWORD).get("greeting")
+    with pytest.raises(Forbidden):
+        Client(secured.other.url, **options | {"password": "wrong"}).get("greeting")
+
 
 # -- third-party clients
 

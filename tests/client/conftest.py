@@ -1,0 +1,25 @@
+"""A cluster that the tests of the Python client share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftcache.testing.cluster import Cluster
+from tests.support.cli.fixtures import dead_url, stub
+
+__all__ = ["dead_url", "stub"]
+
+
+@pytest.fixture(scope="package")
+def running_cluster() -> Iterator[Cluster]:
+    with Cluster(groups=2, memory=True, near_cache_prefixes="near:,:1:near:") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shared(running_cluster: Cluster) -> Cluster:
+    """Return the shared cluster, with all nodes running. Tests must use keys of their own."""
+    running_cluster.heal()
+    return running_cluster

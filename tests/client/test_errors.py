@@ -1,0 +1,139 @@
+"""Tests of the client's arguments, and of how it classifies failures, against stub servers."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+import raftcache
+from raftcache import Client
+from tests.support.cli.stub import Stub, StubFactory
+
+
+def failing(stub: StubFactory, status: int, kind: str) -> Stub:
+    document = {"type": f"urn:raftcache:problem:{kind}", "detail": kind, "version": 7}
+    return stub(status, json.dumps(document).encode())
+
+
+def connect(*nodes: Stub, **options: Any) -> Client:
+    return Client([node.url for node in nodes], discover=False, **options)
+
+
+@pytest.mark.parametrize(
+    ("status", "kind", "expected"),
+    [
+        (400, "bad-request", raftcache.InvalidRequest),
+        (401, "unauthorized", raftcache.Forbidden),
+        (403, "forbidden", raftcache.Forbidden),
+        (409, "not-an-integer", raftcache.WrongType),
+        (409, "idempotency-sequence-outdated", raftcache.OutcomeUnknown),
+        (412, "precondition-failed", raftcache.Conflict),
+        (413, "value-too-large", raftcache.TooLarge),
+        (507, "out-of-memory", raftcache.OutOfMemory),
+    ],
+)
+def test_problem_selects_exception_and_is_not_retried(
+    stub: StubFactory, status: int, kind: str, expected: type[raftcache.Error]
+) -> None:
+    node = failing(stub, status, kind)
+    with pytest.raises(expected) as caught:
+        connect(node).incr("k")
+    assert len(node.requests) == 1
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (type(copy), copy.problem) == (expected, kind)
+
+
+def test_timeout_without_attempt_in_doubt_is_unavailable(stub: StubFactory) -> None:
+    with pytest.raises(raftcache.Unavailable):
+        connect(failing(stub, 503, "unavailable"), timeout=0.5).set("k", "v")
+
+
+@pytest.mark.parametrize(
+    ("status", "kind"), [(503, "unavailable"), (403, "forbidden"), (507, "out-of-memory")]
+)
+def test_rejection_after_attempt_in_doubt_is_outcome_unknown(
+    stub: StubFactory, status: int, kind: str
+) -> None:
+    with pytest.raises(raftcache.OutcomeUnknown):
+        connect(
+            failing(stub, 504, "outcome-unknown"), failing(stub, status, kind), timeout=0.3
+        ).set("k", "v")
+
+
+def test_503_of_a_proxy_leaves_write_in_doubt_but_not_read(stub: StubFactory) -> None:
+    client = connect(stub(503, b"<html>"), timeout=0.1)
+    with pytest.raises(raftcache.OutcomeUnknown):
+        client.set("k", "v")
+    with pytest.raises(raftcache.Unavailable):
+        client.get("k")
+
+
+def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
+    with pytest.raises(raftcache.Error, match="HTTP status 404"):
+        connect(stub(404, b"<html>")).get("k")
+
+
+def test_unreachable_cluster_is_reported_before_timeout(dead_url: str) -> None:
+    with pytest.raises(raftcache.Unreachable, match=dead_url):
+        Client(dead_url, timeout=3600).set("k", "v")
+
+
+def test_writes_reuse_idempotency_key_with_higher_sequence(stub: StubFactory) -> None:
+    client = connect(node := stub(200, ETag='"1"'))
+    client.set("a", "1")
+    client.set("a", "2")
+    first, second = (request.headers for request in node.requests)
+    assert first["Idempotency-Key"] == second["Idempotency-Key"]
+    assert int(first["Idempotency-Sequence"]) < int(second["Idempotency-Sequence"])
+
+
+def test_credentials_come_from_arguments_then_url_then_environment(
+    stub: StubFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = stub(200, ETag='"1"')
+    monkeypatch.setenv("RAFTCACHE_URLS", node.url)
+    monkeypatch.setenv("RAFTCACHE_PASSWORD", "e")
+    with_user = node.url.replace("//", "//u:%40@")
+    Client(with_user, discover=False, user="a", password="b").get("k")
+    Client(with_user, discover=False).get("k")
+    Client(discover=False).get("k")
+    sent = [request.headers["Authorization"] for request in node.requests]
+    assert sent == ["Basic YTpi", "Basic dTpA", "Basic ZGVmYXVsdDpl"]
+
+
+@pytest.mark.parametrize("url", ["", "redis://u:sesame@h", "http://h/path", "http://h:port"])
+def test_invalid_url_is_rejected_without_echoing_it(url: str) -> None:
+    with pytest.raises(ValueError, match="URL") as caught:
+        Client(url)
+    assert "sesame" not in str(caught.value)
+
+
+def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
+    client: Any = Client(dead_url)
+    with pytest.raises(TypeError, match="codec"):
+        client.set("k", {"a": 1})
+    with pytest.raises(TypeError, match="single key"):
+        client.get_many("key")
+    with pytest.raises(TypeError, match="year"):
+        client.cached("report:{year}")(lambda month: "")
+    with pytest.raises(TypeError, match="pasword"):
+        Client(pasword="x")  # type: ignore[call-arg]
+    for call in (lambda: client.get(""), lambda: client.set("k", "v", ttl=0)):
+        with pytest.raises(raftcache.InvalidRequest):
+            call()
+
+
+def test_cached_function_is_computed_while_cluster_is_unreachable(dead_url: str) -> None:
+    assert Client(dead_url).cached("square:{x}", codec=json)(lambda x: x * x)(3) == 9
+
+
+def test_client_imports_neither_server_nor_slow_modules() -> None:
+    code = "import raftcache, sys; raftcache.Client(); print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {"client"}
+    assert not {"asyncio", "aiohttp", "ssl", "wsproto", "cachetools"} & set(modules)

@@ -1,0 +1,296 @@
+"""Tests of the client's operations on a real cluster, most of them for both client classes."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import multiprocessing
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import raftcache
+from raftcache import Changed, Client, Removed, Resync
+from raftcache.testing.cluster import Cluster
+from tests.support.lossy_proxy import LossyProxy
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.integration
+
+
+class Awaiting:
+    """Adapter that runs each coroutine of an asyncio object to completion."""
+
+    def __init__(self, target: Any) -> None:
+        self._target = target
+
+    def __getattr__(self, name: str) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            result = getattr(self._target, name)(*args, **kwargs)
+            return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+        return call
+
+
+@pytest.fixture
+def client(shared: Cluster) -> Iterator[Client]:
+    with shared.client(timeout=WAIT_TIMEOUT_S, near=None) as client:
+        yield client
+
+
+@pytest.fixture
+def keys(client: Client, request: pytest.FixtureRequest) -> raftcache.Namespace[bytes]:
+    """Return a namespace that no other test uses."""
+    return client.namespace(f"{request.node.name}:")
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def either(keys: raftcache.Namespace[bytes], request: pytest.FixtureRequest) -> Any:
+    return keys if request.param == "blocking" else Awaiting(keys.aio)
+
+
+@pytest.fixture
+def proxy(shared: Cluster) -> Iterator[LossyProxy]:
+    with LossyProxy(shared.node(1).http_url) as proxy:
+        yield proxy
+
+
+def test_keys_have_values_versions_and_ttls(either: Any) -> None:
+    assert (either.get("k"), either.get("k", 5), either.entry("k")) == (None, 5, None)
+    version = either.set("k", "grün", ttl=timedelta(hours=1))
+    value, found, ttl = either.entry("k")
+    assert (value, found) == ("grün".encode(), version) and 3000 < ttl <= 3600
+    assert either.expire("k", None) > version and either.entry("k").ttl is None
+    assert (either.add("k", "x"), either.exists("k")) == (False, True)
+    assert (either.delete("k"), either.delete("k"), either.expire("k", 1)) == (True, False, None)
+    assert (either.add("k", b""), either.get("k", 5)) == (True, b"")
+
+
+def test_compare_and_set_reports_current_version(either: Any) -> None:
+    old = either.set("k", "1", if_version=0)
+    new = either.set("k", "2", if_version=old)
+    for call in (
+        lambda: either.set("k", "3", if_version=old),
+        lambda: either.delete("k", if_version=old),
+    ):
+        with pytest.raises(raftcache.Conflict) as caught:
+            call()
+        assert caught.value.version == new
+    assert either.delete("k", if_version=new)
+    with pytest.raises(raftcache.Conflict):
+        either.delete("k", if_version=new)
+
+
+def test_counter_rejects_other_values_and_overflow(either: Any) -> None:
+    assert (either.incr("n"), either.incr("n", -3), either.get("n")) == (1, -2, b"-2")
+    either.set_many({"text": "a", "large": str(2**63 - 1)})
+    with pytest.raises(raftcache.WrongType):
+        either.incr("text")
+    with pytest.raises(raftcache.InvalidRequest):
+        either.incr("large")
+
+
+def test_keys_are_binary_safe_in_single_and_batched_operations(keys: Any) -> None:
+    names = ["..", "a/incr", "a b?#%+", "grün", "\udcff\0\r\n", *map(str, range(1100))]
+    keys.set_many({name: name for name in names})
+    assert sorted(keys.keys()) == sorted(names)
+    expected = {name: name.encode(errors="surrogateescape") for name in names}
+    assert keys.get_many([*names, "missing"]) == expected
+    assert all(keys.get(name) == expected[name] for name in names[:5])
+    assert keys.delete_many([*names[:5], "missing"]) == 5
+    assert keys.delete_prefix() == 1100
+
+
+def test_namespace_applies_prefix_codec_and_ttl(keys: Any) -> None:
+    carts = keys.namespace("cart:", codec=json, ttl=600)
+    assert carts.update("ann", lambda items: [*items, "tea"], default=[]) == ["tea"]
+    entry = keys.entry("cart:ann")
+    assert entry.value == b'["tea"]' and 0 < entry.ttl <= 600
+    keys.update("cart:ann", lambda _: "[]")
+    assert carts.entry("ann").ttl is not None, "an update keeps the TTL"
+
+
+def test_command_returns_bytes_and_raises_errors(client: Client) -> None:
+    assert client.command("HSET", "command:h", b"\xff", b"\xfe", "n", 1) == 2
+    assert client.command("HGETALL", "command:h") == {b"\xff": b"\xfe", b"n": b"1"}
+    with pytest.raises(raftcache.WrongType):
+        client.get("command:h")
+    with pytest.raises(raftcache.CommandFailed):
+        client.command("HINCRBY", "command:h", b"\xff", 1)
+
+
+def test_threads_and_forked_children_lose_no_update(keys: Any) -> None:
+    numbers = keys.namespace(codec=json)
+
+    @numbers.transaction
+    def transfer(tx: Any, target: str) -> None:
+        tx.set("source", tx.get("source") - 1)
+        tx.incr(target)
+
+    def work(number: int = 0) -> None:
+        for _ in range(5):
+            numbers.incr("incr")
+            numbers.update("update", lambda x: x + 1, default=0)
+            transfer(f"target{number}")
+            with keys.lock("lock"):
+                numbers.set("locked", numbers.get("locked", 0) + 1)
+
+    numbers.set("source", 0)  # the children inherit a connection and an idempotency key
+    children = [multiprocessing.get_context("fork").Process(target=work) for _ in range(2)]
+    for child in children:
+        child.start()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, (1, 2)))
+    for child in children:
+        child.join()
+    assert numbers.get_many(numbers.keys()) == {
+        **dict.fromkeys(("incr", "update", "locked"), 20),
+        "source": -20,
+        "target0": 10,
+        "target1": 5,
+        "target2": 5,
+    }
+
+
+def test_transaction_runs_again_after_conflict_and_not_after_error(keys: Any) -> None:
+    seen = []
+
+    @keys.transaction
+    def copy(tx: Any) -> bytes:
+        seen.append(tx.get("a"))
+        if len(seen) == 1:
+            keys.set("a", "created")
+        tx.set("b", seen[-1] or "missing")
+        return bytes(tx.get("b"))
+
+    assert (copy(), seen, keys.get("b")) == (b"created", [None, b"created"], b"created")
+    with pytest.raises(raftcache.WrongType):
+        keys.transaction(lambda tx: (tx.delete("b"), tx.incr("a")))()
+    with pytest.raises(ZeroDivisionError):
+        keys.transaction(lambda tx: (tx.delete("b"), 1 / 0))()
+    assert keys.get("b") == b"created"
+
+
+def test_lock_excludes_others_and_is_renewed(keys: Any) -> None:
+    with keys.lock("l", ttl=60) as first:
+        token = first.token
+        with pytest.raises(raftcache.LockTimeout):
+            keys.lock("l", timeout=0.01).acquire()
+    with keys.lock("l", ttl=2) as second:
+        assert second.token > token
+        wait_until(lambda: keys.entry("l").version > second.token, "the lock is renewed")
+    assert not keys.exists("l")
+
+
+def test_lost_lock_fails_transaction_and_exit(keys: Any) -> None:
+    with pytest.raises(raftcache.LockLost, match="while it was held"), keys.lock("l") as lock:
+        keys.set("l", "another holder")
+        with pytest.raises(raftcache.LockLost):
+            keys.transaction(lambda tx: (tx.require(lock), tx.set("k", "v")))()
+    assert keys.get_many(["l", "k"]) == {"l": b"another holder"}
+
+
+def test_cached_function_is_computed_by_one_of_several_clients(shared: Cluster) -> None:
+    calls, start = [], threading.Barrier(6)
+
+    def compute(year: int) -> list[int]:
+        calls.append(year)
+        return [year]
+
+    reports = [shared.client().cached("report:{year}", codec=json)(compute) for _ in range(3)]
+    with ThreadPoolExecutor(6) as pool:
+        results = list(pool.map(lambda report: (start.wait(), report(1))[1], reports * 2))
+    assert (results, calls) == ([[1]] * 6, [1])
+    reports[0].invalidate(year=1)
+    assert (reports[1](1), calls) == ([1], [1, 1])
+
+
+def test_cached_result_is_not_stored_after_invalidation_or_error(either: Any, keys: Any) -> None:
+    assert either.get_or_compute("k", lambda: (keys.delete("k"), "outdated")[1]) == b"outdated"
+    with pytest.raises(ZeroDivisionError):
+        either.get_or_compute("k", lambda: 1 / 0, lease=3600)
+    assert either.get_or_compute("k", lambda: "new", ttl=60) == b"new" == keys.get("k")
+    assert either.get_or_compute("k", lambda: "newer", ttl=600, refresh=100) == b"newer"
+
+
+def test_watch_reports_changes_of_its_prefix(keys: Any) -> None:
+    with keys.watch(prefix="a") as events:
+        assert next(events) == Resync("start")
+        keys.set("b", "other")
+        version = keys.set("a1", "v")
+        keys.delete("a1")
+        assert [next(events), next(events)] == [Changed("a1", version), Removed("a1")]
+    assert list(events) == []
+
+
+async def test_async_client_has_locks_transactions_caching_and_watches(shared: Cluster) -> None:
+    async with raftcache.AsyncClient(shared.http_url, max_connections=2) as client:
+        keys = client.namespace("async:", codec=json)
+
+        @keys.transaction
+        async def increment(tx: Any) -> None:
+            tx.set("n", await tx.get("n", 0) + 1)
+
+        @keys.cached("once")
+        async def once() -> int:
+            return await keys.incr("calls")
+
+        async def work() -> int:
+            async with keys.lock("l"):
+                await increment()
+            return await once()
+
+        async with keys.watch("n") as events:
+            assert isinstance(await anext(events), Resync)
+            assert await asyncio.gather(*(work() for _ in range(4))) == [1] * 4
+            versions = [(await anext(events))[1] for _ in range(4)]
+        assert (await keys.entry("n") or ())[:2] == (4, versions[-1])
+        assert sorted([key async for key in keys.keys()]) == ["calls", "n", "once"]  # noqa: SIM118
+
+
+def test_write_whose_response_is_lost_is_applied_once(proxy: LossyProxy) -> None:
+    keys: Any = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S).namespace("lost:")
+    names = [f"t{number}" for number in range(8)]  # in both groups
+
+    @keys.transaction
+    def increment(tx: Any) -> None:
+        for name in names:
+            tx.set(name, b"%d" % (int(tx.get(name, 0)) + 1))
+
+    for write, expected in (
+        (lambda: keys.incr("n"), 1),
+        (lambda: keys.add("a", "x"), True),
+        (lambda: keys.update("a", lambda old: old + b"y"), b"xy"),
+        (lambda: keys.delete("a"), True),
+        (lambda: keys.delete_many(["n", "missing"]), 1),
+        (lambda: (increment(), set(keys.get_many(names).values()))[1], {b"1"}),
+        (lambda: keys.lock("l", timeout=0).acquire(), None),
+    ):
+        proxy.lose(b"Idempotency-Key")
+        assert write() == expected
+    assert proxy.lost == 7
+
+
+def test_outcome_unknown_can_be_retried_except_for_commands(proxy: LossyProxy) -> None:
+    client = Client(proxy.url, discover=False, timeout=1)
+    proxy.lose(b"POST", 10**6)
+    with pytest.raises(raftcache.OutcomeUnknown) as write:
+        client.incr("retry:a")
+    with pytest.raises(raftcache.OutcomeUnknown) as command:
+        client.command("INCR", "retry:b")
+    proxy.lose(b"", 0)
+    assert client.incr("retry:a") == 2
+    assert (write.value.retry(), client.get("retry:a")) == (1, b"2")
+    assert (command.value.retryable, client.get("retry:b")) == (False, b"1")
+
+
+def test_cached_function_does_not_wait_for_its_own_lost_lease(proxy: LossyProxy) -> None:
+    client = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S)
+    proxy.lose(b"?recache=")
+    assert client.get_or_compute("lost-lease", lambda: "v", lease=WAIT_TIMEOUT_S * 2) == b"v"
+    assert (proxy.lost, client.get("lost-lease")) == (1, b"v")
