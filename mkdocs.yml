@@ -50,6 +50,7 @@ nav:
       - "Tutorial: failover with Docker": getting-started/docker-tutorial.md
   - Develop:
       - Read and write keys: develop/http.md
+      - Python client: develop/python.md
       - Compare-and-set and locks: develop/compare-and-set.md
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md
@@ -93,6 +94,7 @@ nav:
       - FAQ: concepts/faq.md
   - Reference:
       - HTTP API: reference/http-api.md
+      - Python client API: reference/python-client.md
       - Redis commands: reference/redis-commands.md
       - Redis compatibility: reference/redis-compatibility.md
       - Redis data types: reference/redis-data-types.md

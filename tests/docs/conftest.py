@@ -13,7 +13,8 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 @pytest.fixture(scope="package")
 def shared_cluster() -> Iterator[LocalCluster]:
     """Start three nodes, as ``make demo`` does."""
-    with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
+    settings = {"near_cache_prefixes": "flags:"}
+    with LocalCluster(ClusterSpec(port=0, memory=True, settings=settings)) as cluster:
         yield cluster
 
 

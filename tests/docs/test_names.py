@@ -20,7 +20,7 @@ PAGES = tuple(
     )
     for path in sorted(ROOT.glob(pattern))
 )
-TOP_LEVEL_DIRS = "benchmarks|docker|docs|jepsen_like|raftcache|tests"
+TOP_LEVEL_DIRS = "benchmarks|docker|docs|examples|jepsen_like|raftcache|tests"
 
 
 def anchor(heading: str) -> str:

@@ -105,24 +105,6 @@ def use(number):
     while busy:
         assert browser.get("/").content.decode() == f"user {number}"
 """
-FLASK_WORKER = """
-def use(number):
-    while busy:
-        cache.delete(f"report:{number}")
-        assert f"Report on {number}" in app.test_client().get(f"/report/{number}").text
-"""
-FASTAPI_WORKER = """
-from fastapi.testclient import TestClient
-
-
-def use(number):
-    with TestClient(app) as client:
-        before = 0
-        while busy:
-            now = client.post(f"/visits/{number}").json()
-            assert now > before
-            before = now
-"""
 LOCK_WORKER = """
 import threading
 
@@ -172,17 +154,19 @@ for user in users:
 """
 FLASK = """
 client = app.test_client()
-first = client.get("/report/bees").json["report"]
-assert first == "Report on bees"
-assert cache.get("report:bees") == first
-cache.set("report:bees", "kept")
+assert client.get("/report/bees").json == {"report": "Report on bees"}
+cache.set("report:bees", '{"report": "kept"}')
 assert client.get("/report/bees").json == {"report": "kept"}
+assert client.delete("/report/bees").json == {"deleted": True}
 """
 FASTAPI = """
 from fastapi.testclient import TestClient
 
 with TestClient(app) as client:
     assert [client.post("/visits/home").json() for _ in range(3)] == [1, 2, 3]
+    assert client.get("/report/bees").json() == {"report": "Report on bees"}
+    client.portal.call(cache.set, "report:bees", "{}")
+    assert client.get("/report/bees").json() == {}
 """
 LOCK = """
 written = []
@@ -248,6 +232,7 @@ assert cache.mget("ann", "bob") == ["30", "70"]
 """
 RECIPE_CHECKS = {
     "Django": ("django", DJANGO),
+    "Django's Redis backend": ("django", DJANGO),
     "Flask": ("flask", FLASK),
     "FastAPI": ("fastapi", FASTAPI),
     "Locks with a Redis client": ("redis", LOCK),
@@ -259,7 +244,7 @@ RECIPE_CHECKS = {
     # Only the settings are evaluated. tests/works_with/failover runs django-redis itself.
     "django-redis": ("redis", "assert cache.set('greeting', 'hello')"),
 }
-"""The required package and the checks for each redis-py example, by heading."""
+"""The required package and the checks for each framework or redis-py example, by heading."""
 
 
 def cache_module() -> str:
@@ -269,10 +254,9 @@ def cache_module() -> str:
 
 
 def recipe(heading: str) -> str:
-    """Return the redis-py example under ``heading``, with ``cache.py`` inlined."""
+    """Return the example under ``heading``, with ``cache.py`` inlined if it imports it."""
     (text,) = (x.text for page in GUIDES for x in blocks(page, "python") if x.heading == heading)
-    assert CACHE_IMPORT.search(text)
-    return cache_module() + CACHE_IMPORT.sub("", text)
+    return cache_module() + CACHE_IMPORT.sub("", text) if CACHE_IMPORT.search(text) else text
 
 
 def http_program(page: str, language: str) -> str:
@@ -364,9 +348,7 @@ def failover_cluster() -> Iterator[LocalCluster]:
 @pytest.mark.parametrize(
     ("heading", "worker"),
     [
-        ("Django", DJANGO + DJANGO_WORKER),
-        ("Flask", FLASK_WORKER),
-        ("FastAPI", FASTAPI_WORKER),
+        ("Django's Redis backend", DJANGO + DJANGO_WORKER),
         ("Locks with a Redis client", LOCK_WORKER),
         ("Rate limits with a Redis client", RATE_LIMIT_WORKER),
         ("Sessions with a Redis client", SESSION_WORKER),

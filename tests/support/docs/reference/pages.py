@@ -12,6 +12,7 @@ from tests.support.docs.reference import (
     http_api,
     limits,
     metrics,
+    python_client,
     redis_commands,
 )
 
@@ -22,6 +23,7 @@ GENERATORS: Final[dict[str, Callable[[], str]]] = {
     "docs/reference/http-api.md": http_api.render,
     "docs/reference/limits.md": limits.render,
     "docs/reference/metrics.md": metrics.render,
+    "docs/reference/python-client.md": python_client.render,
     "docs/reference/redis-commands.md": redis_commands.render,
 }
 """The function that renders each page, by the path of the page relative to the repository root."""
