@@ -57,7 +57,9 @@ MAX_UNKNOWN: Final = 3
 remains cheap to check. The same happens after ``MAX_KEY_OPERATIONS`` operations.
 """
 MAX_READS_WITHOUT_HIT: Final = 60
-"""Number of requests for a lease after which some read must have been served from memory."""
+"""Number of requests for a lease, without a failed request or a change of the settings in between,
+after which some read must have been served from memory.
+"""
 FIRST_PROCESS: Final = 10**7
 """The history's process ID of the first operation. Each operation has an ID of its own."""
 SET_UNDECLARED: Final = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end return 1"
@@ -183,6 +185,7 @@ class NearWorkload(SelfCheckingClient):
             self._replace_keys()
         rng = self._random
         if rng.random() < 0.04:
+            self._requested = 0
             self._configure(changed=True)
             self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
         writes = [self._write() for _ in range(rng.choice((1, 1, 2)))]
@@ -215,6 +218,7 @@ class NearWorkload(SelfCheckingClient):
                 client = self._target.connect(node, rng.choice(self._target.protocols))
                 await client.invoke(op, one, args, TIMEOUT_S)
         except (Rejected, OutcomeUnknown) as error:
+            self._requested = 0
             # A flush that is rejected in one group may have been applied in another.
             if isinstance(error, Rejected) and keys is not self._used_keys:
                 return
@@ -303,9 +307,11 @@ class NearWorkload(SelfCheckingClient):
             if rng.random() < 0.04:
                 await self._disturb(holder)
             key = rng.choice(self._keys)
-            with suppress(Rejected, OutcomeUnknown):
+            try:
                 if await self._read(holder, key) and rng.random() < 0.3:
                     await self._read(holder, key)
+            except (Rejected, OutcomeUnknown):
+                self._requested = 0
         holder.alive = False
 
     async def _disturb(self, holder: _Holder) -> None:
