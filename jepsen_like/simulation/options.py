@@ -283,6 +283,8 @@ def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
     solo = rng.random() < SOLO_PROBABILITY
     kinds = tuple(name for name, probability in TESTERS.items() if rng.random() < probability)
     rate = load.rate + TESTER_RATE * (len(set(kinds) - {"ttl"}) + bool(load.burst_s))
+    if solo and "near" in kinds:
+        rate = TESTER_RATE
     max_seconds = round(MAX_OPERATIONS / rate, 1)
     options = Options(
         nodes=nodes,

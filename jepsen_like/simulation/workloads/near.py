@@ -7,6 +7,8 @@ together with writes of every kind. In addition, these invariants are checked di
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
   faster clock could expire its key.
+- A leader knows every copy that it could renew, renews no lease during a revocation, and proposes
+  no write right after its election.
 - No copy of a key is granted while a write to that key is waiting, or if the key is evictable.
 """
 
@@ -28,13 +30,15 @@ from wsproto import ConnectionType, WSConnection, events
 from jepsen_like.checkers.history import Operation
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.reference import ReferenceModel
-from jepsen_like.simulation.cluster import HTTP_PORT, Cluster
+from jepsen_like.simulation.cluster import HTTP_PORT, Cluster, SimNode
 from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.cache.engine.written_keys import ALL_KEYS
 from raftcache.client.near import Copy, NearCache
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 
 PREFIX: Final = "near"
@@ -141,7 +145,7 @@ class NearWorkload(SelfCheckingClient):
         rng = self._random
         self._holders = [
             _Holder(cluster, rng.choice(CLOCK_RATES), deaf=deaf)
-            for deaf in (False, rng.random() < 0.5)
+            for deaf in (False, alone or rng.random() < 0.5)
         ]
         self._late = rng.choice((0.05, 0.3))
         """Probability that a holder processes a response or a revocation late."""
@@ -205,7 +209,7 @@ class NearWorkload(SelfCheckingClient):
             (("EVAL", SET_UNDECLARED, "0", value, *self._keys), "set", (value,), self._keys),
         ]
         if self._alone and not self._flush_in_doubt:
-            choices.append((("FLUSHALL",), "del", (), self._used_keys))
+            choices += 2 * [(("FLUSHALL",), "del", (), self._used_keys)]
         command, op, args, keys = rng.choice(choices)
         node, start, ok = rng.choice(self._target.nodes), self._target.now(), True
         client: Any = self._target.resp(node)
@@ -293,6 +297,7 @@ class NearWorkload(SelfCheckingClient):
             if not isinstance(event, str) or (holder.deaf and '"revoke"' in event):
                 continue
             await self._run_when_awake(holder)
+            self._check_copies(holder)
             if (reply := holder.cache.receive(event)) is not None:
                 send(events.TextMessage(reply))
                 if self._random.random() < 0.4:  # a further revocation may be waiting
@@ -328,6 +333,7 @@ class NearWorkload(SelfCheckingClient):
             holder.frozen_until = self._scheduler.now + seconds
             await asyncio.sleep(seconds)
             holder.suspended_s += seconds * (fault == "suspend")
+            self._check_copies(holder)
 
     async def _read(self, holder: _Holder, key: str) -> bool:
         """Read ``key`` as the client does, and return whether that took a request."""
@@ -357,7 +363,7 @@ class NearWorkload(SelfCheckingClient):
         finally:
             cache.end_read(read, grant)
         if grant is not None:
-            self._check_lease(holder, read, grant)
+            self._check_lifetime(read, int(grant.split()[2]))
             self._check_copies(holder)
         return True
 
@@ -366,38 +372,54 @@ class NearWorkload(SelfCheckingClient):
     def _model_of(self, key: bytes) -> ReferenceModel:
         return self._checker.groups[self._slots.group_of(key)].model
 
-    def _on_entry(self, _group: int, _index: int, _model: ReferenceModel) -> None:
+    def _on_entry(self, group: int, _index: int, _model: ReferenceModel) -> None:
         for holder in self._holders:
             self._check_copies(holder)
+        for node, replica in self._cluster.replicas(group):
+            leases = replica.leases
+            is_new = node.now() < leases._elected_at + self._lease_s / 2  # the shortest lease
+            if is_new and any(ALL_KEYS not in keys for _, keys in leases._in_flight):
+                self._scheduler.violation("new leader ignores near cache leases", node.name)
 
     def _check_copies(self, holder: _Holder) -> None:
-        for key in [*holder.cache.copies]:
+        cache = holder.cache
+        sessions = {lease: session_id for session_id, lease in cache._leases.items()}
+        for key in [*cache.copies]:
             model = self._model_of(key)
             entry = model.entries.get(key)
             version = 0 if entry is None or 0 < entry.deadline <= model.time_ms else entry.version
-            stored = cachetools.Cache.__getitem__(holder.cache.copies, key)
-            if stored.version != version and holder.cache.get(key) is not None:
+            stored = cachetools.Cache.__getitem__(cache.copies, key)
+            if stored.version != version and cache.get(key) is not None:
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
                 self._scheduler.violation("stale near cache copy", details)
+            for node, replica in self._cluster.replicas(self._slots.group_of(key)):
+                for session in replica.leases.sessions.values():
+                    if session.id == sessions.get(stored.lease):
+                        self._check_session(holder, stored, node, replica, session)
 
-    def _check_lease(self, holder: _Holder, read: Copy, grant: bytes) -> None:
-        session_id, _, ttl_ms = map(int, grant.split())
-        remaining_s = (read.until - holder.cache.now()) / holder.rate
+    def _check_session(
+        self, holder: _Holder, stored: Copy, node: SimNode, replica: Replica, session: Any
+    ) -> None:
+        """Compare a copy, which may be awaiting a renewal, with its session at the leader."""
+        violation, key = self._scheduler.violation, stored.key
+        if key not in session.keys and session.revoked.isdisjoint((key, ALL_KEYS)):
+            violation("near cache copy unknown to the leader", f"{key!r} on {node.name}")
+        if any(
+            session.until > at + replica.leases._lease_s for _, at in session.revocations.values()
+        ):
+            violation("near cache lease renewed during a revocation", node.name)
+        remaining_s = (stored.until - holder.cache.now()) / holder.rate
+        assumed_s = (session.until - node.now()) / node.process.clock.rate
+        if remaining_s > max(0.0, assumed_s):
+            details = f"valid for {remaining_s:.4f} s, {node.name} assumes {assumed_s:.4f} s"
+            violation("near cache lease outlasts the leader's", details)
+        if remaining_s > 0 and key not in replica.machine.cache.protected:
+            violation("near cache copy of an evictable key", f"{key!r} on {node.name}")
+
+    def _check_lifetime(self, read: Copy, ttl_ms: int) -> None:
         if ttl_ms >= 0 and read.until > read.read_at + ttl_ms / 1000:
             details = f"{read.key!r} is cached for longer than the granted {ttl_ms} ms"
             self._scheduler.violation("near cache copy may outlive its key", details)
-        for node, replica in self._cluster.replicas(self._slots.group_of(read.key)):
-            for session in replica.leases.sessions.values():
-                if session.id != session_id or remaining_s <= 0:
-                    continue
-                if read.key not in replica.machine.cache.protected:
-                    self._scheduler.violation("near cache copy of an evictable key", repr(read.key))
-                assumed_s = (session.until - node.now()) / node.process.clock.rate
-                if remaining_s > assumed_s:
-                    details = (
-                        f"valid for {remaining_s:.4f} s, {node.name} assumes {assumed_s:.4f} s"
-                    )
-                    self._scheduler.violation("near cache lease outlasts the leader's", details)
 
     def _check_ttl(self, read: Copy, grant: bytes, ttl_ms: int) -> None:
         model = self._model_of(read.key)
