@@ -8,6 +8,9 @@ Three measurements alternate in rounds, so that background load affects both sid
 - The client's CPU time for an uncached ``get`` and ``set``, blocking and with asyncio.
 - The duration of a write to a key of which other processes hold copies, and to one without copies.
 
+Redis replies before the client has started to wait. raftcache needs a round trip between its nodes,
+after which the client's CPU caches are colder, especially on a machine with few cores.
+
 Results are medians over the rounds.
 """
 

@@ -1,6 +1,7 @@
 """``Client`` and ``Namespace``, which execute the coroutines of their asyncio counterparts.
 
-The methods contain no logic. They exist so that type checkers and editors see real signatures.
+The methods exist so that type checkers and editors see real signatures. Only ``get`` and ``set``
+contain logic, because a coroutine costs more than a near cache hit or the fast path.
 """
 
 from __future__ import annotations
@@ -11,10 +12,19 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.caching import CachedFunction
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.dispatcher import Dispatcher, Request, Retry
 from raftcache.client.drivers import BLOCKING, run
+from raftcache.client.fast_path import attempt
 from raftcache.client.locks import Lock
-from raftcache.client.operations import Codec, Consistency, Entry, Key
+from raftcache.client.operations import (
+    Codec,
+    Consistency,
+    Entry,
+    Key,
+    entry_of,
+    key_target,
+    version_of,
+)
 from raftcache.client.options import Duration, Options
 from raftcache.client.transactions import Transaction, transact
 from raftcache.client.watch import Watch
@@ -24,6 +34,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 K = TypeVar("K", bound=Key)
 P = ParamSpec("P")
+_READ = Retry.READ
 
 
 class Namespace(Generic[V]):
@@ -58,15 +69,22 @@ class Namespace(Generic[V]):
     def get(self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
         keys = self._keys
-        if keys._near is not None:
-            # A coroutine would cost more than the hit itself.
-            simple = type(key) is str and key.isascii()
-            found = keys._near.get(keys._prefix + key.encode() if simple else keys._name(key))  # type: ignore[union-attr]
-            if found is not None:
-                if (value := found.value) is None:
-                    return default
-                return value if keys._codec is None else keys._codec.loads(value)
-        return run(keys.get(key, default))
+        simple = type(key) is str and key.isascii() and key
+        name = keys._prefix + key.encode() if simple else keys._name(key)  # type: ignore[union-attr]
+        if (near := keys._near) is not None and (copy := near.get(name)) is not None:
+            value = copy.value
+        elif near is not None and (near.holder is None or name.startswith(near.prefixes)):
+            return run(keys.get(key, default))
+        else:
+            request = Request(_READ, b"GET", key_target(name))
+            if found := attempt(keys._dispatcher, request):
+                value = found[0] and found[1]
+            else:
+                entry = entry_of(run(keys._send(request)))
+                value = None if entry is None else entry.value
+        if value is None:
+            return default
+        return value if keys._codec is None else keys._codec.loads(value)
 
     def entry(self, key: Key, *, consistency: Consistency = "linearizable") -> Entry[V] | None:
         return run(self._keys.entry(key, consistency=consistency))
@@ -91,7 +109,11 @@ class Namespace(Generic[V]):
         ttl: Duration | None = None,
         if_version: int | None = None,
     ) -> int:
-        return run(self._keys.set(key, value, ttl=ttl, if_version=if_version))
+        keys = self._keys
+        request = keys._set_request(key, value, ttl, if_version)
+        if stored := attempt(keys._dispatcher, request):
+            return int(stored[0] or 0)
+        return run(keys._write(request, version_of))
 
     def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
         return run(self._keys.add(key, value, ttl=ttl))

@@ -117,6 +117,8 @@ class Connection:
         """Time of the last response, on the monotonic clock."""
         self.reusable = False
         """Whether the last response is complete and permits another request."""
+        self.unread = b""
+        """The start of a response that the fast path has received but not handled."""
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
         self._poller = select.poll()
         self._poller.register(sock, select.POLLIN)
@@ -221,7 +223,8 @@ class Connection:
                 a body. ``receive_chunk`` then returns the body.
         """
         events, parser = self._events, self._parser
-        if (remaining := deadline - monotonic()) > 0:  # saves a read that would block
+        if not self.unread and (remaining := deadline - monotonic()) > 0:
+            # Waiting first saves a read that would block.
             await driver.wait_for_socket(self.socket.fileno(), False, remaining)
         while len(events) < 2:
             if not self._read():
@@ -257,7 +260,7 @@ class Connection:
     def _read(self) -> bool:
         """Pass available data to the parser. Return False if there is none."""
         try:
-            data = self.socket.recv(_RECEIVE_BYTES)
+            data, self.unread = self.unread or self.socket.recv(_RECEIVE_BYTES), b""
         except self._would_block:
             return False
         if not data:

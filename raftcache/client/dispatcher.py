@@ -102,6 +102,8 @@ class Request:
     in_doubt = False
     is_repeated = False
     """Whether the last attempt followed one in doubt."""
+    sent_on: Connection | None = None
+    """The connection on which the fast path has sent the first attempt, at its ``used_at``."""
     session: tuple[bytes, int] | None = None
     """The idempotency key and the sequence number."""
     response: Response | None = None
@@ -165,6 +167,8 @@ class Dispatcher:
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
         self.timeout = seconds(options.get("timeout", DEFAULT_TIMEOUT_S), "timeout")
+        self.patience = min(ATTEMPT_TIMEOUT_S, self.timeout / 4)
+        """Time in seconds after which the first attempt of an ordinary request is abandoned."""
         self.max_connections = options.get("max_connections", DEFAULT_MAX_CONNECTIONS)
         if self.max_connections < 1:
             raise ValueError("max_connections must be at least 1.")
@@ -241,7 +245,8 @@ class Dispatcher:
         """
         if (response := request.response) is None:
             process, timeout = self.process(), request.timeout or self.timeout
-            deadline = monotonic() + timeout + request.wait
+            started = monotonic() if request.sent_on is None else request.sent_on.used_at
+            deadline = started + timeout + request.wait
             if request.retry is Retry.WITH_KEY and request.session is None:
                 try:
                     request.session = process.sessions.pop()
@@ -283,10 +288,13 @@ class Dispatcher:
                     raise _failure(request, "The client was closed.")
                 raise RuntimeError("The client is closed.")
             node, limit = self.nodes[0], min(patience, deadline - now - request.wait)
+            if request.sent_on is not None:
+                node, now = request.sent_on.node, request.sent_on.used_at
             try:
                 response = await self._attempt(driver, process, node, request, limit, deadline)
             except AttemptError as failure:
-                failures[node.url] = f"{node.url}: {failure}"
+                attempt = f"retry at {node.url}" if request.is_repeated else node.url
+                failures[attempt] = f"{attempt}: {failure}"
                 connected |= failure.was_sent or failure.is_tls_failure
                 sent |= failure.was_sent
                 if failure.was_sent and monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
@@ -329,8 +337,9 @@ class Dispatcher:
             OutcomeUnknown: An earlier attempt is in doubt, and this one was rejected.
         """
         until, once = monotonic() + limit, request.retry is Retry.NEVER
-        connection = _take_idle(process, node) or await self.connect(driver, node, until)
-        doubted = request.is_repeated = request.in_doubt
+        sent_on, request.sent_on = request.sent_on, None
+        doubted = request.is_repeated = request.in_doubt and sent_on is None
+        connection = sent_on or _take_idle(process, node) or await self.connect(driver, node, until)
         try:
             if once:
                 if len(self.nodes) > 1 and monotonic() - connection.used_at > PROBE_AFTER_S:
@@ -345,7 +354,10 @@ class Dispatcher:
             try:
                 # The doubt also remains if the caller is interrupted from here on.
                 request.in_doubt = request.retry is not Retry.READ
-                await connection.send(driver, request.encode(node, node_timeout), until)
+                if sent_on is None:
+                    await connection.send(driver, request.encode(node, node_timeout), until)
+                else:
+                    until = sent_on.used_at + limit
             except OSError as error:
                 request.in_doubt = doubted
                 if isinstance(error, TimeoutError):

@@ -112,7 +112,7 @@ def quote(data: bytes) -> bytes:
 
 def key_target(name: bytes, suffix: bytes = b"") -> bytes:
     """Return the request target for the key ``name``, followed by an action or a query."""
-    return b"/v1/keys/%b%b" % (quote(name), suffix)
+    return b"/v1/keys/%b%b" % (name if _is_unreserved(name) else quote(name), suffix)
 
 
 def entry_of(response: Response) -> Entry[bytes] | None:
@@ -121,10 +121,11 @@ def entry_of(response: Response) -> Entry[bytes] | None:
         return None
     ttl_ms = response.headers.get(b"raftcache-ttl-ms")
     ttl = None if ttl_ms is None else int(ttl_ms) / 1000
-    return Entry(response.body, _version_of(response), ttl)
+    return Entry(response.body, version_of(response), ttl)
 
 
-def _version_of(response: Response) -> int:
+def version_of(response: Response) -> int:
+    """Return the version in the ``ETag`` of a response."""
     try:
         # A proxy that compresses responses may weaken the ETag or add a suffix.
         return int(response.headers[b"etag"].strip(b'W/"').partition(b"-")[0])
@@ -247,7 +248,7 @@ class Operations(Generic[V]):
         return self._dispatcher.send(self._driver, request)
 
     async def _read(self, name: bytes) -> Entry[bytes] | None:
-        """Read a key linearizably. Every plain read of a single key uses this method."""
+        """Read a key linearizably. The result may come from the near cache."""
         if (listener := self._dispatcher.near) is not None:
             self._dispatcher.process()  # detects a fork
             near = listener.cache
@@ -312,6 +313,15 @@ class Operations(Generic[V]):
         target = key_target(name, b"?ttl=%dms" % ttl_ms if ttl_ms else b"")
         return Request(Retry.WITH_KEY, b"PUT", target, headers, data)
 
+    def _set_request(
+        self, key: Key, value: Any, ttl: Duration | None, if_version: int | None
+    ) -> Request:
+        if type(value) is not bytes or self._codec is not None:
+            value = self._encode(value)
+        ttl_ms = self._ttl_ms if ttl is None else milliseconds(ttl)
+        headers = b"" if if_version is None else _if_match(if_version)
+        return self._put_request(self._name(key), value, ttl_ms, headers)
+
     async def _list(self, prefix: Key, cursor: str) -> tuple[list[str], str | None]:
         """Return one page of a listing, and the cursor of the next page or None."""
         names = self._prefix + to_bytes(prefix, "prefix")
@@ -347,7 +357,7 @@ class Operations(Generic[V]):
 
         Args:
             consistency: `lease` relies on bounded clock drift between the nodes. `stale` may
-                return an outdated entry, but needs no quorum.
+                return an outdated entry.
         """
         if consistency == "linearizable":
             entry = await self._read(self._name(key))
@@ -419,10 +429,7 @@ class Operations(Generic[V]):
         Raises:
             Conflict: The key does not have the version `if_version`.
         """
-        request = self._put_request(
-            self._name(key), self._encode(value), self._milliseconds(ttl), _if_match(if_version)
-        )
-        return await self._write(request, _version_of)
+        return await self._write(self._set_request(key, value, ttl, if_version), version_of)
 
     async def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
         """Store a value only if the key does not exist, and return whether it was stored."""

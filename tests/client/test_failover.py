@@ -131,6 +131,7 @@ def test_fault_of_only_seed_is_invisible(shared: Cluster, fault: str) -> None:
     def count() -> None:
         while not stop.wait(0.005):
             results.append(keys.incr("n"))
+            keys.set(f"k{results[-1]}", "v")
 
     with keys.lock("lock"), keys.watch("w") as events, ThreadPoolExecutor(3) as pool:
         assert next(events) == Resync()

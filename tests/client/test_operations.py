@@ -16,6 +16,7 @@ import pytest
 
 import raftcache
 from raftcache import Changed, Client, Removed, Resync
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -274,6 +275,21 @@ def test_write_whose_response_is_lost_is_applied_once(proxy: LossyProxy) -> None
         proxy.lose(b"Idempotency-Key")
         assert write() == expected
     assert proxy.lost == 7
+
+
+def test_fast_path_passes_lost_and_large_responses_to_dispatcher(proxy: LossyProxy) -> None:
+    keys = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S).namespace("fast:")
+    large = bytes(range(256)) * 400
+    version = keys.set("k", large)
+    assert keys.get("k") == large
+    proxy.lose(b"PUT")
+    version = keys.set("k", "once", if_version=version)
+    proxy.lose(b"GET")
+    assert (keys.get("k"), proxy.lost) == (b"once", 2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(Dispatcher, "send")
+        assert keys.set("k", b"", ttl=60, if_version=version) > version
+        assert (keys.get("k", 1), keys.get("missing", 1)) == (b"", 1)
 
 
 def test_outcome_unknown_can_be_retried_except_for_commands(proxy: LossyProxy) -> None:
