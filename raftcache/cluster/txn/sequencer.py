@@ -56,6 +56,12 @@ MAX_SHARED_WAIT_S: Final = 0.25
 The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
 happens at once if the pipeline must run alone or wait for a group.
 """
+MAX_DEADLINE_SPREAD_S: Final = 0.5
+"""Maximum difference between the deadline of a transaction and that of the first in its commit.
+
+A commit may start until the latest of its deadlines. This limit keeps a transaction from being
+applied long after its client has timed out.
+"""
 EXPIRY_MARGIN_S: Final = 0.1
 """Time before its deadline at which a waiting transaction fails, but at most 10% of its timeout.
 
@@ -89,6 +95,11 @@ class _Submission:
         self.shared = len(batch.pipelines) > 1
         """Whether the batch has pipelines of several clients, which get their results together."""
         self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
+
+    @property
+    def extensible(self) -> bool:
+        """Whether the client allows a large command to postpone the deadline."""
+        return self.batch.extensible_until > 0
 
     def extend(self, deadline: float) -> None:
         """Postpone the deadline because of a large command, as far as the client allows."""
@@ -276,7 +287,13 @@ class Sequencer:
 
     def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
         """Add as many leading transactions of ``pipeline`` to ``commit`` as can share it."""
-        evaluated = pipeline.members[0].evaluated
+        evaluated, submission = pipeline.members[0].evaluated, pipeline.submission
+        if commit.pipelines:
+            first = commit.pipelines[0].submission
+            if abs(submission.expires_at - first.expires_at) > MAX_DEADLINE_SPREAD_S or (
+                evaluated and submission.extensible != first.extensible
+            ):
+                return
         for member in pipeline.members:
             if (
                 not (member.shares_evaluation if evaluated else member.parts is not None)

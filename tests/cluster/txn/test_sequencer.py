@@ -97,6 +97,21 @@ def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
     stage.until(lambda: bool(hurried))
 
 
+def test_epoch_does_not_apply_transaction_long_after_its_timeout(stage: Stage) -> None:
+    node, replica = stage.node(stage.leader(0)), stage.node(stage.leader(1)).replicas[1]
+    keys, hurried = (stage.key_of(0, 1), stage.key_of(1, 1)), list[Result]()
+    replica.pause()
+    node.atomically(increments(*keys), node.now() + 0.1, hurried.extend)
+    patient = start_transaction(
+        stage, increments(stage.key_of(0), stage.key_of(1)), stage.leader(0)
+    )
+    stage.wait(0.7)
+    replica.resume()
+    stage.until(lambda: bool(patient))
+    assert patient[0].status is Status.OK and hurried[0].status is not Status.OK
+    assert [stage.read(key).value for key in keys] == [None, None]
+
+
 @pytest.mark.parametrize("lost", [0, 2])
 def test_transactions_survive_loss_of_another_group(lost: int) -> None:
     stage = Stage(groups=3)
