@@ -433,10 +433,12 @@ static int can_render(const FastPath *fastpath, const Command *command, const Re
     *found = 0, *size = 0;
     for (uint16_t i = 0; i < command->count; i++) {
         const OpResult *each = deref_result(&refs[i]);
-        if (each->status > NOT_FOUND
+        int is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET
+            && (reply == REPLY_COUNT || reply == REPLY_TTL_S || reply == REPLY_TTL_MS);
+        if (each->status > NOT_FOUND && !is_collection
             && (each->status != PRECONDITION_FAILED || (reply != REPLY_OK && reply != REPLY_CREATED)))
             return 0;
-        *found += each->status <= CREATED;
+        *found += each->status <= CREATED || is_collection;
         *size += each->has_value ? result_value(refs[i].results, each).length : 0;
     }
     return reply != REPLY_BULK_ARRAY || *size <= fastpath->max_response_bytes;

@@ -65,7 +65,8 @@ def test_common_scripts_are_not_planned_in_python(monkeypatch: pytest.MonkeyPatc
     stage = Stage(durable=False, groups=1)
     client = Client(stage, stage.leader(0))
     source = (
-        "redis.call('incr', KEYS[1]) redis.call('hset', 'h', 1, 2) return redis.call('del', 'h')"
+        "redis.call('incr', KEYS[1]) redis.call('hset', 'h', 1, 2)"
+        " return redis.call('exists', 'h') + redis.call('ttl', 'h') + redis.call('del', 'h')"
     )
     client.pipeline(("SCRIPT", "LOAD", source))
     monkeypatch.delattr(CommandSpec, "plan")
