@@ -417,7 +417,13 @@ class Overlay(Transaction):
         savepoint, keep = self.savepoint(), False
         self._running, self.long_replies = True, deferred
         try:
-            if type(op) is Atomic:
+            if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
+                self.long_replies = None
+                try:
+                    result, succeeded = self.cache.meter.run(self.run_script, op, self), True
+                except LimitError as error:
+                    result, succeeded = limit_result(error), False
+            elif type(op) is Atomic:
                 result = evaluate(self, op, deferred, reply_bytes)
                 succeeded = result.status is Status.OK
             else:
@@ -652,8 +658,10 @@ class Overlay(Transaction):
         A savepoint that is taken while an operation runs is valid until that operation ends.
         """
         deferred = 0 if self.deferred is None else len(self.deferred.deferred)
-        lengths = len(self.events), len(self._missed), len(self._uses), deferred
-        counters = self._version, self.cost, self._total_cost, self._hits, self._misses, *lengths
+        counters = (
+            self._version, self.cost, self._total_cost, self._hits, self._misses,
+            len(self.events), len(self._missed), len(self._uses), deferred,
+        )  # fmt: skip
         self._savepoint = Savepoint(self._savepoint, counters, {})
         return self._savepoint
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from raftcache.cluster.hint_file import HintFile
@@ -30,7 +30,7 @@ MAX_FETCHED_BYTES: Final = 2 * 1024 * 1024
 FETCH_TIMEOUT_S: Final = 1.0
 """Maximum time that a leader waits for the source of a script. The group's writes wait as well."""
 
-FetchCallback = Callable[[bytes | None], None]
+FetchCallback = Callable[["Source | None"], None]
 
 
 def sha_of(source: bytes) -> bytes:
@@ -44,10 +44,12 @@ class Source:
     Other nodes can fetch it for as long as this object is referenced.
     """
 
-    __slots__ = ("__weakref__", "code", "crossing", "declares_keys", "sha")
+    __slots__ = ("__weakref__", "code", "crossing", "declares_keys", "parsed", "sha")
 
     def __init__(self, sha: bytes, code: bytes) -> None:
         self.sha, self.code = sha, code
+        self.parsed: Any = None
+        """The code as prepared for the interpreter, or None before its first run on this node."""
         self.declares_keys: bool | None = None
         """Whether the code can use only declared keys, or None if that has not been checked."""
         self.crossing: set[bytes] = set()
@@ -150,8 +152,8 @@ class ScriptStore:
         return self._loaded.find(sha) or self._fetched.find(sha) or self._referenced.get(sha)
 
     def fetch(self, node: str, sha: bytes, finish: FetchCallback) -> None:
-        """Request a source from ``node``, and call ``finish`` with its code, or with None if the
-        node does not provide it within ``FETCH_TIMEOUT_S``.
+        """Request a source from ``node``, and call ``finish`` with it, or with None if the node
+        does not provide it within ``FETCH_TIMEOUT_S``.
         """
         if not self._peers.connected(node):
             finish(None)
@@ -171,9 +173,10 @@ class ScriptStore:
 
     def on_reply(self, node: str, reply: ScriptReply) -> None:
         """Complete the calls of ``fetch`` that wait for ``reply``."""
-        if reply.source is not None:
-            self._fetched.add(self.source_of(reply.source))
+        source = None if reply.source is None else self.source_of(reply.source)
+        if source is not None:
+            self._fetched.add(source)
         if (fetch := self._fetches.pop((node, reply.sha), None)) is not None:
             fetch[0].cancel()
             for finish in fetch[1]:
-                self._runtime.call_soon(finish, reply.source)
+                self._runtime.call_soon(finish, source)

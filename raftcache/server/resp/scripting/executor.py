@@ -34,7 +34,7 @@ from raftcache.server.resp.replies import OK, array, bulk, error, integer
 from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS, KeyspaceView
 from raftcache.server.resp.scripting.outcomes import Outcome
 from raftcache.server.resp.scripting.runner import ACL_CHECK, POLL, CompileError, LuaRunner
-from raftcache.server.resp.scripting.scripts import library_script, parse_script
+from raftcache.server.resp.scripting.scripts import script_of
 from raftcache.server.resp.scripting.time_limit import TimeLimit
 from raftcache.server.resp.session import Session
 
@@ -63,11 +63,12 @@ class ScriptExecutor:
     """A node's implementation of ``Overlay.run_script``."""
 
     def __init__(self, backend: Backend) -> None:
-        self._backend, self._store = backend, backend.service.scripts
+        self.backend, self._store, limits = backend, backend.service.scripts, backend.limits
         self._runner = backend.shared(LuaRunner)
-        self._max_reply_bytes = backend.limits.max_payload_bytes
-        self._idle: ScriptCommands | None = None
-        """An instance for the next script. Scripts of several groups may be in progress at once."""
+        # Copies of settings, which are faster to read.
+        self.max_key_bytes, self.max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
+        self.max_memory, self.max_keys = limits.max_script_memory, limits.max_script_keys
+        self.max_payload_bytes = limits.max_payload_bytes
 
     def run(self, op: Eval, overlay: Overlay) -> Result:
         """Run a script on ``overlay``, in a fiber, and return its result.
@@ -76,42 +77,28 @@ class ScriptExecutor:
             LimitError: The script exceeded a limit. The overlay rolls it back.
             KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
         """
-        commands, self._idle = self._idle or ScriptCommands(self._backend), None
-        commands.begin(op, overlay)
-        try:
-            reply = self._run_script(op, commands) if op.sha else commands.run_alone()
-            if reply is None:
-                return _NO_SOURCE
-            if len(reply) > self._max_reply_bytes:
-                raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
-            return commands.result(reply)
-        finally:
-            commands.end()
-            self._idle = commands
-
-    def _run_script(self, op: Eval, commands: ScriptCommands) -> bytes | None:
-        """Return the reply of the script, or None if its source code is not available."""
+        if not op.sha:
+            commands = ScriptCommands(self, op, overlay, op.read_only)
+            return commands.result(commands.run_alone())
         source = self._store.available(op.sha)
-        if buggify("script source fetched again") and op.node != self._backend.service.name:
+        if buggify("script source fetched again") and op.node != self.backend.service.name:
             source = None
-        code: bytes | None = source and source.code
-        if code is None:
-            code = wait(partial(self._store.fetch, op.node, op.sha), idle=True)
-        if code is None:
-            return None
-        if op.function:
-            script = library_script(code, op.function, op.read_only)
-        else:
-            script = parse_script(code, op.sha)
-            commands.read_only |= script.read_only
+        if source is None:
+            source = wait(partial(self._store.fetch, op.node, op.sha))
+            if source is None:
+                return _NO_SOURCE
+        script = script_of(source, op.function)
+        commands = ScriptCommands(self, op, overlay, op.read_only or script.read_only)
         try:
-            return self._runner.run(
-                script, [*op.keys], [*op.args], op.resp3, commands, isolated=bool(op.user)
+            reply = self._runner.run(
+                script, op.keys, op.args, op.resp3, commands, isolated=op.user != b""
             )
         except CompileError as exc:
-            return error(str(exc))
+            return commands.result(error(str(exc)))
         except LimitError as exc:
             text = str(exc)
+        else:
+            return commands.result(reply)
         raise LimitError(text if _NOT_APPLIED in text else f"{text}; the script was not applied")
 
 
@@ -119,51 +106,59 @@ class _ScriptSession(Session):
     """The session of a running script, for which time stands still."""
 
     __slots__ = ("now_ms",)
-    now_ms: int
-    """The Unix time of the evaluation."""
+
+    def __init__(self, backend: Backend, op: Eval, overlay: Overlay) -> None:
+        super().__init__(backend)
+        self.database = op.database
+        self.effective_user = unpack(op.user) if op.user else DEFAULT_USER
+        self.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
+        """The Unix time of the evaluation."""
 
     def wall(self) -> float:
         return self.now_ms / 1000
 
 
 class ScriptCommands:
-    """The executor of the commands that a script calls. Implements ``runner.ScriptHost``."""
+    """The executor of the commands that one script calls. Implements ``runner.ScriptHost``."""
 
-    _op: Eval
-    _overlay: Overlay
+    __slots__ = (
+        "_calls", "_crosses", "_database", "_declared", "_executor", "_last_key", "_max_written",
+        "_native", "_op", "_outcome", "_overlay", "_published", "_read_only", "_savepoint",
+        "_script_session", "_time_limit",
+    )  # fmt: skip
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend, self._limits = backend, backend.limits
-        self._session = _ScriptSession(backend)
-        self._max_memory, self._max_keys = (
-            self._limits.max_script_memory,
-            self._limits.max_script_keys,
-        )
-        self._max_published = self._limits.max_payload_bytes // 2
-        self._max_key_bytes, self._max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
-
-    def begin(self, op: Eval, overlay: Overlay) -> None:
-        """Prepare for the script ``op``."""
-        self._op, self._overlay, self.read_only = op, overlay, op.read_only
-        self._savepoint = overlay.script_savepoint
-        self._session.effective_user = unpack(op.user) if op.user else DEFAULT_USER
+    def __init__(
+        self, executor: ScriptExecutor, op: Eval, overlay: Overlay, read_only: bool
+    ) -> None:
+        self._executor, self._op, self._overlay = executor, op, overlay
+        self._read_only, self._savepoint = read_only, overlay.script_savepoint
         self._native = ENABLED and not (op.user or overlay.all_groups)
         """Whether C may run commands. It checks neither permissions nor the groups of keys."""
-        self._session.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
-        self._last_key = overlay.keys_used + self._max_keys
+        self._last_key = overlay.keys_used + executor.max_keys
         """The highest value of ``Overlay.keys_used`` that the script may cause."""
         self._declared = frozenset(op.keys) if overlay.all_groups else ()
         self._reset()
 
     def _reset(self) -> None:
-        op, overlay = self._op, self._overlay
-        self._session.database = op.database
+        self._database = self._op.database
+        self._script_session: _ScriptSession | None = None
         self._outcome: Outcome | None = None
-        self._calls = self._published = 0
         self._time_limit: TimeLimit | None = None
-        self._max_written = overlay.written + self._max_memory
+        self._calls = self._published = 0
+        self._max_written = self._overlay.written + self._executor.max_memory
         self._crosses = False
         """Whether the script has used an undeclared key of another group, or the whole keyspace."""
+
+    @property
+    def _backend(self) -> Backend:
+        return self._executor.backend
+
+    @property
+    def _session(self) -> _ScriptSession:
+        """The session for commands that run in Python, which is created on first use."""
+        if self._script_session is None:
+            self._script_session = _ScriptSession(self._backend, self._op, self._overlay)
+        return self._script_session
 
     def restart(self) -> None:
         """Roll back the effects of all calls, because the script is about to run again."""
@@ -171,17 +166,17 @@ class ScriptCommands:
         self._reset()
 
     def result(self, reply: bytes) -> Result:
-        """Return the result of the script, whose reply is ``reply``."""
-        self._check_limits()
-        learned = int(self._crosses != self._op.crosses_groups)
-        if self._outcome is None:
-            return Result(_OK, 0, reply, -1, 0, learned)
-        return Result(_OK, 0, reply, number=learned, parts=self._outcome.to_parts())
+        """Return the result of the script, whose reply is ``reply``.
 
-    def end(self) -> None:
-        """Release the references to the script and its overlay."""
-        del self._op, self._overlay, self._savepoint, self._declared
-        self._outcome = self._time_limit = None
+        Raises:
+            LimitError: The script's effects or its reply exceed a limit.
+        """
+        if len(reply) > self._executor.max_payload_bytes:
+            raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
+        self._check_limits()
+        learned = 0 if self._crosses == self._op.crosses_groups else 1
+        parts = () if self._outcome is None else self._outcome.to_parts()
+        return Result(_OK, 0, reply, -1, 0, learned, parts)
 
     def run_alone(self) -> bytes:
         """Run the single command of an ``Eval`` without a script, and return its reply."""
@@ -198,7 +193,7 @@ class ScriptCommands:
         """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
         if version <= ACL_CHECK:
             return self._check_time() if version == POLL else self._acl_check(args)
-        overlay, session = self._overlay, self._session
+        overlay, executor = self._overlay, self._executor
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
@@ -206,8 +201,8 @@ class ScriptCommands:
         outcome = None
         if self._native:
             outcome = core.call_command(
-                overlay.evaluate, args, version == 3, session.database, self.read_only,
-                self._max_key_bytes, self._max_value_bytes,
+                overlay.evaluate, args, version == 3, self._database, self._read_only,
+                executor.max_key_bytes, executor.max_value_bytes,
             )  # fmt: skip
         reply = outcome if type(outcome) is bytes else self._call_in_python(version, args, outcome)
         if overlay.written > self._max_written:
@@ -222,11 +217,12 @@ class ScriptCommands:
         Args:
             results: The results of the command's operations, if they have been evaluated.
         """
-        self._session.resp3 = version == 3
+        session = self._session
+        session.resp3 = version == 3
         spec = self._check(args)
         if not (spec.keys_at[0] or spec.kind):
             return self._run_keyless(spec, args)
-        plan = spec.plan(self._session, args)
+        plan = spec.plan(session, args)
         if type(plan) is not OpsPlan:  # a subcommand without keys, such as ``OBJECT HELP``
             return self._run_plan(plan)
         reply = plan.render(results or [*map(self._overlay.evaluate, plan.ops)])
@@ -249,7 +245,7 @@ class ScriptCommands:
             raise RedisError(_WRONG_ARITY)
         if "noscript" in spec.flags:
             raise RedisError(_NOT_ALLOWED)
-        if self.read_only and spec.writes:
+        if self._read_only and spec.writes:
             raise RedisError(_READ_ONLY)
         try:
             spec.check_subcommand(args)
@@ -298,6 +294,7 @@ class ScriptCommands:
                 return self._run_on_keyspace(spec, args)
             return self._run_plan(spec.plan(self._session, args))
         finally:
+            self._database = self._session.database  # ``SELECT`` changes it
             checkpoint()
 
     def _time(self) -> bytes:
@@ -365,12 +362,10 @@ class ScriptCommands:
         """
         now, keys = self._backend.now(), self._overlay.keys_used
         if self._time_limit is None:
-            self._time_limit = TimeLimit(self._limits, now, keys, self._count_elements)
+            count = partial(_count_elements, self._op, self._overlay)
+            self._time_limit = TimeLimit(self._backend.limits, now, keys, count)
         self._time_limit.check(now, keys, self._calls)
         return OK
-
-    def _count_elements(self) -> int:
-        return len(self._op.keys) + len(self._op.args) + self._overlay.count_elements()
 
     def _check_limits(self) -> None:
         """Raise ``LimitError`` if the script has exceeded a limit on its effects."""
@@ -378,9 +373,14 @@ class ScriptCommands:
         if overlay.written > self._max_written:
             reason = "wrote more than max_script_memory allows"
         elif overlay.keys_used > self._last_key:
-            reason = f"used more than {self._max_keys} keys (max_script_keys)"
-        elif self._published > self._max_published:
+            reason = f"used more than {self._executor.max_keys} keys (max_script_keys)"
+        elif 2 * self._published > self._executor.max_payload_bytes:
             reason = "published more than 50% of max_batch_bytes"
         else:
             return
         raise LimitError(f"ERR the script {reason}; {_NOT_APPLIED}")
+
+
+def _count_elements(op: Eval, overlay: Overlay) -> int:
+    """Return the number of a script's arguments, keys and elements."""
+    return len(op.keys) + len(op.args) + overlay.count_elements()

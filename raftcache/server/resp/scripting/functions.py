@@ -35,6 +35,7 @@ from raftcache.server.resp.scripting.libraries import (
 from raftcache.server.resp.scripting.scripts import (
     call_command,
     check_numkeys,
+    check_read_only,
     check_size,
     compile_script,
     library_script,
@@ -76,8 +77,8 @@ def _plan_call(
         raise RedisError("ERR Function not found")
     source, declaration = found
     read_only = b"no-writes" in declaration.flags
-    if args[0].lower().endswith(b"_ro") and not read_only:
-        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
+    if args[0].lower().endswith(b"_ro"):
+        check_read_only(read_only)
     return plan_eval(session, source, args, count, read_only, declaration.name)
 
 
@@ -175,7 +176,7 @@ def _compile_library(session: Session, source: bytes) -> Waiting[Library]:
     """
     name = _parse_library_name(source)
     check_size(session.backend, source)
-    output = yield from compile_script(session, library_script(source, b"", True))
+    output = yield from compile_script(session, library_script(source))
     new = Library(name, source, _decode(output))
     if not new.functions:
         raise RedisError("ERR No functions registered")

@@ -291,8 +291,8 @@ class Interpreter:
         source: bytes,
         name: bytes,
         library: bool,
-        keys: list[bytes] | None,
-        args: list[bytes],
+        keys: Sequence[bytes] | None,
+        args: Sequence[bytes],
         resp3: bool,
         call_node: CallNode,
     ) -> bytes:

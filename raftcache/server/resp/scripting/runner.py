@@ -11,7 +11,7 @@ interpreter or worker, so a long script does not delay the scripts of other grou
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Final, NamedTuple, Protocol
 
@@ -145,27 +145,6 @@ class LuaRunner:
             ),
         )
 
-    def run(
-        self,
-        script: Script,
-        keys: list[bytes],
-        args: list[bytes],
-        resp3: bool,
-        host: ScriptHost,
-        *,
-        isolated: bool,
-    ) -> bytes:
-        """Run a script or function, and return its RESP reply, which may be an error reply.
-
-        Args:
-            isolated: Whether the script must run in a worker process.
-
-        Raises:
-            CompileError: The script has a syntax error.
-            LimitError: The script exceeded a limit. The caller must roll back its effects.
-        """
-        return self._run(script, keys, args, resp3, host, isolated)
-
     def compile(self, script: Script, *, isolated: bool) -> bytes:
         """Compile a script, or load a function library, without calling it.
 
@@ -177,17 +156,28 @@ class LuaRunner:
             CompileError: The source is invalid.
             LimitError: Loading exceeded a limit.
         """
-        return self._run(script, None, [], False, _NoHost(self._backend), isolated)
+        return self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
 
-    def _run(
+    def run(
         self,
         script: Script,
-        keys: list[bytes] | None,
-        args: list[bytes],
+        keys: Sequence[bytes] | None,
+        args: Sequence[bytes],
         resp3: bool,
         host: ScriptHost,
+        *,
         isolated: bool,
     ) -> bytes:
+        """Run a script or function, and return its RESP reply, which may be an error reply.
+
+        Args:
+            keys: The script's ``KEYS``, or None to only compile it (see ``compile``).
+            isolated: Whether the script must run in a worker process.
+
+        Raises:
+            CompileError: The script has a syntax error.
+            LimitError: The script exceeded a limit. The caller must roll back its effects.
+        """
         code, name, _, library = script
         if len(self._idle) < self._interpreters:
             checkpoint()  # the longest steps of several scripts must not add up to one stall

@@ -54,7 +54,7 @@ def parse_script(source: bytes, sha: bytes) -> Script:
     first, newline, rest = source.partition(b"\n")
     if not newline:
         raise RedisError("ERR Invalid script shebang")
-    engine, *options = first.split() or [b""]
+    engine, *options = first.split()
     if engine != b"#!lua":
         raise RedisError(f"ERR Unexpected engine in script shebang: {engine.decode('latin-1')}")
     flags: set[bytes] = set()
@@ -67,9 +67,20 @@ def parse_script(source: bytes, sha: bytes) -> Script:
     return Script(newline + rest, sha, b"no-writes" in flags)
 
 
-def library_script(source: bytes, function: bytes, read_only: bool) -> Script:
-    """Build the ``Script`` that calls ``function`` in a library, or loads it if that is empty."""
-    return Script(source[source.index(b"\n") :], function, read_only, library=True)
+def library_script(source: bytes) -> Script:
+    """Build the ``Script`` that loads a function library."""
+    return Script(source[source.index(b"\n") :], b"", False, library=True)
+
+
+def script_of(source: Source, function: bytes) -> Script:
+    """Return the ``Script`` that calls ``function`` in the valid library ``source``, or that runs
+    the valid script ``source`` if ``function`` is empty.
+    """
+    script: Script | None = source.parsed
+    if script is None:
+        script = library_script(source.code) if function else parse_script(source.code, source.sha)
+        source.parsed = script
+    return Script(script.code, function, False, True) if function else script
 
 
 def check_size(backend: Backend, source: bytes) -> None:
@@ -135,6 +146,8 @@ def plan_eval(
         count: The value of its ``numkeys`` argument.
         function: The name of the function in the library ``source``, or empty for a script.
     """
+    if read_only and not function and source.code.startswith(b"#!"):
+        check_read_only(script_of(source, b"").read_only)
     database, user, keys = session.database, session.user, tuple(args[3 : 3 + count])
     key = b""
     if keys:
@@ -159,6 +172,14 @@ def plan_eval(
     )
     # The reference to ``source`` lets the leader fetch it until the call has completed.
     return OpsPlan((op,), partial(_render, source), confined=not source.declares_keys)
+
+
+def check_read_only(no_writes: bool) -> None:
+    """Raise ``RedisError`` unless a script or function that a command such as ``FCALL_RO`` calls
+    has declared the flag ``no-writes``.
+    """
+    if not no_writes:
+        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
 
 
 def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:

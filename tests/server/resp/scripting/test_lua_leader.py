@@ -23,13 +23,13 @@ return redis.call('HINCRBY', KEYS[1] .. ':count', 'taken', 1)
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Return a counter of script runs, by node name."""
-    counts, run = Counter[str](), ScriptCommands.begin
+    counts, run = Counter[str](), ScriptCommands.__init__
 
-    def counting(self: Any, *arguments: Any) -> Any:
-        counts[self._backend.service.name] += 1
-        return run(self, *arguments)
+    def counting(self: Any, executor: Any, *arguments: Any) -> Any:
+        counts[executor.backend.service.name] += 1
+        return run(self, executor, *arguments)
 
-    monkeypatch.setattr(ScriptCommands, "begin", counting)
+    monkeypatch.setattr(ScriptCommands, "__init__", counting)
     return counts
 
 
