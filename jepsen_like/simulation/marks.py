@@ -24,7 +24,7 @@ A buggify point is a rare code path that the simulator takes at random.
 ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
-    "vote on an epoch lost": 0.05,
+    "vote on an epoch lost": 0.2,
     "effects made to fail validation": 0.15,
     "entry applied in small steps": 0.5,
     "evaluation with log entries in flight": 0.5,

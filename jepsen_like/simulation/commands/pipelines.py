@@ -98,6 +98,11 @@ class KeySet:
     units: int = 0
     history: list[Operation] = field(default_factory=list)
 
+    @property
+    def names(self) -> list[str]:
+        """The keys, one of each type for each tag."""
+        return [(tag + kind).decode() for tag in self.tags for kind in TYPES]
+
     def find_violation(self) -> tuple[str, str] | None:
         """Return the kind and details of an anomaly in the history, or None if there is none."""
         for anomaly in cycles.check(self.history).anomalies:
@@ -209,14 +214,12 @@ class PipelineClient(PipelinedTester):
         keys, wire = self._workload.current_keys(), self._pool[connection]
         shared = random.Random(f"{self._workload.salt} {scheduler.now // ROUND_S}")
         if shared.random() < RACE_PROBABILITY:
-            drawn = self._race(keys, shared)
+            drawn = await self._race(keys, shared)
         else:
             drawn = [self._draw_unit(keys) for _ in range(rng.choice(DEPTHS))]
         keys.units += len(drawn)
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
-            reads: list[MicroOp] = [
-                ("get", (tag + kind).decode()) for tag in keys.tags for kind in TYPES
-            ]
+            reads: list[MicroOp] = [("get", key) for key in keys.names]
             drawn.append((reads, rng.choice((b"MULTI", *_SCRIPT_FORMS))))
         units, requests = [unit for unit, _ in drawn], [_encode_unit(*each) for each in drawn]
         setup: list[Args] = []
@@ -275,7 +278,7 @@ class PipelineClient(PipelinedTester):
             return unit, b"MULTI" if roll < 0.35 else b"MULTI " + rng.choice(_SCRIPT_FORMS[::3])
         return unit, rng.choice(_SCRIPT_FORMS)
 
-    def _race(self, keys: KeySet, shared: random.Random) -> list[Unit]:
+    async def _race(self, keys: KeySet, shared: random.Random) -> list[Unit]:
         """Return this client's pipeline for a round that provokes an anomaly.
 
         Args:
@@ -295,9 +298,12 @@ class PipelineClient(PipelinedTester):
                 ([("get", other)], b"plain"),
             ]
         # A fractured read of undeclared keys, which the sequencer does not order with the writes.
+        # The reads of the remaining keys leave time for a write between those of its two keys.
         if self._number:
-            return [([append(two), append(other)], b"MULTI") for _ in range(self._number)]
-        return [([("get", one), ("get", two), ("get", other)], b"undeclared")]
+            await self._target.think((self._number - 1) * 6 * self._cluster.network.latency)
+            return [([append(two), append(other)], b"MULTI")]
+        rest = sorted({*keys.names} - {one, two, other})
+        return [([("get", key) for key in (one, two, *rest, other)], b"undeclared")]
 
     def _results(
         self, unit: Sequence[MicroOp], sizes: Sequence[int], replies: Sequence[Any]
