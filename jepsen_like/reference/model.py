@@ -721,6 +721,8 @@ class ReferenceModel:
         The group's operations are applied tentatively and then rolled back. After a yes vote, their
         writes are saved until the transaction commits or aborts.
         """
+        for txn in op.unlocks:
+            self._decide(Decide(txn, 0, True))
         if op.txn in self.prepared:
             return self.prepared[op.txn].result
         if op.txn in self.outcomes and self.outcomes[op.txn][1]:

@@ -803,6 +803,10 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Time for which the coordinator intends to withhold its decision. The group's leader waits
     this much longer before it recovers the transaction.
     """
+    unlocks: tuple[bytes, ...] = ()
+    """IDs of this group's votes on a committed read-only transaction. The group applies that commit
+    directly before it votes, so that no write can come between the two transactions.
+    """
 
 
 class QueryVote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):

@@ -63,6 +63,8 @@ class CommitTracker:
                 group voted no.
         """
         if type(op) is Prepare:
+            for txn in op.unlocks:
+                self._on_decision(group, Decide(txn, 0, True))
             if change is not None:
                 self._on_yes(group, op, change)
         elif type(op) is Decide:

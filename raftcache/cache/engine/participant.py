@@ -154,6 +154,8 @@ class Participant:
             Any other status is the reason why the transaction must not be applied.
         """
         now_ms = cache.time_ms
+        for txn in op.unlocks:
+            self.decide(cache, sessions, Decide(txn, 0, True))
         if op.txn in self.prepared:
             return self.prepared[op.txn].result
         if self.outcomes.get(op.txn, (0, False))[1]:

@@ -96,9 +96,9 @@ below ``participant.MAX_AHEAD_MS``.
 """
 TXN_BYTES: Final = 16
 
-_INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
+INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
 """Result statuses of a ``Prepare`` that leave open whether the group voted yes."""
-_NOT_A_REJECTION: Final = _INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
+_NOT_A_REJECTION: Final = INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
 """Result statuses of a ``Prepare`` after which the transaction may still commit or be retried.
 
 Any other status rejects the transaction permanently.
@@ -522,11 +522,8 @@ class Coordinator:
         if buggify("vote reply lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         owner.note_votes(voters, votes)
-        statuses = {vote.status for vote in votes}
-        commit = statuses == {Status.OK}
-        # No group voted no, but a reply is missing. ``recover`` reads the votes from the logs.
-        if not commit and statuses <= {Status.OK, *_INDETERMINATE} and len(votes) == len(voters):
-            mark("transaction participant's vote not received")
+        commit = outcome_of(voters, votes)
+        if commit is None:
             self._pending += 1
             owner.recover(txn, voters, self._count_down)
             self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
@@ -583,8 +580,6 @@ class Round:
         requests: The (group, operation) pairs.
         finish: Receives the results of the submitted operations, in order.
         sequential: Run all operations one at a time, in a single queue.
-        before: Steps of other transactions, by group, to submit together with the group's first
-            operation. Their results are ignored.
     """
 
     def __init__(
@@ -595,9 +590,8 @@ class Round:
         finish: FinishCallback,
         *,
         sequential: bool = False,
-        before: Mapping[int, Sequence[TwoPhaseCommit]] | None = None,
     ) -> None:
-        self._submit, self._before = router.submit, dict(before or {})
+        self._submit = router.submit
         self._requests = requests
         self._deadline = deadline
         self._finish = finish
@@ -625,11 +619,10 @@ class Round:
         group, op = self._requests[index]
         if self._sequential and type(op) is Prepare:
             op = replace(op, reply_bytes=self._reply_bytes)
-        ops = *self._before.pop(group, ()), op
-        self._submit(ops, self._deadline, partial(self._on_result, queue, index), group=group)
+        self._submit((op,), self._deadline, partial(self._on_result, queue, index), group=group)
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
-        self._results[index] = result = results[len(results) - 1]
+        self._results[index] = result = results[0]
         if self._sequential:
             self._reply_bytes += total_value_bytes(results)
         if self._queues[queue] and result.status <= Status.CREATED:
@@ -638,6 +631,21 @@ class Round:
         del self._queues[queue]
         if not self._queues:
             self._finish([self._results[index] for index in sorted(self._results)])
+
+
+def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | None:
+    """Return whether a transaction has committed, given the replies to its ``Prepare`` requests.
+
+    Returns:
+        None if no group voted no, but a reply is missing. ``Transactions.recover`` must then read
+        the votes from the logs. A request that was never sent counts as a no vote.
+    """
+    statuses = {vote.status for vote in votes}
+    commit = statuses == {Status.OK}
+    if not commit and statuses <= {Status.OK, *INDETERMINATE} and len(votes) == len(voters):
+        mark("transaction participant's vote not received")
+        return None
+    return commit
 
 
 def extra_time_s(groups: Sequence[int], size: int = 0) -> float:

@@ -6,8 +6,8 @@ group validates the keys that were used when it votes. No result, not even an er
 unless every group has validated them.
 
 The first attempt takes no locks (Kung and Robinson, TODS 1981). If it conflicts with another write,
-the next attempt first locks the keys with a read-only transaction. The vote on the effects follows
-that transaction's commit in the same log entry, so no write can come between them.
+the next attempt first locks the keys with a read-only transaction. The vote on the effects releases
+those locks (``Prepare.unlocks``), so no write can come between them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from raftcache.cache.ops import (
     LIMITS,
     Atomic,
     Call,
-    Decide,
     Effects,
     Eval,
     Export,
@@ -50,12 +49,14 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
+    INDETERMINATE,
     TXN_BYTES,
     Coordinator,
     Round,
     Transactions,
     TransactionVoters,
     extra_time_s,
+    outcome_of,
     votes_of,
 )
 from raftcache.cluster.txn.overlay import ClusterOverlay, KeyReader, ReadFailedError, sleep
@@ -79,8 +80,7 @@ of seconds, and returns the new deadline.
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
-_INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
-_TRANSIENT: Final = _INDETERMINATE | {Status.OK, Status.ABORTED}
+_TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
 """Votes that are no reason to reject the operations."""
 
 _log: Any = structlog.get_logger("raftcache.cluster")
@@ -336,62 +336,44 @@ class _Evaluation:
         Args:
             home: The group that stores the idempotency session, if there is one.
         """
+        # The group of the session may report the evaluation's own failure instead of voting yes.
+        # That vote must come last, because the failure is valid only if all others are yes.
+        parts = sorted(parts, key=lambda each: each[0] in home)
         transactions, groups = self._transactions, [group for group, _ in parts]
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
         if extra_s := extra_time_s(groups, size):
             self._extend(extra_s)
         txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups, size)
+        unlocks: dict[int, list[bytes]] = {}
+        if self._lock is not None and self._lock.held is not None:
+            for group, vote_id, _ in votes_of(*self._lock.held):
+                unlocks.setdefault(group, []).append(vote_id)
         requests = [
-            (group, Prepare(vote_id, voters, until_ms, part))
+            (group, Prepare(vote_id, voters, until_ms, part, unlocks=(*unlocks.pop(group, ()),)))
             for (_, part), (group, vote_id, until_ms) in zip(
                 parts, votes_of(txn, voters), strict=True
             )
         ]
         if (op := self._idempotent) is not None:
-            index = groups.index(home[0])
+            index = groups.index(home[0]) if results[0].status is Status.OK else -1
             evaluated = _without_versions(results[0]), fingerprint(op.op)
             prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
             requests[index] = home[0], prepare
-        votes = self._vote(txn, voters, requests, extra_s)
-        statuses = {vote.status for vote in votes}
-        self._pending += 1
-        if (
-            statuses - {Status.OK}
-            and statuses <= {Status.OK, *_INDETERMINATE}
-            and len(votes) == len(voters)
-        ):
-            mark("transaction participant's vote not received")
-            transactions.recover(txn, voters, self._count_down)
-            return [_UNKNOWN] * len(results)
-        transactions.decide(txn, voters, commit=statuses == {Status.OK}, then=self._count_down)
-        if statuses == {Status.OK}:
-            return results
-        return self._rejection(votes)
-
-    def _vote(
-        self,
-        txn: bytes,
-        voters: TransactionVoters,
-        requests: Sequence[tuple[int, Prepare]],
-        extra_s: float,
-    ) -> Sequence[Result]:
-        """Send the ``Prepare`` operations, each group's first with the release of its locks."""
-        transactions, unlocks = self._transactions, dict[int, list[Decide]]()
-        if self._lock is not None and self._lock.held is not None:
-            for group, vote_id, until_ms in votes_of(*self._lock.held):
-                unlocks.setdefault(group, []).append(Decide(vote_id, until_ms, True))
-        deadline = (
-            min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S) + extra_s
-        )
+        deadline = min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
         transactions.coordinated.add(txn)
         votes: Sequence[Result] = wait(
-            lambda finish: Round(
-                transactions.router, requests, deadline, finish, before=unlocks
-            ).begin()
+            lambda finish: Round(transactions.router, requests, deadline + extra_s, finish).begin()
         )
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)
-        return [*votes[:-1], _UNKNOWN] if buggify("vote reply lost") else votes
+        if buggify("vote reply lost"):
+            votes = [*votes[:-1], _UNKNOWN]
+        self._pending += 1
+        if (commit := outcome_of(voters, votes)) is None:
+            transactions.recover(txn, voters, self._count_down)
+            return [_UNKNOWN] * len(results)
+        transactions.decide(txn, voters, commit=commit, then=self._count_down)
+        return results if commit else self._rejection(votes)
 
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
         """Return the results for a transaction that was aborted, or None to try again."""

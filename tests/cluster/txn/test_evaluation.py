@@ -9,14 +9,17 @@ from typing import Any
 import pytest
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine import staging
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.ops import (
     Atomic,
+    Condition,
     Delete,
     Eval,
     Get,
     Idempotent,
     Incr,
+    Match,
     Move,
     ReadUnchanged,
     Result,
@@ -173,3 +176,37 @@ def test_locked_retry_detects_watched_key_that_was_created_and_deleted(writes: b
     op = Atomic((Eval(other, b""),), watched=((watched, token),))
     assert run_transaction(stage, op).status is Status.PRECONDITION_FAILED
     assert stage.read(other).status is Status.NOT_FOUND
+
+
+def test_cross_group_script_with_staged_effects_is_not_starved_by_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def slow_copy(op: Eval, overlay: Overlay) -> Result:
+        result = copy_value(op, overlay)
+        overlay.evaluate(Get(stage.key_of(0)))
+        sleep(node.runtime, 0.02)
+        return result
+
+    def increment(_: object = None) -> None:
+        node.runtime.call_later(0.001, node.submit, (Incr(hot),), node.now() + 5, increment)
+
+    monkeypatch.setattr(staging, "STAGE_ITEMS", 1)
+    monkeypatch.setattr(staging, "STAGE_BYTES", 1)
+    stage = with_script(slow_copy)
+    node, hot, copy = stage.node("n2"), stage.key_of(1), stage.key_of(1, 1)
+    increment()
+    result = run_transaction(stage, Atomic((Eval(hot, b"", args=(hot, copy)),)))
+    assert result.status is Status.OK and stage.read(copy).value == result.parts[0].value
+
+
+def test_cross_group_failure_in_a_session_is_not_delivered_unvalidated() -> None:
+    def script(op: Eval, overlay: Overlay) -> Result:
+        overlay.evaluate(Get(other))
+        stage.node().router.leaders.no_leader_expected = lambda group: group == 1  # type: ignore[method-assign]
+        return Result(Status.OK)
+
+    stage = with_script(script)
+    home, other = stage.key_of(0), stage.key_of(1)
+    fails = Set(home, b"", condition=Condition(Match.EXISTS))
+    op = Idempotent(b"session", 0, Atomic((Eval(home, b""), fails)))
+    assert run_transaction(stage, op).status is Status.UNAVAILABLE
