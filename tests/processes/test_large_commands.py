@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import socket
 import time
-import urllib.request
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import Final
@@ -18,8 +18,8 @@ import redis
 
 from raftcache.cluster.slots import SlotMap
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
+from tests.support.processes.leaders import elections, wait_for_spread_leaders
 from tests.support.resp.wire import command
-from tests.support.waiting import wait_until
 
 GROUPS: Final = 4
 A, B, OTHER = (
@@ -27,6 +27,8 @@ A, B, OTHER = (
     for group in (1, 2, 3)
 )
 """Hash tags of three groups. No large command uses the group of ``OTHER``."""
+MEMBER: Final = b"member:%029d"
+"""The format of an element, which is as long as a UUID."""
 END: Final = b"end of the replies"
 DELETE_JOBS: Final = """
 for i = 1, ARGV[1] do
@@ -69,81 +71,124 @@ def multi(commands: Iterable[bytes]) -> bytes:
     return b"".join((command("MULTI"), *commands, command("EXEC")))
 
 
-def steps(family: str, size: int, client: Client) -> Iterator[Step]:
-    """Yield the commands of ``family``, for collections of ``size`` elements."""
-    numbers, half, all_ = [b"%d" % n for n in range(size)], size // 2, b"^:%d\r" % size
-    pairs, array = [*chain.from_iterable(zip(numbers, numbers, strict=True))], rb"\*%d\r" % size
-    if family == "hash":
-        yield "HSET", line("HSET a:h", *pairs), all_
-        yield "HGETALL", line("HGETALL a:h"), rb"^\*%d\r" % (2 * size)
-        yield "RENAME across groups", line("RENAME a:h b:h") + line("HLEN b:h"), b":%d\r" % size
-        yield "DUMP", line("DUMP b:h"), rb"^\$\d{4}"
-        payload = client.exchange(line("DUMP b:h")).split(b"\r\n", 1)[1][:-2]
-        yield "RESTORE", line("RESTORE a:h 0", payload) + line("HLEN a:h"), b":%d\r" % size
-        yield "DEL", line("DEL a:h b:h"), b"^:2\r"
-    elif family == "set":
-        yield "SADD", line("SADD a:s", *numbers), all_
-        yield "SUNIONSTORE across groups", line("SUNIONSTORE b:s a:s b:none"), all_
-        yield "SINTERCARD", line("SINTERCARD 2 a:s a:s"), all_
-        yield "SPOP", line("SPOP b:s", half), rb"^\*%d\r" % half
-        yield "SMEMBERS in MULTI", multi([line("SMEMBERS a:s"), line("DEL a:s")]), array
-    elif family == "list":
-        yield "RPUSH", line("RPUSH a:l", *numbers), all_
-        yield "SORT", line("SORT a:l DESC STORE a:m"), all_
-        yield "SORT_RO", line("SORT_RO a:l ALPHA LIMIT 0 3"), rb"^\*3\r"
-        yield "LREM", line("LREM a:l 0", size - 1), b"^:1\r"
-        yield "COPY across groups", line("COPY a:m b:l"), b"^:1\r"
-        script = "return #redis.call('LRANGE', KEYS[1], 0, -1)"
-        yield "LRANGE in a script", command("EVAL", script, 1, B + b"l"), all_
-        yield "LTRIM", line("LTRIM a:l 0 0"), rb"^\+OK"
-        yield "LPOP", line("LPOP b:l", size), array
-    elif family == "sorted set":
-        yield "ZADD", line("ZADD a:z", *pairs), all_
-        yield "ZUNIONSTORE", line("ZUNIONSTORE a:u 1 a:z WEIGHTS 2"), all_
-        yield "ZRANGESTORE across groups", line("ZRANGESTORE b:z a:z 0 9 REV"), b"^:10\r"
-        yield "ZREMRANGEBYRANK", line("ZREMRANGEBYRANK a:z 1", half), b"^:%d\r" % half
-    elif family == "keys":
-        jobs = numbers[: size // 10]
-        request = multi(line("HSET a:h", each, each) for each in jobs)
-        yield "MULTI on one key", request, rb"\*%d\r\n:1\r" % len(jobs)
-        add = "return redis.call('HSET', KEYS[1], 'data', 1)"
-        request = multi(command("EVAL", add, 1, b"%bjob%d" % (A, int(n) + 1)) for n in jobs)
-        yield "MULTI with scripts", request, rb"\*%d\r\n:1\r" % len(jobs)
-        yield "script", command("EVAL", DELETE_JOBS, 1, A + b"job", len(jobs)), b"^:0\r"
-    else:
-        request = multi(line("XADD a:x * f", each) for each in numbers[: size // 10])
-        yield "XADD", request, rb"\*%d\r\n\$" % (size // 10)
-        yield "XRANGE", line("XRANGE a:x - +"), rb"^\*%d\r" % (size // 10)
-        yield "XTRIM", line("XTRIM a:x MAXLEN 1"), b"^:%d\r" % (size // 10 - 1)
+def numbered(pattern: bytes, size: int) -> list[bytes]:
+    return [pattern % n for n in range(size)]
 
 
-def metric(url: str, name: bytes) -> float:
-    """Return the sum of a node's metric over all groups."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
-        found = re.findall(rb"^raftcache_\w*%b\S* (\S+)" % name, response.read(), re.M)
-    assert found, name
-    return sum(map(float, found))
+def interleaved(first: Iterable[bytes], second: Iterable[bytes]) -> Iterable[bytes]:
+    return chain.from_iterable(zip(first, second, strict=True))
 
 
-def elections(cluster: LocalCluster) -> float:
-    """Return the number of elections that all nodes have started."""
-    return sum(metric(url, b"elections_total") for url in cluster.urls)
+def integer(value: int) -> bytes:
+    """Return a pattern for replies that end with the integer ``value``."""
+    return rb":%d\r\n\Z" % value
 
 
-def leaders_are_spread(cluster: LocalCluster) -> bool:
-    """Return whether the leaders are distributed evenly, so that none is about to be moved."""
-    led = [metric(url, b"is_leader") for url in cluster.urls]
-    return sum(led) == GROUPS and max(led) - min(led) <= 1
+def array(length: int) -> bytes:
+    """Return a pattern for an array header."""
+    return rb"\*%d\r" % length
+
+
+def hashes(size: int, client: Client) -> Iterator[Step]:
+    fields = numbered(MEMBER, size)
+    yield "HSET", line("HSET a:h", *interleaved(fields, numbered(b"%d", size))), integer(size)
+    yield "HGETALL", line("HGETALL a:h"), array(2 * size)
+    yield "HMGET", line("HMGET a:h", *fields), array(size)
+    yield "RENAME across groups", line("RENAME a:h b:h") + line("HLEN b:h"), integer(size)
+    yield "DUMP", line("DUMP b:h"), rb"^\$\d{4}"
+    payload = client.exchange(line("DUMP b:h")).split(b"\r\n", 1)[1][:-2]
+    yield "RESTORE", line("RESTORE a:h 0", payload) + line("HLEN a:h"), integer(size)
+    yield "HDEL", line("HDEL a:h", *fields[1:]), integer(size - 1)
+    yield "DEL", line("DEL a:h b:h"), integer(2)
+
+
+def sets(size: int, client: Client) -> Iterator[Step]:
+    members = numbered(MEMBER, size)
+    yield "SADD", line("SADD a:s", *members), integer(size)
+    yield "SUNIONSTORE across groups", line("SUNIONSTORE b:s a:s b:none"), integer(size)
+    yield "SINTERCARD", line("SINTERCARD 2 a:s a:s"), integer(size)
+    yield "SMISMEMBER", line("SMISMEMBER a:s", *members), array(size)
+    yield "SRANDMEMBER", line("SRANDMEMBER a:s", -size), array(size)
+    yield "SPOP", line("SPOP b:s", size // 2), array(size // 2)
+    yield "SDIFF across groups", line("SDIFF a:s b:s"), array(size // 2)
+    yield "SMEMBERS in MULTI", multi([line("SMEMBERS a:s"), line("DEL a:s")]), array(size)
+
+
+def lists(size: int, client: Client) -> Iterator[Step]:
+    yield "RPUSH", line("RPUSH a:l", *numbered(b"%036d", size)), integer(size)
+    yield "SORT", line("SORT a:l DESC STORE a:m"), integer(size)
+    yield "SORT_RO", line("SORT_RO a:l ALPHA LIMIT 0 3"), array(3)
+    yield "LREM", line("LREM a:l 0", b"%036d" % (size - 1)), integer(1)
+    yield "COPY across groups", line("COPY a:m b:l"), integer(1)
+    script = "return #redis.call('LRANGE', KEYS[1], 0, -1)"
+    yield "LRANGE in a script", command("EVAL", script, 1, B + b"l"), integer(size)
+    script = "return redis.call('LRANGE', KEYS[1], 0, -1)"
+    yield "reply of a script", command("EVAL", script, 1, B + b"l"), array(size)
+    yield "LTRIM", line("LTRIM a:l 0 0"), rb"^\+OK"
+    yield "LPOP", line("LPOP b:l", size), array(size)
+    yield "BLMPOP", line("BLMPOP 0 1 a:m LEFT COUNT", size), array(size)
+
+
+def sorted_sets(size: int, client: Client) -> Iterator[Step]:
+    pairs = interleaved(numbered(b"%d", size), numbered(MEMBER, size))
+    yield "ZADD", line("ZADD a:z", *pairs), integer(size)
+    yield "ZRANGE", line("ZRANGE a:z 0 -1 WITHSCORES"), array(2 * size)
+    yield "ZUNIONSTORE", line("ZUNIONSTORE a:u 1 a:z WEIGHTS 2"), integer(size)
+    yield "ZRANGESTORE across groups", line("ZRANGESTORE b:z a:z 0 9 REV"), integer(10)
+    yield "ZREMRANGEBYSCORE", line("ZREMRANGEBYSCORE a:z 1", size // 2), integer(size // 2)
+    yield "ZPOPMIN", line("ZPOPMIN a:u", size), array(2 * size)
+
+
+def streams(size: int, client: Client) -> Iterator[Step]:
+    request = multi(line("XADD a:x * f", each) for each in numbered(b"%d", size))
+    yield "XADD in MULTI", request, array(size) + rb"\n\$"
+    yield "XRANGE", line("XRANGE a:x - +"), array(size)
+    yield "XTRIM", line("XTRIM a:x MAXLEN 1"), integer(size - 1)
+
+
+def keys(tag: bytes, size: int, client: Client) -> Iterator[Step]:
+    names = numbered(tag + b"key:%d", size)
+    yield "MSET", command("MSET", *interleaved(names, numbered(b"%d", size))), rb"^\+OK"
+    yield "MGET", command("MGET", *names), array(size)
+    yield "KEYS", command("KEYS", "*key:*"), array(size)
+    yield "DEL", command("DEL", *names), integer(size)
+
+
+def transactions(size: int, client: Client) -> Iterator[Step]:
+    numbers, jobs = numbered(b"%d", size), size // 10
+    request = multi(line("HSET a:h", each, each) for each in numbers)
+    yield "MULTI on one key", request, array(size) + rb"\n:1\r"
+    request = multi(command("HSET", each, "f", 1) for each in numbers[:jobs])
+    yield "MULTI across groups", request, array(jobs) + rb"\n:1\r"
+    add = "return redis.call('HSET', KEYS[1], 'data', 1)"
+    request = multi(command("EVAL", add, 1, b"%bjob%d" % (A, n + 1)) for n in range(jobs))
+    yield "MULTI with scripts", request, array(jobs) + rb"\n:1\r"
+    yield "script", command("EVAL", DELETE_JOBS, 1, A + b"job", jobs), integer(0)
+    script = "for i = 1, #ARGV do redis.call('RPUSH', KEYS[1], ARGV[i]) end return #ARGV"
+    yield "script with many arguments", command("EVAL", script, 1, A, *numbers), integer(size)
+
+
+FAMILIES: Final[dict[str, Callable[[int, Client], Iterator[Step]]]] = {
+    "hashes": hashes,
+    "sets": sets,
+    "lists": lists,
+    "sorted_sets": sorted_sets,
+    "streams": streams,
+    "keys_of_one_group": partial(keys, A),
+    "keys_of_all_groups": partial(keys, b""),
+    "transactions": transactions,
+}
+"""Functions that yield the commands for collections with a given number of elements."""
 
 
 def run(cluster: LocalCluster, family: str, size: int) -> None:
     """Run the commands of ``family`` through each node in turn, while another group is written."""
-    wait_until(lambda: leaders_are_spread(cluster), "every node leads a group")
+    wait_for_spread_leaders(cluster)
     before = elections(cluster)
     clients = [Client(address) for address in cluster.resp]
     other = redis.Redis.from_url(f"redis://{cluster.resp[0]}", socket_timeout=60)
     with ThreadPoolExecutor(1) as pool, closing(other):
-        for number, (name, request, expected) in enumerate(steps(family, size, clients[0])):
+        for number, (name, request, expected) in enumerate(FAMILIES[family](size, clients[0])):
             started, longest_s = time.monotonic(), 0.0
             replies = pool.submit(clients[number % len(clients)].exchange, request)
             while not replies.done():
@@ -169,11 +214,11 @@ def start(directory: Path, nodes: int, **settings: object) -> LocalCluster:
 def test_large_commands_keep_leaders_and_other_groups_available(tmp_path: Path) -> None:
     with start(tmp_path, 3, election_timeout=1) as cluster:
         cluster.wait_until_ready()
-        run(cluster, "hash", 100_000)
+        run(cluster, "hashes", 100_000)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("family", ["hash", "set", "list", "sorted set", "keys", "stream"])
+@pytest.mark.parametrize("family", FAMILIES)
 def test_million_element_commands_succeed(tmp_path: Path, family: str) -> None:
     with start(tmp_path, 4) as cluster:  # each node lacks a replica of one group
         cluster.wait_until_ready()

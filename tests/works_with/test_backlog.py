@@ -14,9 +14,10 @@ from typing import Final
 import pytest
 import redis
 
-from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients.runner import command_for
 from tests.support.docs.commands import with_cluster_ports
+from tests.support.processes.leaders import elections, wait_for_spread_leaders
 from tests.works_with.uses import HERE
 
 TIMEOUT_S: Final = 900.0
@@ -24,16 +25,12 @@ TIMEOUT_S: Final = 900.0
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(ClusterSpec(port=0, settings={"max_memory": "2gb"})) as cluster:
+    # Leaders that follow the clients are transferred, which counts as an election.
+    settings = {"max_memory": "2gb", "leader_placement": "spread"}
+    with LocalCluster(ClusterSpec(port=0, settings=settings)) as cluster:
         cluster.wait_until_ready()
+        wait_for_spread_leaders(cluster)
         yield cluster
-
-
-def terms(cluster: LocalCluster) -> list[int]:
-    """Return the Raft term of each group. A term increases if a leader stalls."""
-    status = cluster_status(cluster.urls[0])
-    assert status is not None
-    return [group["term"] for group in status["groups"]]
 
 
 @pytest.mark.parametrize(
@@ -45,7 +42,7 @@ def test_backlog_can_be_processed_and_purged(
     program: Path, jobs: int, cluster: LocalCluster, tmp_path: Path
 ) -> None:
     command = command_for(program, with_cluster_ports(cluster, program.read_text()))
-    terms_before = terms(cluster)
+    before = elections(cluster)
     subprocess.run([*command, str(jobs)], cwd=tmp_path, check=True, timeout=TIMEOUT_S)
-    assert terms(cluster) == terms_before
+    assert elections(cluster) == before
     assert redis.Redis.from_url(f"redis://{cluster.resp[0]}").info()["evicted_keys"] == 0

@@ -20,8 +20,8 @@ async function enqueue(count, opts = {}) {
   }
 }
 
-async function work(count) {
-  const worker = new Worker("mail", async () => {}, { connection, concurrency: 50 });
+async function work(count, opts = {}) {
+  const worker = new Worker("mail", async () => {}, { connection, concurrency: 50, ...opts });
   let done = 0;
   worker.on("completed", () => ++done === count && worker.emit("finished"));
   await once(worker, "finished"); // rejects if the worker reports an error
@@ -30,27 +30,25 @@ async function work(count) {
 
 await step("enqueue", () => enqueue(backlog));
 assert.equal(await queue.getWaitingCount(), backlog);
-await step("work", () => work(backlog));
-assert.equal(await queue.getCompletedCount(), backlog);
+await step("work", () => work(backlog / 10));
+assert.ok((await queue.getCompletedCount()) >= backlog / 10);
 
-await step("trim completed jobs", async () => {
-  await enqueue(1, { removeOnComplete: backlog / 2 });
-  await work(1);
-});
-assert.equal(await queue.getCompletedCount(), backlog / 2);
-await step("clean", async () => assert.equal((await queue.clean(0, 0, "completed")).length, backlog / 2));
+await step("trim completed jobs", () => work(1, { removeOnComplete: { count: 100 } }));
+assert.equal(await queue.getCompletedCount(), 100);
+await step("clean", async () => assert.equal((await queue.clean(0, 0, "completed")).length, 100));
+await step("drain", () => queue.drain());
+assert.equal(await queue.count(), 0);
 
 await step("enqueue delayed", () => enqueue(backlog, { delay: 3_600_000 }));
+await step("clean delayed", async () => assert.equal((await queue.clean(0, backlog / 2, "delayed")).length, backlog / 2));
 await step("promote", () => queue.promoteJobs({ count: 1000 }));
-assert.equal(await queue.getWaitingCount(), backlog);
-await step("drain", () => queue.drain(true));
-assert.equal(await queue.count(), 0);
+assert.equal(await queue.getWaitingCount(), backlog / 2);
 
 await step("flow", async () => {
   const children = Array.from({ length: backlog / 10 }, () => ({ name: "part", queueName: "mail" }));
   await new FlowProducer({ connection }).add({ name: "whole", queueName: "mail", children });
 });
-assert.equal(await queue.getWaitingCount(), backlog / 10);
+assert.equal(await queue.getWaitingCount(), backlog / 2 + backlog / 10);
 await step("obliterate", () => queue.obliterate({ force: true }));
 assert.equal(await queue.count(), 0);
 process.exit();

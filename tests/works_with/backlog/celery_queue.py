@@ -19,9 +19,14 @@ def send(number: int) -> None:
     done.release()
 
 
+# Celery sends one LPUSH per task and waits for its reply, which would take minutes. The messages
+# that no worker reaches are therefore copies.
 with app.producer_or_acquire() as producer:
-    for number in range(backlog):
+    for number in range(1000):
         send.apply_async((number,), producer=producer)
+messages = connection.lrange("celery", 0, -1)
+for _ in range(backlog // 1000 - 1):
+    connection.lpush("celery", *messages)
 assert connection.llen("celery") == backlog
 
 with start_worker(app, perform_ping_check=False, shutdown_timeout=60):

@@ -3,6 +3,7 @@
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
@@ -19,8 +20,8 @@ def send(number: int) -> None:
     done.release()
 
 
-for number in range(backlog):
-    send.send(number)
+with ThreadPoolExecutor(32) as producers:  # dramatiq has no bulk call
+    assert all(producers.map(send.send, range(backlog)))
 assert broker.client.llen("dramatiq:mail") == backlog
 
 # A worker takes all messages and dies. One maintenance script of another worker requeues them.
