@@ -328,10 +328,11 @@ class LeaderBalancer:
         """Return whether this node can transfer the leadership of ``group`` to ``node`` now.
 
         This node must be the leader, no replica of the group may be moving, and ``node`` must be
-        able to take over immediately.
+        able to take over immediately. A large command must finish first, because the next leader
+        would have to start it again.
         """
         replica = self._replicas.get(group)
-        if replica is None or replica.target_voters is not None:
+        if replica is None or replica.target_voters is not None or replica.busy:
             return False
         raft = replica.raft
         return (

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.control.leader_balancer import (
     BALANCE_INTERVAL_S,
     CLAIM_AFTER_INTERVALS,
     FLAPPING_INTERVALS,
 )
+from raftcache.cluster.replica.replica import Replica
 from tests.support.cluster.stage import Stage
 
 
@@ -45,6 +48,17 @@ def test_balancer_backs_off_from_flapping_node() -> None:
     stage.until(
         lambda: stage.cluster.leader(0) == preferred, (FLAPPING_INTERVALS + 5) * BALANCE_INTERVAL_S
     )
+
+
+def test_balancer_waits_for_large_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(groups=1)
+    preferred, other = stage.leader(0), stage.followers(0)[0]
+    stage.lead(0, other)
+    with monkeypatch.context() as patch:
+        patch.setattr(Replica, "busy", True)
+        stage.wait(3 * BALANCE_INTERVAL_S)
+        assert stage.leader(0) == other
+    stage.until(lambda: stage.cluster.leader(0) == preferred)
 
 
 def test_balancer_skips_unresponsive_node() -> None:
