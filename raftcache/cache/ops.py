@@ -623,6 +623,19 @@ class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
         return self.ops[0].key if self.ops else None  # only scripts without keys
 
 
+class Packed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
+    """A very large ``Atomic``, whose operations are encoded in chunks (see ``cluster.packing``).
+
+    It is always evaluated, and never logged. The ``parts`` of the result are chunks as well.
+    """
+
+    key: bytes
+    """The key by which the operation is routed to a group."""
+    empty: Atomic
+    """The transaction without its operations."""
+    chunks: tuple[bytes, ...]
+
+
 class Idempotent(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
     """Apply an operation exactly once (Raft dissertation, section 6.3).
 
@@ -896,6 +909,7 @@ Write = (
     | TakeRefreshLease
     | RevokeRefreshLeases
     | Atomic
+    | Packed
     | Idempotent
     | Effects
     | TwoPhaseCommit

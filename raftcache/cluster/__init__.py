@@ -9,6 +9,7 @@ Layers, each of which may import only those listed after it:
 - ``txn``, ``pubsub``, ``blocking``, ``metadata``: features that span groups or nodes.
 - ``routing``: delivers requests to leaders. ``control``: membership and rebalancing.
 - ``replica``: the replicas on this node.
+- ``packing``: carries very large operations in chunks.
 - ``topology``: the nodes, replicas and leaders of each group. ``batches``: requests and batches.
 - ``messages``: messages between nodes, other than Raft's. ``slots``: the group of a key.
   ``placement``: replica placement at bootstrap. ``hint_file``: local copies of cluster metadata.

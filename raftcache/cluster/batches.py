@@ -27,6 +27,7 @@ from raftcache.cache.ops import (
     Incr,
     Move,
     Op,
+    Packed,
     Prepare,
     ReadUnchanged,
     Result,
@@ -67,6 +68,8 @@ ENCODED_TOO_LARGE: Final = Result(
 DECLINED: Final = Result(Status.ABORTED, number=-1)
 """Result of a ``Prepare`` that a busy leader has not logged. It counts as a no vote."""
 
+_MAX_PACKED_BYTES: Final = 1024 * 1024
+"""Size for which a larger ``Packed`` counts toward the limits on batches and queues."""
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -501,6 +504,9 @@ def size_of(op: Op) -> int:
         return sum(map(len, op.keys))
     if isinstance(op, Eval):
         return sum(map(len, op.keys)) + sum(map(len, op.args)) + len(op.user)
+    if isinstance(op, Packed):
+        # The client's connection accounts for the memory, and no message holds all chunks.
+        return min(sum(map(len, op.chunks)), _MAX_PACKED_BYTES)
     if isinstance(op, Move):
         return len(op.key) + len(op.to)
     compared = getattr(getattr(op, "condition", None), "value", b"")

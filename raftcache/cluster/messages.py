@@ -60,7 +60,9 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     extension_ms: int = 0
     """Milliseconds by which the deadline may be extended (see ``Batch.extensible_until``)."""
     fragments: int = 0
-    """Number of ``Fragment`` messages that hold the start of ``ops``."""
+    """Number of ``Fragment`` messages that hold ``ops`` if that is empty, and otherwise the chunks
+    of the last operation (see ``packing.detach``).
+    """
 
 
 class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):

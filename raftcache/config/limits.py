@@ -69,8 +69,7 @@ class Limits(BaseModel):
     )
     max_batch_bytes: Size = setting(
         "Limits",
-        "Maximum size of the body of an HTTP batch request. This setting also limits the size of"
-        " a Redis transaction with more than 4,096 keys.",
+        "Maximum size of the body of an HTTP batch request.",
         default=32 * 1024**2,
         ge=1,
         le=2**30,
@@ -167,7 +166,8 @@ class Limits(BaseModel):
         "Maximum memory per node for client requests, replies and connection state, in addition"
         " to `max_memory`. Above 50% of this limit, large requests and replies are delayed, and"
         " operations that need more memory are rejected with status 503. At the limit, the"
-        " client that uses the most memory is disconnected.",
+        " client that uses the most memory is disconnected. The arguments of one Redis command or"
+        " transaction may total 50% of this limit.",
         redis="maxmemory-clients",
         default=256 * 1024**2,
         ge=1024**2,
@@ -283,6 +283,14 @@ class Limits(BaseModel):
 
         This is half of ``max_memory_clients``. The other half is for incoming requests and outgoing
         replies.
+        """
+        return self.max_memory_clients // 2
+
+    @property
+    def max_command_bytes(self) -> int:
+        """Maximum total size of the arguments of a Redis command or transaction, in bytes.
+
+        This is half of ``max_memory_clients``, because each argument also has a memory overhead.
         """
         return self.max_memory_clients // 2
 

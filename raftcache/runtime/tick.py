@@ -18,7 +18,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from raftcache.runtime.buggify import buggify
@@ -123,6 +124,20 @@ class Tick:
         (self._long if long else self._waiting).append(work)
         if self._deadline is None:
             self._begin(self._now())
+
+    def release(self, items: Sequence[object], step: int = 4096) -> None:
+        """Hold references to ``items``, and drop ``step`` of them at a time, as time permits.
+
+        Freeing a million objects at once takes up to 300 ms. The caller must drop its own
+        references in the current iteration.
+        """
+        if len(items) > step:
+            self.defer(partial(self._release_some, [*items], step), long=True)
+
+    def _release_some(self, items: list[object], step: int) -> None:
+        del items[-step:]
+        if items:
+            self.defer(partial(self._release_some, items, step), long=True)
 
     async def pause(self, cost_s: float = math.inf) -> None:
         """Suspend the calling coroutine until a later event-loop iteration, so that other work can

@@ -70,6 +70,12 @@ MIN_SHARED_BYTES: Final = 128
 """Minimum length of a string that is logged as a reference to a stored value, if only its
 expiration or its key changes.
 """
+MAX_STORED_BYTES: Final = 8 * 1024 * 1024
+"""Maximum size of a reply that an idempotency session stores, but at least two values.
+
+The reply is part of a single log entry. A retry of an operation with a larger reply, such as a
+``BLMPOP`` of a million elements, is not applied again, but returns an error.
+"""
 _EDIT_BYTES: Final = 64
 """Size that each partial overwrite counts for, in addition to its bytes. A string is logged in full
 once its edits are as large as the string.
@@ -78,6 +84,10 @@ _CHANGE_BYTES: Final = 32
 """Approximate encoded size of a key's metadata in an ``Effects``."""
 
 _UNSEEN: Final[Any] = object()
+_NOT_STORED: Final = Result(
+    Status.PRECONDITION_FAILED,
+    value=b"UNCERTAIN The command was applied, but its reply was lost and was too large to store",
+)
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
@@ -466,7 +476,11 @@ class Overlay(Transaction):
             self.deferred = deferred
         # Do not store an out-of-memory error, because a retry may succeed.
         if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
-            self._last_uses[op.session] = use = replace(use, result=result)
+            too_long = len(result.value or b"") > max(
+                MAX_STORED_BYTES, 2 * self.cache.limits.value_bytes
+            )
+            stored = _NOT_STORED if too_long else result
+            self._last_uses[op.session] = use = replace(use, result=stored)
             self._uses.append(use)
         return result
 

@@ -43,7 +43,9 @@ from raftcache.cache.ops import (
 MAX_PREPARED: Final = 4096
 """Maximum number of prepared transactions in a group."""
 MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
-"""Maximum memory for the pending writes of all prepared transactions."""
+"""Maximum memory for the pending writes of all prepared transactions, unless the group's memory
+budget is larger.
+"""
 MAX_AHEAD_MS: Final = 60_000
 """Maximum time in milliseconds that a transaction's voting deadline may lie in the future.
 
@@ -163,7 +165,9 @@ class Participant:
         in_time = now_ms <= op.until_ms <= now_ms + MAX_AHEAD_MS
         if not in_time or op.txn in self.outcomes:
             return Result(Status.ABORTED, number=now_ms)
-        full = len(self.prepared) >= MAX_PREPARED or self.bytes >= MAX_PREPARED_BYTES
+        full = len(self.prepared) >= MAX_PREPARED or self.bytes >= max(
+            MAX_PREPARED_BYTES, cache.table.budget
+        )
         if full or self.blocks(op):
             return self._vote_no(op, Result(Status.ABORTED, number=now_ms))
         session = None

@@ -15,6 +15,7 @@ from raftcache.cache.ops import (
     Execute,
     ExecuteMany,
     Idempotent,
+    Packed,
     Prepare,
     Query,
     Result,
@@ -25,7 +26,7 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
-EVALUATED: Final = frozenset((Execute, ExecuteMany, Query, Eval))
+EVALUATED: Final = frozenset((Execute, ExecuteMany, Query, Eval, Packed))
 """The types of the operations that only an ``Overlay`` evaluates. They are never logged."""
 
 

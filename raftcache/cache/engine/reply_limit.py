@@ -144,6 +144,8 @@ class ReplyLimit:
         ):
             repeats = max(Counter(op.args).values(), default=1)  # as in HMGET key field field
             self._longest = repeats * sum(map(length, keys_used(op)))
+            if repeats == 1:  # any collection can be read as a whole, as outside a transaction
+                self._longest = min(self._longest, RESERVE_FACTOR * self._limit)
 
     def count(self, result: Result) -> Result:
         """Add the size of an operation's ``result`` to the transaction's total.

@@ -197,8 +197,9 @@ def write(state: MachineState) -> Iterator[bytes]:
         while (columns := sessions.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
             yield SESSIONS, columns[:3]
         for ((txn, transaction),) in prepared.chunks(1):
-            values = yield from _elements(_values_of(transaction))
-            yield TRANSACTIONS, ([(txn, _with_values(transaction, values))], [])
+            values = yield from _elements(whole := _values_of(transaction))
+            stored = transaction if values is whole else _with_values(transaction, values)
+            yield TRANSACTIONS, ([(txn, stored)], [])
         for ended in outcomes.chunks(_FRAME_OUTCOMES):
             yield TRANSACTIONS, ([], [(txn, *outcome) for txn, outcome in ended])
         if any(missing_keys):

@@ -41,6 +41,11 @@ def is_large(op: Effects) -> bool:
     return spliced > STAGE_BYTES or written > _VALUE_STAGES * STAGE_BYTES
 
 
+def has_large_part(op: object) -> bool:
+    """Return whether ``op`` is a ``Prepare`` whose effects should be logged in stages."""
+    return type(op) is Prepare and type(op.part) is Effects and is_large(op.part)
+
+
 def change_bytes(change: Change) -> int:
     """Return the size of the key and the new data in ``change``."""
     return _string_bytes(change) + sum(map(len, change.splices))
@@ -102,16 +107,24 @@ def store(staged: list[Stage], op: Stage) -> bool:
     return True
 
 
+def discard(staged: list[Stage]) -> None:
+    """Empty ``staged`` one stage at a time. Freeing a million changes at once takes 200 ms."""
+    while staged:
+        staged.pop()
+        charge(0, PAUSE_WORK)
+
+
 def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
     """Return ``op`` with the contents of ``staged``, or None unless it refers to exactly those."""
     effects = op.part if type(op) is Prepare else op
     if type(effects) is not Effects or effects.staged != (staged[0].transfer, len(staged)):
         return None
-    whole = _assemble(effects, staged)
+    whole = combine(effects, staged)
     return replace(op, part=whole) if type(op) is Prepare else whole
 
 
-def _assemble(op: Effects, staged: Sequence[Stage]) -> Effects:
+def combine(op: Effects, staged: Sequence[Stage]) -> Effects:
+    """Return the effects that consist of the ``remainder`` ``op`` and all its stages."""
     changes, reads, missed, events = list[Change](), list[Any](), list[bytes](), list[Any]()
     for stage in staged:
         charge(0, PAUSE_WORK)

@@ -314,13 +314,13 @@ class Machine:
             raise ValueError("cannot decode the log entry")
         now_ms, touched, commands, epoch_ms, min_version = entry
         first = commands[0] if commands.heavy else None
+        staged = self.cache.staged
         early = self._begin(now_ms, epoch_ms, touched, min_version, first)
         if proposed is None:
             self._apply_range(commands, len(early), len(commands), None)
-            return []
         batch_results: list[Results] = []
         index = 0
-        for batch in proposed:
+        for batch in proposed or ():
             results, start = Results(), index
             if early and len(batch):
                 results.append(early.pop())
@@ -328,6 +328,8 @@ class Machine:
             self._apply_range(commands, start, index + len(batch), results)
             batch_results.append(results)
             index += len(batch)
+        if staged and staged is not self.cache.staged:
+            staging.discard(staged)
         return batch_results
 
     @property

@@ -53,6 +53,10 @@ MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
 """Total size of the replies to blocked clients after which an evaluation serves no further client.
 The remaining clients are woken instead, as is a reader whose own reply exceeds this size.
 """
+MAX_SERVED_ELEMENTS: Final = 4096
+"""Maximum number of elements that the leader pops for a client. A client that would receive more
+is woken instead, because only the reply to its own attempt can be sent in fragments.
+"""
 MAX_KEYS_PER_TICK: Final = 256
 """Maximum number of keys whose queues are checked for clients to wake per event-loop tick."""
 
@@ -419,8 +423,13 @@ class _Serving:
     def _serve_head(self, condition: WaitCondition) -> bool:
         """Evaluate the operation of the first client that can be served, if there is one."""
         queues = self._queues
-        for queued in queues._head(condition, available(self._value(condition.key), condition)):
-            if self._bytes > MAX_SERVED_BYTES or not queues._is_alive(queued.client[0]):
+        elements = available(self._value(condition.key), condition)
+        for queued in queues._head(condition, elements):
+            if (
+                self._bytes > MAX_SERVED_BYTES
+                or min(elements, queued.wait.count) > MAX_SERVED_ELEMENTS
+                or not queues._is_alive(queued.client[0])
+            ):
                 queued.op = None
             if queued.op is not None:
                 break

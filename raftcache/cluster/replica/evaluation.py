@@ -35,7 +35,18 @@ from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
-from raftcache.cache.ops import POSTPONED, Atomic, Effects, Op, Prepare, Result, Stage, Status
+from raftcache.cache.ops import (
+    POSTPONED,
+    Atomic,
+    Effects,
+    Op,
+    Packed,
+    Prepare,
+    Result,
+    Stage,
+    Status,
+)
+from raftcache.cluster import packing
 from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, sub_batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
@@ -45,6 +56,7 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
+from raftcache.runtime.tick import Tick
 
 BUSY_S: Final = 0.25
 """Time after which an evaluation or a log entry counts as a large command. Timeouts are extended
@@ -433,7 +445,10 @@ class Evaluator:
                 try:
                     if serving is not None:
                         serving.admit(op)
-                    results[index] = overlay.evaluate(op)
+                    if type(op) is Packed:
+                        results[index] = _evaluate_packed(overlay, op, self._runtime.tick)
+                    else:
+                        results[index] = overlay.evaluate(op)
                 except (KeyLockedError, CrossGroupError):
                     raise
                 except Exception as error:  # a bug; the overlay has rolled the operation back
@@ -473,7 +488,7 @@ class Evaluator:
                         overlay = leader.overlay()
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
-                    if _has_large_part(logged):
+                    if staging.has_large_part(logged):
                         if prepared or len(evaluation.prepared) > 1:
                             self._postpone_rest(evaluation, batch)  # it must start a log entry
                             return
@@ -792,11 +807,21 @@ def _end_serving(
 
 def has_large_effects(batch: Batch) -> bool:
     """Return whether ``batch`` has a ``Prepare`` whose effects should be logged in stages."""
-    return bool(batch.ops.heavy) and any(map(_has_large_part, batch.ops))
+    return bool(batch.ops.heavy) and any(map(staging.has_large_part, batch.ops))
 
 
-def _has_large_part(op: object) -> bool:
-    return type(op) is Prepare and type(op.part) is Effects and staging.is_large(op.part)
+def _evaluate_packed(overlay: Overlay, op: Packed, tick: Tick) -> Result:
+    atomic = packing.unpack(op)
+    try:
+        result = overlay.evaluate(atomic)
+    finally:
+        tick.release(atomic.ops)
+    del atomic
+    checkpoint()
+    try:
+        return packing.pack_result(result)
+    finally:
+        tick.release(result.parts)
 
 
 def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:

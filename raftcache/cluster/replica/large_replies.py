@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from io import BytesIO
+from itertools import chain
 from typing import Final
 
 from raftcache.cache.commands.replies import CollectionReply, ReservedReply
@@ -105,6 +106,14 @@ class ReplyBuilder:
                 self._tick.defer(resume, long=True)
 
 
+def _split(chunk: bytes) -> Sequence[bytes | memoryview]:
+    """Return ``chunk`` in parts that are quick to copy."""
+    if len(chunk) <= SMALL_BYTES:
+        return (chunk,)
+    view = memoryview(chunk)
+    return [view[start : start + SMALL_BYTES] for start in range(0, len(view), SMALL_BYTES)]
+
+
 def _steps(
     replies: Sequence[Iterator[bytes]], max_bytes: int, results: list[Result]
 ) -> Iterator[int]:
@@ -119,7 +128,7 @@ def _steps(
         if type(chunks) is CollectionReply and remaining > 0:
             limit = max(limit, ENCODING_FACTOR * chunks.stored_bytes)
         try:
-            for chunk in chunks:
+            for chunk in chain.from_iterable(map(_split, chunks)):
                 buffer.write(chunk)
                 if buffer.tell() > limit and type(chunks) is not ReservedReply:
                     message = b"ERR reply exceeds max_response_bytes (%d); request a smaller range"

@@ -5,7 +5,8 @@ sent was not applied.
 
 Large results are sent in chunks, one at a time, so that other messages are not delayed. All chunks
 reflect the same point in time, because the replica read them at once. A message that is still very
-large, such as a command with a million arguments, is sent in fragments for the same reason.
+large is sent in fragments for the same reason. If possible, these are the chunks of its last
+operation (see ``cluster.packing``), so that no node has to copy the whole message.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.command_batch import (
+    CommandBatch,
     Results,
     decode_commands,
     decode_results,
@@ -24,6 +26,7 @@ from raftcache.cache.command_batch import (
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import Atomic, Prepare, Read, Result, Set, Status
 from raftcache.cache.result_size import trim_results
+from raftcache.cluster import packing
 from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
 from raftcache.cluster.messages import (
     BatchKind,
@@ -142,10 +145,18 @@ class Forwarder:
         Returns:
             False if ``node`` is not connected.
         """
-        ops = batch.ops.encode()
-        if len(ops) > self._max_frame:
-            batch.end_attempt(ProposalOutcome.TOO_LARGE)
-            return True
+        fragments: Iterator[bytes] | None = None
+        if batch.size >= FRAGMENT_BYTES and packing.has_chunks(batch.ops[len(batch.ops) - 1]):
+            *others, last = batch.ops
+            last, fragments = packing.detach(last)
+            ops = CommandBatch([*others, last]).encode()
+        else:
+            ops = batch.ops.encode()
+            if len(ops) > self._max_frame:
+                batch.end_attempt(ProposalOutcome.TOO_LARGE)
+                return True
+            if len(ops) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
+                ops, fragments = b"", _split(ops)
         self._last_id += 1
         staleness = batch.max_staleness_s
         message = Forward(
@@ -159,18 +170,20 @@ class Forwarder:
             tuple(batch.pipeline_lengths()),
             max(0, int((batch.extensible_until - batch.deadline) * 1000)),
         )
-        if len(ops) > _MIN_FRAGMENTS * FRAGMENT_BYTES and self._peers.connected(node):
-            self._queue(node, self._forward_in_fragments(message, batch))
-        elif not self._peers.send(node, payload(message)):
+        if fragments is not None and self._peers.connected(node):
+            self._queue(node, self._forward_in_fragments(message, fragments, batch))
+        elif fragments is not None or not self._peers.send(node, payload(message)):
             return False
         batch.in_flight_write = batch.kind in MUTATING_KINDS
         batch.sent_to, batch.sent_at, batch.partial = node, self._runtime.now(), []
         self._sent[self._last_id] = batch
         return True
 
-    def _forward_in_fragments(self, message: Forward, batch: Batch) -> Iterator[Forward | Fragment]:
+    def _forward_in_fragments(
+        self, message: Forward, fragments: Iterator[bytes], batch: Batch
+    ) -> Iterator[Forward | Fragment]:
         """Yield the messages that forward a very large batch, unless the attempt ends first."""
-        for fragment in _fragments_of(message.ops, 0):
+        for fragment in _numbered(fragments, 0):
             yield fragment
             if batch.finished or message.id not in self._sent:
                 return
@@ -180,7 +193,6 @@ class Forwarder:
         if message.remaining_ms:
             message.remaining_ms = max(1, int((batch.deadline - self._runtime.now()) * 1000))
         message.extension_ms = max(0, int((batch.extensible_until - batch.deadline) * 1000))
-        message.ops = b""
         yield message
 
     def on_fragment(self, node: str, message: Fragment) -> None:
@@ -190,7 +202,7 @@ class Forwarder:
         self._fragments.setdefault(node, []).append(message.data)
         self.on_in_progress(node, InProgress([message.reply_to]))
 
-    def _reassemble(self, node: str, count: int) -> bytes:
+    def _reassemble(self, node: str, count: int) -> list[bytes]:
         """Return the data of the last ``count`` fragments from ``node``.
 
         Raises:
@@ -199,7 +211,7 @@ class Forwarder:
         fragments = self._fragments.pop(node, [])
         if len(fragments) != count:
             raise WireError(f"received {len(fragments)} of {count} fragments from {node!r}")
-        return b"".join(fragments)
+        return fragments
 
     def _fragment_bytes(self) -> int:
         return sum(len(each) for fragments in self._fragments.values() for each in fragments)
@@ -219,7 +231,7 @@ class Forwarder:
             WireError: The reply is malformed or does not match the batch.
         """
         if message.fragments:
-            message.results = self._reassemble(node, message.fragments)
+            message.results = b"".join(self._reassemble(node, message.fragments))
         batch = self._sent.get(message.id)
         if batch is None or batch.sent_to != node:
             return  # timed out, or addressed to an earlier incarnation of this node
@@ -321,8 +333,9 @@ class Forwarder:
         """Execute a batch that ``node`` forwarded. If this node is not the leader, reply with a
         leader hint.
         """
-        if message.fragments:
-            message.ops = self._reassemble(node, message.fragments)
+        chunks = self._reassemble(node, message.fragments) if message.fragments else ()
+        if not message.ops:
+            message.ops, chunks = b"".join(chunks), ()
         on_end = partial(self._send_reply, node, self._peers.incarnation_of(node), message.id)
         staleness = message.max_staleness_ms
         remaining_ms = message.remaining_ms
@@ -339,9 +352,12 @@ class Forwarder:
             batch.extensible_until = batch.deadline + message.extension_ms / 1000
         try:
             batch.ops = decode_commands(message.ops)
+            if chunks:
+                *others, last = batch.ops
+                batch.ops = CommandBatch([*others, packing.attach(last, chunks)])
         except ValueError as error:
             raise WireError(f"invalid operations from {node!r}: {error}") from None
-        batch.size, batch.pipelines = len(message.ops), message.pipelines
+        batch.size, batch.pipelines = sum(map(len, chunks), len(message.ops)), message.pipelines
         if (batch.pipelines or batch.kind in PIPELINED_KINDS) and (
             sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
         ):
@@ -489,15 +505,19 @@ def _reply_in_chunks(
     for chunk in _split_into_chunks(results, max_bytes):
         reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, Results(chunk).encode())
         if len(reply.results) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
-            yield from _fragments_of(reply.results, message_id)
+            yield from _numbered(_split(reply.results), message_id)
             reply.results, reply.fragments = b"", -(-len(reply.results) // FRAGMENT_BYTES)
         yield reply
 
 
-def _fragments_of(data: bytes, reply_to: int) -> Iterator[Fragment]:
-    for index, start in enumerate(range(0, len(data), FRAGMENT_BYTES)):
+def _split(data: bytes) -> Iterator[bytes]:
+    return (data[start : start + FRAGMENT_BYTES] for start in range(0, len(data), FRAGMENT_BYTES))
+
+
+def _numbered(fragments: Iterator[bytes], reply_to: int) -> Iterator[Fragment]:
+    for index, data in enumerate(fragments):
         mark("large message sent in fragments")
-        yield Fragment(index, data[start : start + FRAGMENT_BYTES], reply_to)
+        yield Fragment(index, data, reply_to)
 
 
 def _split_into_chunks(results: Sequence[Result], max_bytes: int) -> Iterator[list[Result]]:

@@ -67,6 +67,7 @@ from raftcache.cluster.batches import (
     split_pipelines,
 )
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
+from raftcache.cluster.packing import has_chunks
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
@@ -185,7 +186,7 @@ class Router:
             finish([_UNAVAILABLE] * len(ops))
             return
         count, (keys, size) = len(ops), keys_and_size(ops)
-        if size > self.limits.max_frame:
+        if size > self.limits.max_frame and not has_chunks(ops[-1]):
             # Check this first, because a full queue would invite a retry. The encoded length is
             # checked later.
             finish([ENCODED_TOO_LARGE] * count)

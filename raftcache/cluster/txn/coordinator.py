@@ -13,7 +13,7 @@ completes the transaction accordingly (see ``Transactions.recover``).
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -376,19 +376,21 @@ class Coordinator:
 
     def begin(self) -> None:
         """Split the transaction by Raft group, and start executing it."""
-        self._split(split_into_slices(self._atomic, self._owner.slots.group_of, long=self._long))
+        steps = split_into_slices(self._atomic, self._owner.slots.group_of, long=self._long)
+        self._split(steps, self._owner.runtime.now())
 
-    def _split(self, steps: Generator[None, None, list[Slice]]) -> None:
+    def _split(self, steps: Generator[None, None, list[Slice]], started: float) -> None:
         owner = self._owner
         try:
             next(steps)
         except StopIteration as done:
             self._slices = done.value
         else:
-            owner.runtime.call_soon(self._split, steps)
+            owner.runtime.call_soon(self._split, steps, started)
             return
-        if self._deadline > owner.runtime.now():
+        if self._deadline > started:
             self._deadline += extra_time_s([each.group for each in self._slices])
+            self._deadline += owner.runtime.now() - started if self._long else 0.0
         self._execute()
 
     def _finish(self, results: Sequence[Result]) -> None:
@@ -399,6 +401,8 @@ class Coordinator:
 
     def _count_down(self) -> None:
         self._pending -= 1
+        if not self._pending and self._long:
+            self._owner.runtime.tick.release(self._slices, 1)
         if not self._pending and self._on_end is not None:
             self._on_end()
 
@@ -538,7 +542,10 @@ class Coordinator:
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
         # Committed, now or by an earlier attempt of the same session.
-        if commit or statuses == {Status.CREATED}:
+        if commit and self._long:
+            results: list[Result] = []
+            self._merge(merge_results(self._atomic, self._slices, votes, results), results)
+        elif commit or statuses == {Status.CREATED}:
             self._finish((Result(Status.OK, parts=self._results(votes)),))
         # A slice has exceeded its share of the reply limit, but the whole may still fit.
         elif not sequential and any(cause_of(vote) == REPLY_TOO_LARGE for vote in votes):
@@ -562,7 +569,19 @@ class Coordinator:
             self._prepare(sequential=True)
 
     def _results(self, replies: Sequence[Result]) -> tuple[Result, ...]:
-        return merge_results(self._atomic, self._slices, replies)
+        results: list[Result] = []
+        for _ in merge_results(self._atomic, self._slices, replies, results):
+            pass
+        return tuple(results)
+
+    def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
+        """Deliver the ``results`` of a large transaction once ``steps`` has produced them."""
+        tick = self._owner.runtime.tick
+        for _ in steps:
+            if tick.exhausted:
+                tick.defer(partial(self._merge, steps, results), long=True)
+                return
+        self._finish((Result(Status.OK, parts=tuple(results)),))
 
     def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
         self._pending += 1

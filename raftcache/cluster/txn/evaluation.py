@@ -38,12 +38,14 @@ from raftcache.cache.ops import (
     Idempotent,
     Inspect,
     Move,
+    Packed,
     Prepare,
     Result,
     SetMany,
     Status,
 )
 from raftcache.cache.types.meter import PAUSE_WORK, Meter
+from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
@@ -60,7 +62,7 @@ from raftcache.cluster.txn.coordinator import (
     votes_of,
 )
 from raftcache.cluster.txn.overlay import ClusterOverlay, KeyReader, ReadFailedError, sleep
-from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
+from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
@@ -96,7 +98,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
     independent = type(op) is Atomic and op.independent
     return any(
-        type(each) is Eval
+        type(each) in (Eval, Packed)
         or (isinstance(each, Call) and reads_other_keys(each))
         or (
             (
@@ -106,6 +108,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
             and len({*slots.groups_of(keys_used(each))}) > 1
         )
         for each in (op.ops if type(op) is Atomic else (op,))
+        if type(each) not in SINGLE_KEY
     )
 
 
@@ -157,7 +160,10 @@ class CrossGroupEvaluator:
         def run() -> None:
             evaluation = _Evaluation(self, ops, deadline, renew)
             try:
-                results = [*map(_without_versions, evaluation.run())]
+                results = [
+                    packing.pack_result(result) if type(op) is Packed else _without_versions(result)
+                    for op, result in zip(ops, evaluation.run(), strict=False)
+                ]
             except Exception:
                 _log.exception("cross-group evaluation failed")
                 results = [Result(Status.INVALID)]
@@ -211,9 +217,10 @@ class _Evaluation:
 
     def run(self) -> Sequence[Result]:
         """Return the results of leading operations, after as many attempts as necessary."""
+        self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
+            reader = KeyReader(self._transactions, self._owner.replicas, self._read_deadline)
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -226,12 +233,32 @@ class _Evaluation:
             locking = True
         return [_UNAVAILABLE]
 
+    def _unpack(self, op: Packed) -> Atomic:
+        """Decode a large transaction, and add its keys to the known keys."""
+        self._extend(0.0)
+        atomic = packing.unpack(op)
+        self._keys.update(dict.fromkeys(all_keys(op.empty)))
+        for each in checkpointed(atomic.ops):
+            for key in checkpointed(keys_used(each)):
+                self._keys[key] = None
+        self._extend(0.0)
+        return atomic
+
+    def _read_deadline(self) -> float:
+        """Return the deadline of the next read. Many keys get more time while reads succeed."""
+        if len(self._keys) > SLICE_KEYS:
+            self._extend(0.0)
+        return self._deadline
+
     def end(
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
     ) -> None:
         """Release any locks and deliver ``results``."""
         self._on_end = on_end
         self._unlock()
+        for op in self._ops:
+            if type(op) is Atomic:
+                self._runtime.tick.release(op.ops)
         try:
             finish(results)
         finally:
@@ -256,7 +283,10 @@ class _Evaluation:
 
     def _read_locked(self, reader: KeyReader) -> None:
         """Lock the known keys and add them to ``reader``. If that fails, continue without locks."""
-        ops = tuple(Inspect(key) if reader.has_replica(key) else Export(key) for key in self._keys)
+        ops = tuple(
+            Inspect(key) if reader.has_replica(key) else Export(key)
+            for key in checkpointed(self._keys)
+        )
         # A read in a transaction does not report since when a key has been missing, so the groups
         # must verify that no watched key was created and removed again (see ``watch_token``).
         watched = (each for op in self._ops if type(op) is Atomic for each in op.watched)
@@ -304,7 +334,7 @@ class _Evaluation:
             if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
                 break
         self._ops = self._ops[: len(results)]
-        self._keys = dict.fromkeys(overlay.used_keys)
+        self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
         self._evaluation_s = self._runtime.now() - started
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         parts = overlay.parts(home)

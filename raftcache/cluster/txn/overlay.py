@@ -8,7 +8,7 @@ not transferred.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -75,9 +75,13 @@ class KeyReader:
         replica = self._replicas.get(self.group_of(key))
         return replica is not None and (replica.raft.is_leader or replica.raft.nearly_caught_up)
 
-    def prefetch(self, keys: Iterable[bytes]) -> None:
+    def prefetch(self, keys: Collection[bytes]) -> None:
         """Read those ``keys`` in parallel that are not available locally. Failures are ignored."""
-        remote = [key for key in keys if key not in self.found and self._read_local(key) is None]
+        remote = [
+            key
+            for key in checkpointed(keys)
+            if key not in self.found and self._read_local(key) is None
+        ]
         for start in range(0, len(remote), READ_KEYS):
             ops = [self._operation(key) for key in remote[start : start + READ_KEYS]]
             for op, result in zip(ops, self._submit(ops), strict=True):
@@ -190,7 +194,7 @@ class ClusterOverlay(Overlay):
         """The Unix expiration times of the stored keys that were used."""
 
     @property
-    def used_keys(self) -> Iterable[bytes]:
+    def used_keys(self) -> Collection[bytes]:
         """The keys that were read or written."""
         return self._stored.keys()
 
@@ -242,7 +246,7 @@ class ClusterOverlay(Overlay):
             part.keys, part.size = part.keys + 1, part.size + len(key) + size
             return part
 
-        for change in whole.changes:  # a part must validate the sources of its changes
+        for change in checkpointed(whole.changes):  # a part validates the sources of its changes
             if change.source is not None and change.source != change.key:
                 assign(change.key, 0, first=True)
                 assign(change.source, 0, first=True)
@@ -260,6 +264,7 @@ class ClusterOverlay(Overlay):
         result: list[tuple[int, Effects]] = []
         for group in sorted(parts):
             for part in parts[group]:
+                checkpoint()
                 steps = whole.steps if "changes" in part.fields else 0
                 fields: Any = {name: tuple(items) for name, items in part.fields.items()}
                 if not result:

@@ -23,7 +23,7 @@ from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
-from raftcache.cluster.txn.slices import SLICE_BYTES, count_keys, is_long
+from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters
@@ -77,7 +77,7 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 def suits_sequencer(op: Atomic) -> bool:
     """Return whether a cross-group transaction writes and is small enough for an epoch."""
     return (
-        count_keys(op.ops) <= EPOCH_KEYS
+        not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
         and not is_long(op)
         and not all(type(each) in (Get, Inspect) for each in op.ops)

@@ -8,11 +8,22 @@ blocking for long while preserving atomicity.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final
 
+from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import keys_used
-from raftcache.cache.ops import Atomic, Result, SetMany, Simple, Status
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Execute,
+    Export,
+    Inspect,
+    Result,
+    SetMany,
+    Simple,
+    Status,
+)
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cluster.batches import size_of
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -33,6 +44,9 @@ _BUCKETS: Final = 256
 Each part of the transaction covers consecutive buckets, and the parts are locked one after another.
 All transactions therefore lock keys in the same order, which prevents deadlock.
 """
+
+SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Inspect}
+"""The types of the operations that use exactly one key."""
 
 _REPLACEABLE: Final = (Status.OK, Status.CREATED, Status.ABORTED)
 """Statuses that ``merge_results`` may overwrite.
@@ -96,9 +110,11 @@ def split_into_slices(
             if count % KEYS_PER_STEP == 0:
                 yield
         for number, items in parts.items():
-            part = SetMany(tuple(items), each.only_new) if type(each) is SetMany else each
-            buckets[number].indexes.append(index)
-            buckets[number].ops.append(part)
+            for part in _set_many(items, each.only_new) if type(each) is SetMany else (each,):
+                buckets[number].indexes.append(index)
+                buckets[number].ops.append(part)
+            if len(items) > SLICE_KEYS:
+                yield
     for watched in op.watched:
         buckets[bucket_of(watched[0])].watched.append(watched)
     slices: list[Slice] = []
@@ -113,9 +129,15 @@ def split_into_slices(
         if long:
             keys += count_keys(bucket.ops)
             size += sum(map(size_of, bucket.ops))
-            if number % 16 == 0:
+            if number % 16 == 0 or keys > SLICE_KEYS:
                 yield
     return slices
+
+
+def _set_many(items: list[tuple[bytes, bytes]], only_new: bool) -> list[SetMany]:
+    """Return operations that store ``items``, small enough for the C extension if possible."""
+    step = len(items) if only_new else SLICE_KEYS  # a repeated key would fail the condition
+    return [SetMany(tuple(items[x : x + step]), only_new) for x in range(0, len(items), step)]
 
 
 def split_by_group(
@@ -143,7 +165,12 @@ def is_long(op: Atomic) -> bool:
 
     It must have more than ``MAX_ATOMIC_OPERATIONS`` keys and satisfy ``can_be_split``.
     """
-    return count_keys(op.ops) > MAX_ATOMIC_OPERATIONS and can_be_split(op.ops, op.independent)
+    return has_more_keys(op.ops, MAX_ATOMIC_OPERATIONS) and can_be_split(op.ops, op.independent)
+
+
+def has_more_keys(ops: Sequence[Simple], limit: int) -> bool:
+    """Return whether ``ops`` have more than ``limit`` keys, in time that ``limit`` bounds."""
+    return len(ops) > limit or count_keys(ops) > limit
 
 
 def count_keys(ops: Sequence[Simple]) -> int:
@@ -161,24 +188,27 @@ def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
         independent: The value of ``Atomic.independent``.
     """
     return not any(
-        op.only_new and independent if type(op) is SetMany else len(keys_used(op)) > 1 for op in ops
+        op.only_new and independent if type(op) is SetMany else len(keys_used(op)) > 1
+        for op in ops
+        if type(op) not in SINGLE_KEY
     )
 
 
 def merge_results(
-    op: Atomic, slices: Sequence[Slice], replies: Sequence[Result]
-) -> tuple[Result, ...]:
+    op: Atomic, slices: Sequence[Slice], replies: Sequence[Result], results: list[Result]
+) -> Iterator[None]:
     """Merge the replies for the parts of a transaction into one result per operation.
 
     If the transaction was rejected, only the parts that rejected it contribute results, and all
     other operations are ``ABORTED``. An operation that spans several parts gets its first failing
-    result.
+    result. The generator yields after each part, so that other work can run.
 
     Args:
         slices: The parts into which ``op`` was split.
         replies: The reply for each part, in the same order.
+        results: An empty list, which receives the results.
     """
-    results = [Result(Status.ABORTED)] * len(op.ops)
+    results += [Result(Status.ABORTED)] * len(op.ops)
     done = all(reply.status <= Status.CREATED for reply in replies)
     for each, reply in zip(slices, replies, strict=False):
         if done or reply.status is not Status.OK:
@@ -187,4 +217,4 @@ def merge_results(
                     results[index] = Result(Status.OK)  # the parts have different versions
                 elif results[index].status in _REPLACEABLE:
                     results[index] = result
-    return tuple(results)
+        yield

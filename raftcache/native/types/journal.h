@@ -117,19 +117,23 @@ static PyObject *journal_bytes(const Journal *journal)
 /* Return splices that replace the contents of any tree with those of ``tree``, or NULL on a Python error. */
 static PyObject *tree_as_splices(const Tree *tree)
 {
-    Buffer out = {0};
-    int ok = put_splice(&out, 0, ALL_ELEMENTS, NULL);
-    for (size_t rank = 0; ok && rank < tree->count;) {
+    /* Write into the result directly, because copying 50 MB takes 30 ms. Unused pages are never touched. */
+    PyObject *all = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(tree->bytes + (tree->count + 1) * MAX_SPLICE_HEADER));
+    if (all == NULL)
+        return NULL;
+    uint8_t *begin = (uint8_t *)PyBytes_AS_STRING(all), *out = begin;
+    out += write_splice_header(out, 0, ALL_ELEMENTS, NULL);
+    for (size_t rank = 0; rank < tree->count;) {
         size_t i = rank;
         const Leaf *leaf = leaf_containing(tree, &i);
-        for (; ok && i < leaf->node.count; i++, rank++) {
+        for (; i < leaf->node.count; i++, rank++) {
             Element element = element_in(leaf, i);
-            ok = put_splice(&out, rank, 0, &element);
+            out += write_splice_header(out, rank, 0, &element);
+            out = (uint8_t *)memcpy(out, element.key.data, element.key.length) + element.key.length;
+            out = (uint8_t *)memcpy(out, element.value.data, element.value.length) + element.value.length;
         }
     }
-    PyObject *all = ok ? PyBytes_FromStringAndSize(out.bytes, (Py_ssize_t)out.used) : PyErr_NoMemory();
-    free_buffer(&out);
-    return all;
+    return _PyBytes_Resize(&all, out - begin) < 0 ? NULL : all;
 }
 
 /* -- decoding (false indicates malformed input) */

@@ -20,11 +20,6 @@ if TYPE_CHECKING:
     from raftcache.server.resp.session import Session
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
-_COMMAND_OVERHEAD_BYTES: Final = 64 * 1024
-_MAX_COMMAND_VALUES: Final = 8
-"""Number of maximum-size key-value pairs that fit in one command. It determines
-``Backend.max_command_bytes``.
-"""
 
 _Shared = TypeVar("_Shared")
 
@@ -45,10 +40,7 @@ class Backend:
         self.limits = limits
         self.max_key_bytes, self.max_value_bytes = limits.max_key_bytes, limits.max_value_bytes
         """Copies of the key and value size limits, for faster access. Every command checks them."""
-        self.max_command_bytes = (
-            _MAX_COMMAND_VALUES * (limits.max_value_bytes + limits.max_key_bytes)
-            + _COMMAND_OVERHEAD_BYTES
-        )
+        self.max_command_bytes = limits.max_command_bytes
         """Maximum command size. The parser rejects a larger command and discards its bytes on
         arrival.
         """

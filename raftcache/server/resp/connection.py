@@ -26,6 +26,7 @@ from raftcache.cache.engine.registry import needs_evaluation, spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
+    Packed,
     Read,
     Result,
     Status,
@@ -63,6 +64,7 @@ from raftcache.server.resp.plans import (
     OpsPlan,
     PendingPlan,
     Plan,
+    RestartTimeout,
     SequencedPlan,
     Steps,
     Waiting,
@@ -774,6 +776,10 @@ class Connection(ClientConnection):
             if self.transport is not None or not reads:
                 backend.call_soon(self._step, session, steps, results)
 
+        if isinstance(step, RestartTimeout):
+            if self.now() < self._started_at + backend.limits.max_command_time:
+                self._deadline = backend.deadline()
+            step = None
         if isinstance(step, DeferredPlan):
             resume: Any = partial(backend.call_soon, partial(self._step, session, steps))
             step.begin(backend.deadline(), resume)
@@ -787,7 +793,10 @@ class Connection(ClientConnection):
             backend.call_later(step, self._step, session, steps, ())
         elif isinstance(step, AcrossGroups):
             reads = False
-            backend.service.atomically(step.op, self._deadline, finish)
+            if isinstance(step.op, Packed):
+                backend.service.sequence((step.op,), self._deadline, finish)
+            else:
+                backend.service.atomically(step.op, self._deadline, finish)
         elif isinstance(step, InGroups):
             reads = isinstance(step.op, Read)
             backend.submit_to_groups(

@@ -7,6 +7,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import structlog
+from msgspec.msgpack import encode
 
 from raftcache.cache.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
 from raftcache.cache.ops import Result, Status
@@ -34,10 +35,9 @@ from raftcache.server.resp.commands.keyspace import keys, scan
 from raftcache.server.resp.commands.keyspace.blocking import plan_standalone
 from raftcache.server.resp.commands.transactions import (
     across_groups,
-    delete_in_chunks,
     describe_size_limit,
-    mset_in_chunks,
 )
+from raftcache.server.resp.parser import ARGUMENT_BYTES
 from raftcache.server.resp.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
 from raftcache.server.resp.replies import (
     INTERNAL_ERROR,
@@ -50,7 +50,7 @@ from raftcache.server.resp.replies import (
     error,
 )
 from raftcache.server.resp.scripting import functions, scripts
-from raftcache.server.resp.session import Session
+from raftcache.server.resp.session import QueuedCommand, Session
 
 COMMAND_MODULES: Final = (
     keys,
@@ -78,6 +78,8 @@ CLIENT_ADMIN_SUBCOMMANDS: Final = frozenset({b"LIST", b"KILL", b"PAUSE", b"UNPAU
 """``CLIENT`` subcommands that inspect or affect other clients."""
 MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
+MAX_DECODED_COMMANDS: Final = MAX_ATOMIC_OPERATIONS
+"""Number of commands in a transaction after which further ones are stored in encoded form."""
 
 _log: Any = structlog.get_logger("raftcache.server.resp")
 
@@ -127,14 +129,9 @@ def plan(
             return command, _plan_after_cluster_version(session, args)
         if session.backend.monitors is not None:
             session.backend.monitors.record(session, args)
-        if command.join is not None and len(args) > CHUNK_KEYS + 1 and session.queue is None:
-            command.check_size(args)
-            run = delete_in_chunks if "write" in command.flags else _run_in_chunks
-            return command, run(session, command, args)
-        is_large = len(args) > 2 * MAX_ATOMIC_OPERATIONS + 1
-        if is_large and command.keys_at == PAIRS and session.queue is None:
-            command.check_size(args)
-            return command, mset_in_chunks(session, command, args)
+        is_long = len(args) > CHUNK_KEYS + 1 or session.argv_bytes > transactions.LARGE_BYTES
+        if is_long and session.queue is None and (steps := _plan_large(session, command, args)):
+            return command, steps
         command.check(session, args)
     except RedisError as exc:
         session.dirty = session.queue is not None
@@ -153,6 +150,44 @@ def plan(
     except Exception:
         _log.exception("command failed")
         return command, INTERNAL_ERROR
+
+
+def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> Steps | None:
+    """Return the steps that run a command in chunks, or None if it is too small or unsuitable.
+
+    Raises:
+        RedisError: The command is rejected or redirected.
+    """
+    has_keys = command.join is not None or command.keys_at == PAIRS
+    if command.join is not None:
+        is_large = len(args) > CHUNK_KEYS + 1
+    elif has_keys and len(args) > 2 * MAX_ATOMIC_OPERATIONS + 1:
+        is_large = True
+    else:
+        takes_elements = command.writes and command.kind is not None and not command.cross_group
+        is_script = command.numkeys_at > 0 and command.group == "scripting"
+        is_large = (
+            (has_keys or takes_elements or is_script)
+            and command.name != "restore"  # its payload is one argument, which cannot be split
+            and transactions.is_large(args)
+        )
+    if not is_large:
+        return None
+    if not has_keys:
+        command.check(session, args)
+        return transactions.run_large_command(session, command, args)
+    command.check_size(args)
+    return _check_in_chunks(session, command, args)
+
+
+def _check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+    """Validate a command whose arguments are keys or key-value pairs, and then run it."""
+    for start in range(1, len(args), CHUNK_KEYS):
+        # Include the first key, because a cluster-aware client must keep all keys in one slot.
+        command.check(session, [*args[: 1 + command.keys_at[2]], *args[start : start + CHUNK_KEYS]])
+        yield None
+    run = transactions.run_large_command if command.writes else _run_in_chunks
+    return run(session, command, args)
 
 
 def _check_login(
@@ -226,15 +261,22 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     assert session.queue is not None
     if session.dirty:
         return QUEUED  # ``EXEC`` will fail, so there is no need to store the command
-    session.queued_bytes += session.retain(args)
-    session.queued_keys += max(1, len(command.keys(args)))
+    # ``max_script_keys`` limits the keys of a script, and scripts often declare the same ones.
+    session.queued_keys += 1 if command.group == "scripting" else max(1, len(command.keys(args)))
+    queued: QueuedCommand = command, args
+    if len(session.queue) < MAX_DECODED_COMMANDS or len(args) > CHUNK_KEYS:
+        session.queued_bytes += session.retain(args)
+    else:
+        queued = encode(args)
+        session.transaction_bytes += len(queued) + ARGUMENT_BYTES
+        session.queued_bytes += sum(map(len, args))
     session.queued_server_commands += not command.is_cheap
     limit = None
     if session.queued_keys > MAX_TRANSACTION_KEYS:
         limit = f"{MAX_TRANSACTION_KEYS} keys"
     elif session.queued_server_commands > MAX_QUEUED_SERVER_COMMANDS:
         limit = f"{MAX_QUEUED_SERVER_COMMANDS} server commands"
-    elif session.queued_bytes > session.backend.limits.max_payload_bytes:
+    elif session.queued_bytes > session.backend.max_command_bytes:
         limit = describe_size_limit(session.backend)
     if limit is not None:
         session.dirty, session.queue = True, []
@@ -242,7 +284,7 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
         raise RedisError(
             f"ERR transaction exceeds the limit of {limit}; split it into smaller transactions"
         )
-    session.queue.append((command, args))
+    session.queue.append(queued)
     session.queued_database = permissions.database_after(command, args, session.queued_database)
     return QUEUED
 
@@ -250,18 +292,14 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
 def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
     """Run a read of many keys, such as ``MGET``, in chunks of ``CHUNK_KEYS`` keys.
 
-    Other clients are served between chunks. All keys are validated before the first chunk runs. The
-    first error stops the command and becomes its reply.
+    Other clients are served between chunks. The first error stops the command and becomes its
+    reply.
 
     The command is not atomic as a whole.
     """
     assert command.join is not None
     name = args[0]
     starts = range(1, len(args), CHUNK_KEYS)
-    for start in starts:
-        # Include the first key, because a cluster-aware client must keep all keys in one slot.
-        command.check(session, [name, args[1], *args[start : start + CHUNK_KEYS]])
-        yield None
     replies: list[bytes] = []
     size = 0
     for start in starts:

@@ -305,7 +305,7 @@ class Parser:
         elif self._size + length > self._max_command_bytes:
             limit = self._max_command_bytes
             self._too_long = (
-                f"ERR command exceeds {limit} bytes (derived from max_value_bytes); split the"
+                f"ERR command exceeds {limit} bytes (50% of max_memory_clients); split the"
                 " values across several commands"
             )
         if self._too_long:

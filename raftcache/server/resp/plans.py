@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftcache.cache.commands.plans import OpsPlan as OpsPlan
 from raftcache.cache.commands.plans import Render as Render
-from raftcache.cache.ops import Atomic, Read, Result, Write
+from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
 from raftcache.server.acl import User
@@ -35,7 +35,7 @@ class AcrossGroups(NamedTuple):
     A multi-step command (see ``Steps``) yields this request.
     """
 
-    op: Atomic
+    op: Atomic | Packed
 
 
 class SequencedPlan(NamedTuple):
@@ -58,8 +58,16 @@ class DeferredPlan(NamedTuple):
     begin: Callable[[float, FinishCallback], object]
 
 
+class RestartTimeout:
+    """A request to restart the timeout of a large command, whose planning can take seconds.
+
+    A multi-step command (see ``Steps``) yields this request. It has no effect once the command has
+    run for ``max_command_time``.
+    """
+
+
 Steps = Generator[
-    Sequence[Read | Write] | InGroups | AcrossGroups | DeferredPlan | float | None,
+    Sequence[Read | Write] | InGroups | AcrossGroups | DeferredPlan | RestartTimeout | float | None,
     Sequence[Result],
     "Plan",
 ]

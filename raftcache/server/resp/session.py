@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftcache.cache.commands.spec import CommandSpec
+from msgspec.msgpack import decode
+
+from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.net.connection import ClientConnection
@@ -23,6 +25,22 @@ if TYPE_CHECKING:
 
 QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
+
+QueuedCommand: TypeAlias = "tuple[CommandSpec, list[bytes]] | bytes"
+"""A command in a transaction with its arguments, or only the arguments as MessagePack.
+
+Long transactions use the second form, which needs a fraction of the memory.
+"""
+
+
+def commands_in(queue: Iterable[QueuedCommand]) -> Iterator[tuple[CommandSpec, list[bytes]]]:
+    """Yield each command of a transaction with its arguments."""
+    for each in queue:
+        if isinstance(each, bytes):
+            args = decode(each)
+            yield TABLE[args[0].upper()], args
+        else:
+            yield each
 
 
 class Session:
@@ -110,7 +128,7 @@ class Session:
         self.database = 0
         """The database chosen with ``SELECT`` (see ``cache.databases``)."""
         self.resp3 = False
-        self.queue: list[tuple[CommandSpec, list[bytes]]] | None = None
+        self.queue: list[QueuedCommand] | None = None
         """The commands queued since ``MULTI``, or None outside a transaction."""
         self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
         """Running totals for the commands queued since ``MULTI``, which ``dispatch`` checks against

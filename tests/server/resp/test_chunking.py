@@ -111,12 +111,13 @@ async def test_large_transaction_accepts_dependent_commands(
 
 
 async def test_large_transaction_size_is_limited(served: Served) -> None:
+    served.server.backend.max_command_bytes = 30 * SMALL.max_value_bytes
     wire = await served.connect()
     others = [("SET", f"k{number}", "v") for number in range(MAX_ATOMIC_OPERATIONS)]
-    commands = [("SET", "a", "v" * SMALL.max_value_bytes)] * 400
+    commands = [("SET", "a", "v" * SMALL.max_value_bytes)] * 40
     replies = await wire.pipeline(("MULTI",), *others, *commands, ("EXEC",), ("DBSIZE",))
     assert replies[-2].startswith(b"-EXECABORT") and replies[-1] == b":0\r\n"
-    assert any(b"derived from max_batch_bytes" in each for each in replies)
+    assert any(b"50% of max_memory_clients" in each for each in replies)
 
 
 async def test_watch_of_many_keys_covers_last_key(served: Served) -> None:

@@ -181,6 +181,7 @@ async def test_value_survives_split_at_any_offset(served: Served) -> None:
 
 
 async def test_oversized_command_is_rejected(served: Served) -> None:
+    served.server.backend.max_command_bytes = 8 * SMALL.max_value_bytes
     wire = await served.connect()
     value = b"x" * SMALL.max_value_bytes
     rejected = await wire.call("MSET", *["k", value] * 12)

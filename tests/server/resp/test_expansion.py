@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
+from raftcache.config.limits import Limits
 from tests.support.cluster.stage import Stage
 from tests.support.resp.dumps import bomb
-from tests.support.resp.simulated_client import Client
+from tests.support.resp.simulated_client import Client, front_end
 
 SIZE = 8_000_000
 TOO_LARGE = (
-    b"-ERR transaction exceeds the limit of 33554432 bytes (derived from max_batch_bytes); split"
+    b"-ERR transaction exceeds the limit of 33554432 bytes (50% of max_memory_clients); split"
     b" it into smaller transactions\r\n"
 )
 LIMITS: dict[str, Any] = {
@@ -67,7 +68,9 @@ def test_transaction_of_many_restores_has_bounded_memory(client: Client) -> None
     assert replies[-2:] == [b"*4\r\n" + 4 * b"+OK\r\n", b":%d\r\n" % SIZE]
 
 
-def test_oversized_transaction_is_not_applied(client: Client) -> None:
+def test_oversized_transaction_is_not_applied() -> None:
+    stage = Stage(durable=False, size=1, **LIMITS)
+    client = Client(stage, "n1", front_end(stage, "n1", limits=Limits(max_memory_clients=2**26)))
     sent = [("SET", "new", b"v" * SIZE)] * 5
     replies = client.pipeline(("MULTI",), *sent, ("GET", "new"), ("EXEC",), ("GET", "new"))
     assert replies[-4:] == [TOO_LARGE, b"+QUEUED\r\n", ABORTED, b"$-1\r\n"]

@@ -338,8 +338,10 @@ async def test_reply_limit_applies_to_range_not_collection(wire: Wire) -> None:
         await wire.call("RPUSH", "k", *["e" * 100] * 1000)
     reply = await multi(wire, *[("LRANGE", "k", 0, 99)] * 4, ("LTRIM", "k", 100, -1))
     assert reply.count(b"e" * 100) == 400
-    assert (await multi(wire, ("LRANGE", "k", 0, -1), ("DEL", "k"))).startswith(ABORTED)
-    assert await wire.call("LLEN", "k") == b":9900\r\n"
+    whole = "LRANGE", "k", 0, -1
+    assert (await multi(wire, whole, whole, ("DEL", "k"))).startswith(ABORTED)
+    # As outside a transaction, one collection can be read as a whole.
+    assert (await multi(wire, whole, ("DEL", "k"))).count(b"e" * 100) == 9900
 
 
 async def test_entry_reply_limit_rejects_writes_before_they_commit(

@@ -35,7 +35,7 @@ def memory(served: Served) -> PeakMemory:
     backend = served.server.backend
     backend.limits = backend.limits.model_copy(update={"max_value_bytes": VALUE_BYTES})
     served.server.backend.max_value_bytes = VALUE_BYTES
-    served.server.backend.max_command_bytes = 4 * VALUE_BYTES
+    served.server.backend.max_command_bytes = 100 * VALUE_BYTES
     return memory
 
 

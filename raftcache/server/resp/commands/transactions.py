@@ -7,9 +7,12 @@ changed. A key that was created and then deleted again also counts as changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raftcache.cache.commands.spec import (
     ALL_KEYS,
@@ -19,7 +22,7 @@ from raftcache.cache.commands.spec import (
     CommandSpec,
 )
 from raftcache.cache.engine.participant import all_keys
-from raftcache.cache.engine.registry import keys_used, needs_evaluation
+from raftcache.cache.engine.registry import EVALUATED, keys_used
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
 from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import (
@@ -30,6 +33,7 @@ from raftcache.cache.ops import (
     Eval,
     Get,
     Move,
+    Packed,
     ReadUnchanged,
     Result,
     SetMany,
@@ -38,20 +42,26 @@ from raftcache.cache.ops import (
     watch_token,
 )
 from raftcache.cache.result_size import trim_results
+from raftcache.cluster import packing
 from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.sequencer import suits_sequencer
+from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.server.acl import User
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.after_commit import AfterCommit
+from raftcache.server.resp.parser import ARGUMENT_BYTES
 from raftcache.server.resp.plans import (
     CHUNK_KEYS,
     AcrossGroups,
     OpsPlan,
     PendingPlan,
     Plan,
+    Render,
+    RestartTimeout,
     SequencedPlan,
     Steps,
     Waiting,
@@ -69,20 +79,30 @@ from raftcache.server.resp.replies import (
     checked,
     error,
     exec_abort_error,
-    integer,
     join_chunks,
 )
 from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS
+from raftcache.server.resp.scripting.outcomes import record_outcomes
 from raftcache.server.resp.scripting.scripts import plan_keyspace_command
-from raftcache.server.resp.session import Session
+from raftcache.server.resp.session import Session, commands_in
+
+Commands = Iterable[tuple[CommandSpec, list[bytes]]]
+"""The commands of a transaction, each with its arguments."""
 
 _command = partial(CommandSpec, "transactions")
 CHUNK_ARGS: Final = 2048
 """Number of arguments that a large command processes before it yields to other clients."""
+LARGE_BYTES: Final = 16 * 1024 * 1024
+"""Memory of the arguments above which a write command or a transaction is executed in chunks."""
+MAX_COSTLY_OPERATIONS: Final = 32_768
+"""Maximum number of operations that repeat a key or can have several keys, in a large transaction
+that the groups execute in slices (see ``cluster.txn.slices``).
+
+A transaction with more is evaluated by the sequencer, because its slices could be too large.
+"""
 WATCHED_KEY_BYTES: Final = 128
 """Memory overhead of a watched key and its version, excluding the length of the key."""
 _NO_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
-_LARGE_TRANSACTION: Final = f"a transaction with more than {MAX_ATOMIC_OPERATIONS} keys"
 _PERMISSION_REVOKED: Final = (
     "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC"
     " call. This command is no longer allowed for the following reason: no permission"
@@ -169,7 +189,9 @@ def unwatch(session: Session, args: list[bytes]) -> Plan:
 )
 def exec_(session: Session, args: list[bytes]) -> Plan:
     queue, watched, dirty = session.queue, tuple(session.watched.items()), session.dirty
-    is_large = session.queued_keys > MAX_ATOMIC_OPERATIONS
+    in_chunks = (
+        session.queued_keys > MAX_ATOMIC_OPERATIONS or session.transaction_bytes > LARGE_BYTES
+    )
     if queue is None:
         raise RedisError("ERR EXEC without MULTI")
     session.working_bytes += (
@@ -178,13 +200,14 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
     session.end_transaction()
     if dirty:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+    commands: Any = commands_in(queue) if in_chunks else queue
     if session.queued_user is not session.user and not session.user.unrestricted:
-        queue = [*_recheck_permissions(session, queue)]
-    return _plan_exec(session, queue, watched, is_large)
+        commands = _recheck_permissions(session, commands, session.user, session.database)
+    return (_exec_in_chunks if in_chunks else _plan_exec)(session, commands, watched)
 
 
 def _recheck_permissions(
-    session: Session, queue: Sequence[tuple[CommandSpec, list[bytes]]]
+    session: Session, queue: Commands, user: User, database: int
 ) -> Iterator[tuple[CommandSpec, list[bytes]]]:
     """Check the permissions for the queued commands again, and yield each command with its
     arguments.
@@ -192,9 +215,8 @@ def _recheck_permissions(
     This is needed if the client's user or its ACL rules have changed since ``MULTI``. As in Redis,
     a command that is no longer allowed is replaced by an error.
     """
-    database = session.database
     for command, args in queue:
-        if (denial := permissions.denial_of(session.user, command, args, database)) is None:
+        if (denial := permissions.denial_of(user, command, args, database)) is None:
             database = permissions.database_after(command, args, database)
             yield command, args
         else:
@@ -205,17 +227,7 @@ def _recheck_permissions(
             )
 
 
-def _plan_exec(
-    session: Session,
-    queue: Sequence[tuple[CommandSpec, list[bytes]]],
-    watched: tuple[tuple[bytes, int], ...],
-    is_large: bool,
-) -> Plan:
-    # One node evaluates a transaction with scripts as a whole, whatever its size.
-    if is_large and not any(
-        x.group == "scripting" or x.name in KEYSPACE_COMMANDS for x, _ in queue
-    ):
-        return _exec_in_chunks(session, queue, watched)
+def _plan_exec(session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]) -> Plan:
     steps = _plan_queue(session, queue, watched)
     try:
         next(steps)
@@ -227,7 +239,7 @@ def _plan_exec(
 
 def _plan_queue(
     session: Session,
-    queue: Sequence[tuple[CommandSpec, list[bytes]]],
+    queue: Commands,
     watched: tuple[tuple[bytes, int], ...],
     applied: bool = False,
 ) -> Waiting[Plan]:
@@ -237,7 +249,7 @@ def _plan_queue(
     been ``applied``, the plan is only for its reply.
     """
     resp3, settings = session.resp3, session.settings
-    tick, remaining = session.backend.tick, session.backend.limits.max_payload_bytes
+    tick, remaining = session.backend.tick, session.backend.max_command_bytes
     plans: list[bytes | OpsPlan] = []
     after = AfterCommit(session)
 
@@ -301,7 +313,7 @@ def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[byt
 
 def describe_size_limit(backend: Backend) -> str:
     """Format the maximum size of a transaction for an error message."""
-    return f"{backend.limits.max_payload_bytes} bytes (derived from max_batch_bytes)"
+    return f"{backend.max_command_bytes} bytes (50% of max_memory_clients)"
 
 
 def _too_large_error(backend: Backend) -> LimitError:
@@ -346,136 +358,245 @@ def _results_of(
     return result.parts
 
 
+def is_large(args: list[bytes]) -> bool:
+    """Return whether the arguments of a command use more than ``LARGE_BYTES`` of memory."""
+    overhead = ARGUMENT_BYTES * len(args)
+    return overhead > LARGE_BYTES or overhead + sum(map(len, args)) > LARGE_BYTES
+
+
+def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+    """Execute a write command or a script with very many arguments, as a transaction of its own."""
+    # The parts of an ``MSET`` in different groups must fail together.
+    transaction = _LargeTransaction(session, independent=command.keys_at != PAIRS)
+    yield from transaction.add(command, args)
+    result = yield from transaction.execute(())
+    if result.status is not Status.OK:
+        transaction.results = [cause_of(result)] * transaction.count
+    return (yield from transaction.replies())[0]
+
+
 def _exec_in_chunks(
-    session: Session,
-    queue: Sequence[tuple[CommandSpec, list[bytes]]],
-    watched: tuple[tuple[bytes, int], ...],
+    session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
 ) -> Steps:
-    """Execute a transaction with thousands of keys.
-
-    The commands are converted to operations, and their replies encoded, in chunks so that other
-    clients can run in between. The transaction still commits atomically.
-    """
-    resp3, settings, limits = session.resp3, session.settings, session.backend.limits
-    tick, remaining = session.backend.tick, limits.max_payload_bytes
-    ops: list[Simple] = []
-    parts: list[tuple[CommandSpec | None, bytes | tuple[int, OpsPlan]]] = []
-    """One ``(command, part)`` pair per chunk. A command with many keys is split into several chunks
-    of arguments; any other command is a single chunk.
-
-    ``command`` is None except in a command's last chunk. ``part`` is the chunk's reply if that is
-    already known. Otherwise, it holds the index of the chunk's first operation in ``ops``, and the
-    ``OpsPlan`` that builds the chunk's reply.
-    """
-    pairs: list[tuple[bytes, bytes]] = []
-    slots = session.backend.topology.slots
-    groups = {*slots.groups_of([key for key, _ in watched])}
-    after = AfterCommit(session)
+    """Execute a large transaction, and let other clients run in the meantime."""
+    resp3, settings = session.resp3, session.settings
+    transaction = _LargeTransaction(session, independent=True)
     try:
-        for command, arguments, last in _split_commands(queue):
-            if tick.exhausted:
-                yield None
-            plan, completed_command = (
-                _plan_queued_command(session, command, arguments, after),
-                command if last else None,
-            )
-            if command.keys_at == PAIRS and isinstance(plan, OpsPlan):
-                # Merge the chunks, so that either all pairs are stored or none.
-                assert isinstance(plan.ops[0], SetMany)
-                pairs += plan.ops[0].items
-                if not last:
-                    continue
-                plan = OpsPlan((SetMany(tuple(pairs), plan.ops[0].only_new),), plan.render)
-                pairs = []
-            if isinstance(plan, bytes):
-                parts.append((completed_command, plan))
-                continue
-            added = [op for op in getattr(plan, "ops", ()) if isinstance(op, Simple)]
-            if isinstance(plan, PendingPlan):
-                raise LimitError(
-                    f"{_LARGE_TRANSACTION} cannot contain {command.name}; run it separately"
-                )
-            remaining -= keys_and_size(added)[1]
-            if remaining < 0:
-                raise _too_large_error(session.backend)
-            parts.append((completed_command, (len(ops), plan)))
-            ops += added
-            if len(groups) < 2:
-                groups.update(slots.groups_of([key for op in added for key in keys_used(op)]))
-        op = Atomic(tuple(ops), True, watched, reply_limit_for(ops, limits.max_response_bytes))
-        if len(groups) == 1 and needs_evaluation(op) and not _has_cross_group_script(op):
-            (result,) = yield (op,)  # one evaluation is cheaper than a vote on each slice
-        else:
-            result = (yield AcrossGroups(op))[0] if ops or watched else Result(Status.OK)
-        results = _results_of(op, result, (part for _, part in parts), limits.max_response_bytes)
-        if results is None:
-            session.settings = settings
-            return NULL_ARRAY[resp3]
+        for command, arguments in queue:
+            yield from transaction.add(command, arguments)
+        result = yield from transaction.execute(watched)
+        if result.status in LIMITS:
+            yield from transaction.raise_limit_error()
+        checked(replace(result, parts=()), OUT_OF_MEMORY=_NO_MEMORY)
     except RedisError as exc:
         session.settings = settings
         raise _exec_error(exc) from None
-    replies, rendered = list[bytes](), list[bytes]()
-    for completed_command, part in parts:
-        rendered.append(join_chunks(_render(part, results)))
-        if completed_command is not None:
-            first_error = next((reply for reply in rendered if reply.startswith(b"-")), None)
-            if first_error is None and len(rendered) > 1 and completed_command.join is not None:
-                rendered = [completed_command.join(rendered)]
-            replies.append(first_error or rendered[0])
-            rendered = []
-        if tick.exhausted:
-            yield None
+    if result.status is Status.PRECONDITION_FAILED:
+        session.settings = settings
+        return NULL_ARRAY[resp3]
+    replies, after = (yield from transaction.replies()), transaction.after
+    session.backend.tick.release(replies)
     return (yield from after.run(array(replies))) if after.placeholder else array(replies)
 
 
-def _split_commands(
-    queue: Sequence[tuple[CommandSpec, list[bytes]]],
-) -> Iterator[tuple[CommandSpec, list[bytes], bool]]:
-    """Yield the queued commands, splitting those with many keys into equivalent chunks.
+class _LargeTransaction:
+    """A transaction that is planned, submitted and rendered in chunks (see ``cluster.packing``).
 
-    Each item is the command, the arguments of one chunk, and whether that chunk is the last.
+    It keeps almost no objects per command, which would cost memory and garbage collection time.
+
+    Args:
+        independent: See ``Atomic.independent``.
     """
-    for command, arguments in queue:
-        if command.join is None and command.keys_at != PAIRS:
-            yield command, arguments, True
-            continue
-        for start in range(1, len(arguments), CHUNK_ARGS):
-            chunk = [arguments[0], *arguments[start : start + CHUNK_ARGS]]
-            yield command, chunk, start + CHUNK_ARGS >= len(arguments)
+
+    def __init__(self, session: Session, *, independent: bool) -> None:
+        self._session, self._tick, self._independent = session, session.backend.tick, independent
+        self._slots = session.backend.topology.slots
+        self._packer = packing.Packer()
+        self.after = AfterCommit(session)
+        self.results: list[Result] = []
+        """The result of each operation, once the transaction has been executed."""
+        self._renders: list[bytes | Render] = []
+        """For each command or chunk of a command, its reply or the function that builds it."""
+        self._counts: list[int] = []
+        """Number of operations for each item of ``_renders``."""
+        self._joins: dict[int, tuple[int, CommandSpec]] = {}
+        """The commands with several items in ``_renders``, and their number, by the last index."""
+        self._scripts: dict[int, Eval] = {}
+        """The scripts without their keys and arguments, by the index of the operation."""
+        self._known_bytes = 0
+        """Total size of the replies that need no operation."""
+        self._unrouted: list[Simple] = []
+        """The operations that the following attributes do not reflect yet."""
+        self._key: bytes | None = None
+        self._groups: set[int] = set()
+        self._keys = self._costly = 0
+        self._crosses_groups = self._dependent = False
+        """Whether a script is known to use undeclared keys of other groups, and whether the groups
+        cannot execute their operations in independent slices.
+        """
+        self._evaluated = False
+        """Whether any operation has to be evaluated by a leader."""
+
+    @property
+    def count(self) -> int:
+        """Number of operations."""
+        return self._packer.count
+
+    def _paced(self, steps: Iterator[None]) -> Iterator[None]:
+        """Run ``steps``, and yield whenever the event-loop iteration has used up its time."""
+        for _ in steps:
+            if self._tick.exhausted:
+                yield None
+
+    def add(self, command: CommandSpec, args: list[bytes]) -> Waiting[None]:
+        """Plan the next command. See ``_plan_queued_command`` for errors."""
+        plans: list[OpsPlan] = []
+        for chunk in _split_command(command, args):
+            if self._tick.exhausted:
+                yield None
+            plan = _plan_queued_command(self._session, command, chunk, self.after)
+            if isinstance(plan, PendingPlan):
+                plan = yield from _await_plan(plan)
+            if isinstance(plan, bytes):  # an error in any chunk is the reply to the whole command
+                self._renders.append(plan)
+                self._counts.append(0)
+                self._known_bytes += len(plan)
+                plans = []
+                break
+            plans.append(plan)
+        chunks = len(plans)
+        plans.reverse()
+        for number in range(chunks):
+            plan = plans.pop()  # free the chunks one at a time
+            ops = [op for op in plan.ops if isinstance(op, Simple)]
+            if number and command.join is None:
+                yield from self._paced(self._packer.extend(ops[0]))
+            else:
+                self._renders.append(plan.render)
+                self._counts.append(len(ops))
+                for op in ops:
+                    if type(op) is Eval:
+                        self._scripts[self.count] = script = replace(op, keys=(), args=())
+                        self.after.add_script(script)
+                    yield from self._paced(self._packer.add(op))
+            if number and command.kind is not None:  # further elements for the same key
+                self._costly += CHUNK_ARGS // 4
+            else:
+                self._unrouted += ops
+            if number or len(self._unrouted) >= CHUNK_ARGS:
+                self._route()
+        if chunks > 1 and command.join is not None:
+            self._joins[len(self._renders) - 1] = chunks, command
+        if self._packer.size + self._known_bytes > self._session.backend.max_command_bytes:
+            raise _too_large_error(self._session.backend)
+
+    def _route(self) -> None:
+        """Record what the operations in ``_unrouted`` imply for the choice of a protocol."""
+        ops, self._unrouted = self._unrouted, []
+        keys = [key for op in ops for key in keys_used(op)]
+        if keys and self._key is None:
+            self._key = keys[0]
+        self._groups.update(self._slots.groups_of(keys))
+        self._keys += len(keys)
+        others = Atomic(tuple(op for op in ops if type(op) not in SINGLE_KEY), self._independent)
+        self._costly += len(keys) - len({*keys}) + len(others.ops)
+        self._evaluated = self._evaluated or not EVALUATED.isdisjoint(map(type, ops))
+        self._crosses_groups = self._crosses_groups or _has_cross_group_script(others)
+        self._dependent = (
+            self._dependent
+            or not can_be_split(others.ops, self._independent)
+            or needs_all_groups(others, self._slots)
+        )
+
+    def execute(
+        self, watched: tuple[tuple[bytes, int], ...]
+    ) -> Generator[Any, Sequence[Result], Result]:
+        """Execute the transaction and store its ``results``.
+
+        Returns:
+            The result of the transaction. If it failed, ``parts`` holds at most the cause.
+        """
+        self._route()
+        if not (self.count or watched):
+            return Result(Status.OK)
+        keys = [key for key, _ in watched]
+        groups = self._groups.union(self._slots.groups_of(keys))
+        empty = Atomic((), self._independent, watched, self._session.limits.max_response_bytes)
+        key = next(iter(keys), b"") if self._key is None else self._key
+        packed = Packed(key, empty, self._packer.finish())
+        has_many_keys = self._keys > MAX_ATOMIC_OPERATIONS
+        # One evaluation is cheaper than one for each slice. Other slices are applied in C.
+        in_slices = has_many_keys and (len(groups) > 1 or not self._evaluated)
+        is_small = not has_many_keys and self.count >= CHUNK_KEYS and len(packed.chunks) <= 2
+        if not self._dependent and (
+            is_small or (in_slices and self._costly <= MAX_COSTLY_OPERATIONS)
+        ):
+            ops: list[Simple] = []
+            yield from self._paced(packing.read_operations(packed.chunks, ops))
+            del packed
+            yield RestartTimeout()
+            (result,) = yield AcrossGroups(replace(empty, ops=tuple(ops)))
+            self.results += result.parts
+            self._tick.release(ops)
+        else:
+            yield RestartTimeout()
+            crosses = len(groups) > 1 or self._crosses_groups
+            (result,) = yield AcrossGroups(packed) if crosses else (packed,)
+            yield from self._paced(packing.read_results(result, self.results))
+        if result.status is not Status.OK:
+            failed = (part for part in self.results if part.status is result.status)
+            return replace(result, parts=tuple(islice(failed, 1)))
+        for index, script in self._scripts.items():
+            record_outcomes(self._session, (script,), self.results[index : index + 1])
+            if self._tick.exhausted:
+                yield None
+        return replace(result, parts=())
+
+    def raise_limit_error(self) -> Waiting[None]:
+        """Raise the error of the command that has exceeded a limit, if ``results`` identify it."""
+        start = 0
+        for render, count in zip(self._renders, self._counts, strict=True):
+            for each in self.results[start : start + count]:
+                if each.status in LIMITS and not isinstance(render, bytes):
+                    render([each] * count)
+            start += count
+            if self._tick.exhausted:
+                yield None
+
+    def replies(self) -> Waiting[list[bytes]]:
+        """Return the reply to each command, given the ``results``."""
+        replies, start = list[bytes](), 0
+        for index, (render, count) in enumerate(zip(self._renders, self._counts, strict=True)):
+            try:
+                results, start = self.results[start : start + count], start + count
+                replies.append(
+                    render if isinstance(render, bytes) else join_chunks(render(results))
+                )
+            except RedisError as exc:
+                replies.append(error(str(exc)))
+            if index in self._joins:
+                chunks, command = self._joins[index]
+                assert command.join is not None
+                failure = next((each for each in replies[-chunks:] if each[:1] == b"-"), None)
+                replies[-chunks:] = [failure or command.join(replies[-chunks:])]
+            if self._tick.exhausted:
+                yield None
+        self._tick.release(self.results)
+        return replies
 
 
-def mset_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
-    """Execute a large ``MSET`` or ``MSETNX``, yielding to other clients periodically."""
-    items: list[tuple[bytes, bytes]] = []
-    last: tuple[OpsPlan, SetMany] | None = None
-    for start in range(1, len(args), CHUNK_ARGS):
-        # Include the first pair, because a cluster-aware client must keep all keys in one slot.
-        chunk = [*args[:3], *args[start : start + CHUNK_ARGS]]
-        command.check(session, chunk)
-        plan = command.plan(session, chunk)
-        assert isinstance(plan, OpsPlan) and isinstance(plan.ops[0], SetMany)
-        last = plan, plan.ops[0]
-        items += last[1].items[1:]
-        yield None
-    assert last is not None
-    ops_plan, part = last
-    atomic = Atomic((SetMany(tuple(items), part.only_new),))
-    return ops_plan.reply(split_result((yield AcrossGroups(atomic))[0], 1))
+def _split_command(command: CommandSpec, args: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the arguments of a command, in several chunks if there are many keys or elements.
 
-
-def delete_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
-    """Execute a large ``DEL`` or ``UNLINK`` atomically, yielding to other clients periodically."""
-    deletions: dict[bytes, Delete] = {}
-    for start in range(1, len(args), CHUNK_KEYS):
-        # Include the first key, because a cluster-aware client must keep all keys in one slot.
-        chunk = [*args[:2], *args[start : start + CHUNK_KEYS]]
-        command.check(session, chunk)
-        plan = command.plan(session, chunk)
-        assert isinstance(plan, OpsPlan)
-        deletions |= {op.key: op for op in plan.ops if type(op) is Delete}
-        yield None
-    (result,) = yield AcrossGroups(Atomic(tuple(deletions.values()), True))
-    return integer([each.status for each in checked(cause_of(result)).parts].count(Status.OK))
+    Each chunk starts with the name, followed by the key for a command on one collection.
+    """
+    on_collection = command.kind not in (None, bytes) and command.find_keys is None
+    if len(args) <= CHUNK_ARGS or not (on_collection or command.join or command.keys_at == PAIRS):
+        yield args
+        return
+    head = args[: 2 if on_collection else 1]
+    for start in range(len(head), len(args), CHUNK_ARGS):
+        yield [*head, *args[start : start + CHUNK_ARGS]]
 
 
 def _as_steps(session: Session, ops_plan: OpsPlan) -> Steps:

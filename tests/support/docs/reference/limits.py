@@ -44,7 +44,7 @@ _CONSTANTS: Final = {
         " transaction",
         "cache.engine.participant:MAX_PREPARED": "Prepared cross-group transactions per group",
         "cache.engine.participant:MAX_PREPARED_BYTES": "Pending writes of prepared transactions per"
-        " group",
+        " group, unless the group's memory budget is larger",
     },
     "HTTP": {
         "server.http.framing:MAX_FIELDS": "Request headers",
@@ -57,7 +57,8 @@ _CONSTANTS: Final = {
     },
     "Redis protocol": {
         "cache.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
-        "server.resp.parser:MAX_REQUEST_BYTES": "Total size of the arguments of a command",
+        "server.resp.parser:MAX_REQUEST_BYTES": "Size of a request above which the connection is"
+        " closed",
         "server.resp.parser:MAX_LINE_BYTES": "Length of an inline command",
         "server.resp.parser:MAX_UNAUTHENTICATED_ARGUMENTS": "Arguments before authentication",
         "server.resp.parser:MAX_UNAUTHENTICATED_BYTES": "Size of an argument before authentication",

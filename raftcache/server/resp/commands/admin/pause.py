@@ -8,7 +8,7 @@ from typing import Final
 
 from raftcache.cache.commands.spec import TABLE
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.session import Session
+from raftcache.server.resp.session import Session, commands_in
 
 MAX_PAUSE_MS: Final = 24 * 60 * 60 * 1000
 
@@ -65,7 +65,7 @@ class Pause:
         command = TABLE.get(args[0].upper())
         if command is None or command.name == "client":
             return False
-        commands = [command, *(queued for queued, _ in session.queue or ())]
+        commands = (queued for queued, _ in commands_in(session.queue or ()))
         return not self._writes_only or any(
             "write" in each.flags or (each.group == "scripting" and not each.reads)
             for each in (commands if command.name == "exec" else [command])

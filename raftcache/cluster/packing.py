@@ -1,0 +1,202 @@
+"""Transport of very large operations in chunks.
+
+Any loop over a million operations or arguments blocks the event loop for too long, and so does
+copying a message of 100 MB. The client's node therefore encodes a large transaction in chunks, and
+submits it as one ``Packed`` operation. Routing does not look into the chunks, and forwarding sends
+them one at a time. The node that evaluates the transaction decodes them in its fiber, and returns
+the results in chunks as well.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftcache.cache.commands.replies import PLACEHOLDER
+from raftcache.cache.engine import staging
+from raftcache.cache.engine.fiber import checkpoint
+from raftcache.cache.ops import (
+    Atomic,
+    Call,
+    Effects,
+    Eval,
+    Packed,
+    Prepare,
+    Result,
+    SetMany,
+    Simple,
+    Stage,
+    Status,
+)
+from raftcache.cluster.batches import size_of
+
+CHUNK_ITEMS: Final = 2048
+CHUNK_BYTES: Final = 1024 * 1024
+"""Size at which a chunk is full, in bytes. It is also full at ``CHUNK_ITEMS`` items."""
+_MAX_COPIED_BYTES: Final = 4096
+"""Maximum size of a result value that is copied into a chunk."""
+
+_Item = bytes | tuple[bytes, bytes]
+"""An argument of a command or script, or a key-value pair of a ``SetMany``."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_chunk: Final = msgspec.msgpack.Decoder(tuple[list[_Item], list[Simple]]).decode
+_decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode
+_decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
+
+
+# -- operations
+
+
+class Packer:
+    """A builder of ``Packed.chunks``. Its generators yield after each chunk.
+
+    A chunk holds either operations, or further items for the last operation of the earlier chunks.
+    """
+
+    def __init__(self) -> None:
+        self.count = self.size = 0
+        """Number of operations, and total size of their keys and values in bytes."""
+        self._chunks: list[bytes] = []
+        self._ops: list[Simple] = []
+        self._flushed_size = 0
+
+    def add(self, op: Simple) -> Iterator[None]:
+        """Append ``op``."""
+        self.count += 1
+        items = _items_of(op)
+        if len(items) > CHUNK_ITEMS or ((size := size_of(op)) > CHUNK_BYTES and items):
+            self._ops.append(_with_items(op, ()))
+            yield from self.extend(op)
+            return
+        self._ops.append(op)
+        self.size += size
+        if len(self._ops) >= CHUNK_ITEMS or self.size - self._flushed_size >= CHUNK_BYTES:
+            self._flush()
+            yield
+
+    def extend(self, op: Simple) -> Iterator[None]:
+        """Append the arguments or key-value pairs of ``op`` to those of the last operation."""
+        self._flush()
+        items, start, count = _items_of(op), 0, CHUNK_ITEMS
+        while run := items[start : start + count]:
+            size = size_of(SetMany(run)) if type(op) is SetMany else sum(map(len, run))
+            if size > CHUNK_BYTES and len(run) > 1:
+                count = len(run) // 2
+                continue
+            self._chunks.append(_encode((run, ())))
+            self._flushed_size = self.size = self.size + size
+            start, count = start + len(run), min(CHUNK_ITEMS, 2 * count)
+            yield
+
+    def _flush(self) -> None:
+        if self._ops:
+            self._chunks.append(_encode(((), self._ops)))
+            self._ops, self._flushed_size = [], self.size
+
+    def finish(self) -> tuple[bytes, ...]:
+        """Return the chunks."""
+        self._flush()
+        return tuple(self._chunks)
+
+
+def _items_of(op: Simple) -> tuple[Any, ...]:
+    return op.items if type(op) is SetMany else op.args if isinstance(op, Call | Eval) else ()
+
+
+def _with_items(op: Any, items: tuple[Any, ...]) -> Any:
+    return replace(op, items=items) if type(op) is SetMany else replace(op, args=items)
+
+
+def read_operations(chunks: Iterable[bytes], ops: list[Simple]) -> Iterator[None]:
+    """Append the operations in ``chunks`` to ``ops``, and yield after each chunk."""
+    items: list[Any] = []
+    for chunk in (*chunks, _encode(((), ()))):
+        more, following = _decode_chunk(chunk)
+        if more:
+            items += more
+        elif items:
+            items[:0] = _items_of(ops[-1])
+            ops[-1] = _with_items(ops[-1], tuple(items))
+            yield
+            items = []
+        ops += following
+        yield
+
+
+def unpack(op: Packed) -> Atomic:
+    """Return the transaction that ``op`` stands for, with a ``checkpoint`` after each chunk."""
+    ops: list[Simple] = []
+    for _ in read_operations(op.chunks, ops):
+        checkpoint()
+    return replace(op.empty, ops=tuple(ops))
+
+
+# -- results
+
+
+def pack_result(result: Result) -> Result:
+    """Convert the result of a transaction to that of a ``Packed``, with calls of ``checkpoint``.
+
+    Each of the new ``parts`` has either the encoding of consecutive results as its ``value``, or a
+    single result as its ``parts``. The latter is for long values and replies that are not encoded
+    yet.
+    """
+    chunks: list[Result] = []
+    run: list[Result] = []
+
+    def flush() -> None:
+        if run:
+            chunks.append(Result(Status.OK, value=_encode(run)))
+            run.clear()
+            checkpoint()
+
+    for part in result.parts:
+        if part.parts or part.flags == PLACEHOLDER or len(part.value or b"") > _MAX_COPIED_BYTES:
+            flush()
+            chunks.append(Result(Status.OK, parts=(part,)))
+        else:
+            run.append(part)
+            if len(run) >= CHUNK_ITEMS:
+                flush()
+    flush()
+    return replace(result, parts=tuple(chunks))
+
+
+def read_results(result: Result, parts: list[Result]) -> Iterator[None]:
+    """Append the results in the result of a ``Packed`` to ``parts``, and yield after each chunk."""
+    for chunk in result.parts:
+        parts += chunk.parts or _decode_results(chunk.value or b"")
+        yield
+
+
+# -- forwarding
+
+
+def has_chunks(op: Any) -> bool:
+    """Return whether ``op`` is a ``Packed``, or a ``Prepare`` with large effects."""
+    return type(op) is Packed or staging.has_large_part(op)
+
+
+def detach(op: Any) -> tuple[Any, Iterator[bytes]]:
+    """Split an operation that ``has_chunks`` into a small operation and its chunks."""
+    if type(op) is Packed:
+        return replace(op, chunks=()), iter(op.chunks)
+    rest = staging.remainder(op.part, Stage(0, 0))
+    return replace(op, part=rest), map(_encode, staging.split(op.part, 0))
+
+
+def attach(op: Any, chunks: Sequence[bytes]) -> Any:
+    """Return the operation that ``detach`` has split into ``op`` and ``chunks``.
+
+    Raises:
+        ValueError: The arguments are not the output of ``detach``.
+    """
+    if type(op) is Packed:
+        return replace(op, chunks=tuple(chunks))
+    if type(op) is not Prepare or type(op.part) is not Effects:
+        raise ValueError("the operation has no chunks")
+    return replace(op, part=staging.combine(op.part, [*map(_decode_stage, chunks)]))
