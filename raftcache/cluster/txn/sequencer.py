@@ -38,6 +38,11 @@ An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait fo
 """
 EPOCH_TIMEOUT_S: Final = 0.05
 """Time after which the next epoch starts even if a group has not acknowledged the previous one."""
+SMALL_EPOCH_KEYS: Final = 128
+"""Maximum number of keys in an epoch that the next one may overlap (see ``_may_start_epoch``).
+
+After a larger epoch, waiting is faster, because its clients can then share the next epoch.
+"""
 STALL_S: Final = 0.25
 """Time after which a group that has not answered a step of a two-phase commit counts as stalled.
 
@@ -221,7 +226,7 @@ class Sequencer:
     def _start_waiting(self) -> None:
         """Start the next epoch if it is due, and the transactions that can run alone now."""
         self._pipelines = [each for each in self._pipelines if each.members]
-        now, collecting = self._runtime.now(), self._epoch is None
+        now, collecting = self._runtime.now(), self._may_start_epoch()
         if not collecting and buggify("next epoch starts early"):
             collecting = True
         waiting = []
@@ -235,6 +240,22 @@ class Sequencer:
                 waiting.append(pipeline)
         if waiting:
             self._start(waiting, now)
+
+    def _may_start_epoch(self) -> bool:
+        """Return whether the next epoch may start.
+
+        It can start while the groups apply the decision on a small epoch, which saves one round of
+        replication. No waiting transaction may need a locked key then, because overlapping epochs
+        could starve that transaction.
+        """
+        if self._epoch is None:
+            return True
+        previous = self._epoch[0]
+        return (
+            previous.decided_at is not None
+            and len(previous.keys) <= SMALL_EPOCH_KEYS
+            and all(each.running or self._is_free(each.members[0]) for each in self._pipelines)
+        )
 
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
         """Start the leading transactions of the ``waiting`` pipelines, if their keys are free."""

@@ -63,6 +63,26 @@ def test_epoch_orders_transactions_of_all_nodes_identically_in_every_group(stage
     assert counters(stage).aborted_epochs == 0
 
 
+@pytest.mark.parametrize("same_keys", [False, True])
+def test_epoch_overlaps_previous_one_only_if_their_keys_differ(
+    stage: Stage, same_keys: bool
+) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n1")
+    node, results = stage.node("n1"), list[Result]()
+    first, second = (increments(stage.key_of(0, n), stage.key_of(1, n)) for n in (0, 1 - same_keys))
+
+    def on_first(_: object) -> None:
+        node.atomically(second, node.now() + 5.0, results.extend)
+
+    entries = node.replicas[1].metrics.batch_operations
+    before = entries.count
+    node.atomically(first, node.now() + 5.0, on_first)
+    stage.until(lambda: bool(results))
+    assert results[0].status is Status.OK and counters(stage).aborted_epochs == 0
+    assert entries.count - before == (3 if same_keys else 2)
+
+
 def test_conditional_transaction_fails_without_affecting_others(stage: Stage) -> None:
     one, two = stage.key_of(0), stage.key_of(1)
     blind = increments(one, two)
