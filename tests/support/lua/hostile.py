@@ -149,12 +149,6 @@ SLOW = {
     "empty captures": "return ('a'):rep(999):gsub('(b?)', ('%1'):rep(4990))",
     "references in JSON": _SELF + "cjson.encode(t)",
     "references in MessagePack": _SELF + "cmsgpack.pack(t)",
-    "finalizer at the C stack limit": """
-        local function descend(n)
-            if n > 0 then return pcall(descend, n - 1) end
-            for i = 1, 6000 do redis.status_reply('a') end
-        end
-        for depth = 194, 198 do pcall(cjson.decode, '?') descend(depth) end""",
     "nested source": "return " + "(" * 30_000,
     "deep C stack": "local function f() ('a'):gsub('.', f) end f()",
     "garbage": "local t = {} for i = 1, 2^18 do t[i] = {i} end for i = 1, 1e6 do t[1] = {} end",
@@ -186,5 +180,17 @@ EXPLOITS = {
             local chunk = loadstring(('local a = {} '):rep(20) .. 'error(1)', '=' .. ('n'):rep(i))
             assert(select(2, pcall(chunk)):find('^n'))
         end""",
+    "finalizer at the C stack limit": """
+        local function descend(n)
+            if n > 0 then return pcall(descend, n - 1) end
+            for i = 1, 6000 do redis.status_reply('a') end
+        end
+        for depth = 194, 198 do pcall(cjson.decode, '?') descend(depth) end""",
+    "error in a finalizer": """
+        local proxy = newproxy(true)
+        getmetatable(proxy).__gc = error
+        for i = 1, 3000 do newproxy(proxy) pcall(cjson.decode, '[[], [], [], []]') end""",
 }
-"""Triggers for the published vulnerabilities of Lua 5.1 and of Redis's Lua libraries."""
+"""Triggers for the published vulnerabilities of Lua 5.1 and of Redis's Lua libraries, and for Lua
+errors inside Python callbacks.
+"""

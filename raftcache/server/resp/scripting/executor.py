@@ -99,7 +99,7 @@ class ScriptExecutor:
             text = str(exc)
         else:
             return commands.result(reply)
-        raise LimitError(text if _NOT_APPLIED in text else f"{text}; the script was not applied")
+        raise LimitError(text if "not applied" in text else f"{text}; the script was not applied")
 
 
 class _ScriptSession(Session):

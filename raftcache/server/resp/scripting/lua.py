@@ -244,6 +244,7 @@ class Interpreter:
         if in_process:
             lua.execute("attach_watchdog()")
         lua.execute("debug = nil")  # otherwise lupa builds a traceback for each error
+        lua.gccollect()  # leaves no finalizers to run during a script
 
     def _callbacks(self) -> dict[str, Callable[..., Any]]:
         """Return the Python functions that Lua calls, by their Lua names."""

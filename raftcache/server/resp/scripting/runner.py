@@ -46,7 +46,6 @@ _MIN_WORKER_TIMEOUT_S: Final = 1.0
 """Lower bound of the time after which a silent worker is killed, which is ``max_script_time``."""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
-_INVALID_QUERY: Final = "ERR the worker sent an invalid message; the script was not applied"
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
 _log = structlog.get_logger("raftcache.scripts")
@@ -239,10 +238,11 @@ class LuaRunner:
         try:
             worker.start(request, inbox.put)
             while (message := inbox.take()).startswith(lua.QUERY):
-                version, args = _decode_query(memoryview(message)[1:])
                 try:
-                    reply = _reply_to(version, args, host)
+                    reply = _reply_to(message, host)
                     checkpoint()
+                except msgspec.DecodeError:
+                    raise WorkerError("the worker sent an invalid message") from None
                 except Exception:
                     worker.reply(b"")  # cheaper than restarting the worker
                     inbox.take()
@@ -251,8 +251,6 @@ class LuaRunner:
         except WorkerTimeoutError:
             limit = self._backend.limits.max_script_time
             raise lua.ScriptLimitError(f"max_script_time ({limit:g} s)") from None
-        except msgspec.DecodeError:
-            raise LimitError(_INVALID_QUERY) from None
         except WorkerError as failure:
             raise LimitError(f"ERR {failure}; the script was not applied") from None
         finally:
@@ -268,8 +266,11 @@ class LuaRunner:
         return result
 
 
-def _reply_to(version: int, args: list[bytes], host: ScriptHost) -> bytes:
+def _reply_to(query: bytes, host: ScriptHost) -> bytes:
     """Return the reply to a query from a worker."""
+    checkpoint()  # each step copies the query, which may be large
+    version, args = _decode_query(memoryview(query)[1:])
+    checkpoint()
     if version == lua.LOG:
         _log_message(int(args[0]), args[1])
         return OK

@@ -71,7 +71,9 @@ end
 
 -- errors
 
-local proxies = setmetatable({}, {__mode = 'k'})  -- userdata that scripts have created
+-- Userdata that scripts have created, and the exception that callbacks raise. They are never
+-- collected: an error in a finalizer could cross the frames of a Python callback.
+local proxies = {failure = select(2, pcall(node.fail))}
 
 -- Return the value that a script may see for a caught error. Every function that catches errors
 -- calls this, and `node.caught` raises again if the script has to stop.
@@ -268,7 +270,7 @@ else
     return result
   end
 
-  -- A finalizer could run during a later script, so the worker exits after this one.
+  -- The proxy is never freed, so the worker exits after this script.
   function globals.newproxy(...)
     node.retire()
     local proxy = newproxy(...)

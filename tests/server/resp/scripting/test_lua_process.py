@@ -99,8 +99,10 @@ async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:
     assert await long == b"+OK\r\n"
 
 
-async def test_finalizer_does_not_run_in_a_later_script(lua: Lua) -> None:
-    await lua.run("getmetatable(newproxy(true)).__gc = function() redis.call('INCR') end")
+async def test_finalizer_is_never_called(lua: Lua) -> None:
+    source = "getmetatable(newproxy(true)).__gc = function() redis.call('INCR') end"
+    assert await lua.run(f"{source} collectgarbage() return redis.call('INCR')") == b":1\r\n"
+    await lua.run(source)
     assert await lua.run("collectgarbage() return redis.call('INCR')") == b":1\r\n"
 
 
