@@ -7,6 +7,8 @@
 
 /* Maximum number of keys of a command such as ``DEL``, which checks the script's limits only at its end. */
 #define MAX_CALLED_KEYS 16
+/* Maximum total size of a command's arguments, which are copied several times without a checkpoint. */
+#define MAX_CALLED_BYTES (256 * 1024)
 
 /* Parse the ``count`` arguments after the key of the command ``kind`` into ``op``, which may then point into
  * ``scratch``. Returns false if Python must handle the command. */
@@ -85,9 +87,12 @@ static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_
         return NULL;
     if (count < 2 || count > MAX_ARGS + 2 || database >= DATABASES)
         Py_RETURN_NONE;
-    for (size_t i = 0; i < count; i++)
+    for (size_t i = 0, bytes = 0; i < count; i++) {
         if (!as_key(PyList_GET_ITEM(argv[1], i), &args[i]))
             return NULL;
+        if ((bytes += args[i].length) > MAX_CALLED_BYTES)
+            Py_RETURN_NONE;
+    }
     size_t kind = args[0].length > MAX_NAME_BYTES ? 0 : *command_slot(args[0]);
     if (kind-- == 0)
         Py_RETURN_NONE;
