@@ -20,7 +20,7 @@ RULES = {
         "number": "<size> | <size> | -1 | 0.1 | 2^31 | 2^31 - 1 | -2^31 | 2^53 | 1e308 | 1/0 | 0/0"
         " | #<table> | #<string>",
         "unit": r"'a' | '\0' | '1' | '(' | 'ab,' | '[' | '{\"a\":' | '\145' | '\220\255' | '%s'"
-        r" | '%1' | '%q' | 'i4' | 'c0' | '\255' | ''",
+        r" | '%1' | '%q' | 'i4' | 'c0' | '\255' | '\129\161' | '\146\1' | '\203' | ''",
         "item": "a | . | %w | %z | [^,] | [%w_] | [a-z | %b() | %f[a] | (.) | () | %1 | b | ( | %",
         "repeat": " | * | * | + | - | ?",
         "items": "<item><repeat> | <item><repeat><items> | <item><repeat><items>",
@@ -64,7 +64,9 @@ RULES = {
         " | <variable> = <call>; | <variable> = <call>; | <variable> = <call>;"
         " | t[<value>] = <value>; | for i = 1, <size> do <statement> end"
         " | for k, v in pairs(<table>) do <statement> end"
-        " | if <value> then <statement> else <statement> end",
+        " | if <value> then <statement> else <statement> end"
+        " | descend(<depth>, function() <statement> end);",
+        "depth": "1 | 90 | 94 | 95 | 96 | 97 | 195",
     }.items()
 }
 """The alternatives for each symbol. The first one leads to the shortest text."""
@@ -74,6 +76,7 @@ local a, b, c, d, s, t, f = 1, 'b', {}, nil, 'aaaa', {1, 2, 3}, type
 local function fill(n, v) local r = {} for i = 1, n do r[i] = v end return r end
 local function nest(n, v) for i = 1, n do v = {v, v} end return v end
 local function keys(n, d) local r = {} for i = 1, n do r[2^52 + i * (d - 1)] = i end return r end
+local function descend(n, g) if n > 0 then pcall(descend, n - 1, g) else g() end end
 local function sparse() return {1, 2, 3, 4, %s} end
 """ % ", ".join(f"[{5 * 2**n}] = 1" for n in range(28))  # noqa: UP031
 

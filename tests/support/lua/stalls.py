@@ -60,6 +60,7 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
     outcomes, stalls = Counter[str](), []
     for name, source in scripts:
         print(name, file=sys.stderr, flush=True)
+        signal.alarm(120)  # kills the process if it is deadlocked
         latest, longest = time.thread_time(), 0.0
         checkpoint()
         try:
@@ -72,6 +73,7 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
         checkpoint()
         stalls.append((round(longest, 4), name))
     signal.setitimer(signal.ITIMER_PROF, 0)
+    signal.alarm(0)
     return {"outcomes": outcomes, "stalls": heapq.nlargest(10, stalls)}
 
 
