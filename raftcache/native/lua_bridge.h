@@ -101,6 +101,13 @@ static int bridge_do_nothing(lua_State *state)
     return 0;
 }
 
+/* Raise an error that moves the script to a worker. */
+static int bridge_isolate(lua_State *state, LuaWatchdog *watchdog)
+{
+    watchdog->exceeded = 1;
+    return lua_api.error(state);
+}
+
 /* Push the Lua value for the next RESP2 value of ``input``, like ``Interpreter._to_lua``. ``pushed`` counts the values. */
 static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *input, size_t *pushed)
 {
@@ -138,9 +145,8 @@ static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *in
     } else
         goto invalid;
     return;
-invalid: /* move the script to a worker */
-    watchdog->exceeded = 1;
-    lua_api.error(state);
+invalid:
+    bridge_isolate(state, watchdog);
 }
 
 /* Call ``call_node``, and store the reply in ``bridge->reply``, or NULL if the script must stop. */
@@ -199,6 +205,8 @@ static int bridge_command(lua_State *state, int raises)
     const uint8_t *reply = (const uint8_t *)PyBytes_AS_STRING(bridge->reply);
     Py_ssize_t size = PyBytes_GET_SIZE(bridge->reply);
     bridge->watchdog->steps += BRIDGE_CALL_STEPS + size / 64;
+    if (size > 2 * WATCHDOG_MAX_BLOCK_BYTES) /* each long string may be compared with several others */
+        return bridge_isolate(state, bridge->watchdog);
     bridge_push_reply(state, bridge->watchdog, &(Input){reply, reply + size}, &(size_t){0});
     return raises && *reply == '-' ? lua_api.error(state) : 1;
 }

@@ -134,6 +134,14 @@ def test_command_arguments_match_python(pair: Pair, prelude: bytes) -> None:
             pair.run(prelude + f"return {{{call % arguments}}}".encode(), *[b"a"] * 65)
 
 
+@pytest.mark.parametrize("prelude", [b"", b"redis.setresp(3) "])
+def test_large_command_reply_needs_a_worker(pair: Pair, prelude: bytes) -> None:
+    reply = b"*9\r\n" + b"$1000000\r\n%b\r\n" % bytes(10**6) * 9
+    source = prelude + b"pcall(redis.call, 'GET')"
+    with pytest.raises(lua.IsolationRequiredError):
+        pair.native.run(source, b"name", False, [], [], False, lambda *_: reply)
+
+
 def test_command_exception_cannot_be_caught(pair: Pair) -> None:
     source = b"pcall(redis.pcall, 'CRASH') return 1"
     with pytest.raises(KeyError, match="injected bug"):

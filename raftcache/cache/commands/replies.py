@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
+from io import BytesIO
 from itertools import chain
 from math import copysign, isinf
 from typing import Any, Final, NamedTuple, Protocol, Self
@@ -179,11 +180,11 @@ def encode_reply(reply: Reply, resp3: bool = True) -> bytes:
     if text is not None:
         charge(0, len(text))
         return text
-    parts = []
+    output = BytesIO()  # unlike ``join``, this copies a long reply between pauses
     for chunk in encode_chunks(reply, resp3):
         charge(min(len(chunk) // 16, CHUNK_ELEMENTS), len(chunk))
-        parts.append(chunk)
-    return b"".join(parts)
+        output.write(chunk)
+    return output.getvalue()
 
 
 class ReplySink(Protocol):
