@@ -7,6 +7,7 @@ prometheus_client, whose locks a single event loop does not need.
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, Final, Protocol
@@ -57,13 +58,7 @@ class Histogram:
 
     def observe(self, value: float, count: int = 1) -> None:
         """Record ``count`` observations of ``value``."""
-        index = 0
-        # Most values are small, so this is faster than ``bisect``.
-        for bound in self.bounds:
-            if value <= bound:
-                break
-            index += 1
-        self.counts[index] += count
+        self.counts[bisect_left(self.bounds, value)] += count
         self.total += value * float(count)
 
     @property

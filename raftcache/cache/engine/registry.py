@@ -28,6 +28,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 EVALUATED: Final = frozenset((Execute, ExecuteMany, Query, Eval, Packed))
 """The types of the operations that only an ``Overlay`` evaluates. They are never logged."""
+_WRAPPERS: Final = frozenset((Atomic, Idempotent, Prepare))
 
 
 def _key(op: Any) -> Sequence[bytes]:
@@ -130,6 +131,8 @@ def needs_evaluation(op: Any) -> bool:
     The leader must evaluate such an operation on an ``Overlay`` and log its effects instead.
     """
     kind = type(op)
+    if kind not in _WRAPPERS:
+        return kind in EVALUATED
     if kind is Atomic:
         if len(op.ops) > MAX_ATOMIC_OPERATIONS:
             return True
@@ -138,6 +141,4 @@ def needs_evaluation(op: Any) -> bool:
             SetMany in kinds
             and sum(len(x.items) for x in op.ops if type(x) is SetMany) > MAX_ATOMIC_OPERATIONS
         )
-    if kind is Idempotent:
-        return needs_evaluation(op.op)
-    return needs_evaluation(op.part) if kind is Prepare else kind in EVALUATED
+    return needs_evaluation(op.op if kind is Idempotent else op.part)

@@ -425,7 +425,8 @@ class Evaluator:
             min(MAX_EVALUATION_OPERATIONS, MAX_EVALUATION_BYTES // size) // SLICES_PER_EVALUATION
         )
         last = start + (0 if self._isolated else count)
-        max_work = overlay.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
+        meter = overlay.cache.meter
+        max_work = meter.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
         deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
         light: tuple[int, Savepoint] | None = None
         try:
@@ -436,7 +437,7 @@ class Evaluator:
                 elif index > start and (
                     index >= last
                     or now() >= deadline
-                    or overlay.work >= max_work
+                    or meter.work >= max_work
                     or len(deferred) >= MAX_BATCH_REPLY_FACTOR
                 ):
                     break
@@ -749,6 +750,8 @@ class Evaluator:
 
     def on_timer(self) -> None:
         """End the batches that have waited too long. Called every half heartbeat."""
+        if not (self._submissions or self._evaluation or self.blocked):
+            return
         now, evaluation = self._runtime.now(), self._evaluation
         if evaluation is not None and any(
             each.submission.batch.is_abandoned(now) for each in evaluation.pipelines

@@ -696,6 +696,8 @@ def across_groups(session: Session, plan: Plan) -> Plan:
 
     For any other command, return ``plan`` (the command's work to execute) unchanged.
     """
+    if type(plan) is OpsPlan and len(plan.ops) == 1 and type(plan.ops[0]) in SINGLE_KEY:
+        return plan
     if isinstance(plan, PendingPlan):
         return PendingPlan(_pending_across_groups(session, plan))
     if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan := standalone(plan)):
