@@ -30,6 +30,7 @@ def dump(keys: Keys, args: Args) -> Reply:
     -4,
     WRITE,
     values=3,
+    serialized=True,
     options="REPLACE ABSTTL IDLETIME FREQ",
     key_flags="OW update",
     acl="+dangerous",

@@ -132,6 +132,11 @@ class CommandSpec:
     or patterns, which must be short. For a command on collections or ``Keys``, the default is the
     first argument that the handler receives.
     """
+    serialized: bool = False
+    """Whether the command takes a whole serialized value as one argument, as ``RESTORE`` does.
+
+    ``max_value_bytes`` does not apply to that argument. The handler checks the decoded elements.
+    """
     secret_at: int = NO_INDEX
     """Index of the first argument that may be a password. ``MONITOR`` and ``SLOWLOG`` redact it and
     all later arguments.
@@ -418,7 +423,7 @@ class CommandSpec:
         arguments = args[1:]
         for name in arguments[:1] if self.find_keys is None else self.find_keys(arguments):
             stored_key(caller.database, name)
-        if self.writes and self.name != "restore":  # its handler checks the decoded values
+        if self.writes and not self.serialized:
             check_value(caller, max(arguments, key=len))
         seed = caller.random_int() if self.random else 0
         return operation_for(self, arguments, caller.database, caller.resp3, seed)

@@ -74,8 +74,6 @@ COMMAND_MODULES: Final = (
 """The command modules. Importing one registers its commands in ``TABLE``."""
 ADMIN_GROUPS: Final = frozenset({"server", "cluster"})
 """Command groups of the Redis documentation whose commands inspect or configure the node."""
-CLIENT_ADMIN_SUBCOMMANDS: Final = frozenset({b"LIST", b"KILL", b"PAUSE", b"UNPAUSE"})
-"""``CLIENT`` subcommands that inspect or affect other clients."""
 MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
 MAX_DECODED_COMMANDS: Final = MAX_ATOMIC_OPERATIONS
@@ -168,7 +166,7 @@ def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> St
         is_script = command.numkeys_at > 0 and command.group == "scripting"
         is_large = (
             (has_keys or takes_elements or is_script)
-            and command.name != "restore"  # its payload is one argument, which cannot be split
+            and not command.serialized  # its one large argument cannot be split
             and transactions.is_large(args)
         )
     if not is_large:
@@ -230,8 +228,8 @@ def _check_connection_slot(
     Raises:
         RedisError: No regular slot is free.
     """
-    is_client_admin = command.name == "client" and args[1].upper() in CLIENT_ADMIN_SUBCOMMANDS
-    if is_client_admin or command.group in ADMIN_GROUPS:
+    is_admin = "admin" in command.categories(command.full_name(args))
+    if command.group in ADMIN_GROUPS or (command.group == "connection" and is_admin):
         connection.has_sent_request = True
     elif command.group != "connection" and not connection.claim_regular_slot():
         session.closing = True

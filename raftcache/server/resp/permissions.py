@@ -182,7 +182,7 @@ def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -
 
 def _deny(session: Session, command: CommandSpec, args: list[bytes], denial: Denial) -> NoReturn:
     log_denial(session, denial, "toplevel" if session.queue is None else "multi")
-    if denial == ("key", b"*") and command.name in ("sort", "sort_ro") and b"*" not in args[1:2]:
+    if denial == ("key", b"*") and command.reads_other_keys and b"*" not in args[1:2]:
         option = "GET" if SortOptions.parse(args[2:], True).by is None else "BY"
         raise RedisError(f"ERR {option} option of SORT denied due to insufficient ACL permissions.")
     text = f"NOPERM {denial_message(session.user, denial)}"

@@ -13,7 +13,7 @@ from math import isnan
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from raftcache.cache.commands import Args, Keys
+from raftcache.cache.commands import COMMANDS_BY_NAME, Args, Keys
 from raftcache.cache.commands.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.cache.commands.replies import Reply
 from raftcache.cache.commands.sets import Set
@@ -93,7 +93,7 @@ def _parse_request(keys: Keys, name: str, argv: Sequence[bytes]) -> _CombineArgs
         _Source(value if isinstance(value := keys.get(key), Set) else keys.read(key, SortedSet))
         for key in _parse_numkeys(name, argv)
     ]
-    allowed = _OPTIONS[name].encode().split()
+    allowed = COMMANDS_BY_NAME[name].options.encode().split()
     aggregate, with_scores, limit = _AGGREGATES[b"SUM"], False, 0
     rest = iter(argv[len(sources) + 1 :])
     for option in map(bytes.upper, rest):
@@ -154,19 +154,10 @@ def _difference(request: _CombineArgs, args: Args) -> Iterator[Scored]:
     return iter(remaining)
 
 
-_OPTIONS: Final = {
-    "zunion": "WEIGHTS AGGREGATE WITHSCORES",
-    "zinter": "WEIGHTS AGGREGATE WITHSCORES",
-    "zdiff": "WITHSCORES",
-    "zunionstore": "WEIGHTS AGGREGATE",
-    "zinterstore": "WEIGHTS AGGREGATE",
-    "zdiffstore": "",
-    "zintercard": "LIMIT",
-}
 _COMBINE: Final = {"zunion": _union, "zinter": _intersection, "zdiff": _difference}
 
 
-def _read_command(name: str, *, summary: str) -> CommandSpec:
+def _read_command(name: str, options: str, *, summary: str) -> CommandSpec:
     keys = partial(_parse_numkeys, name)
     return command(
         name,
@@ -175,11 +166,11 @@ def _read_command(name: str, *, summary: str) -> CommandSpec:
         Keys,
         summary=summary,
         find_keys=keys,
-        options=_OPTIONS[name],
+        options=options,
     )
 
 
-def _store_command(name: str, *, summary: str) -> CommandSpec:
+def _store_command(name: str, options: str, *, summary: str) -> CommandSpec:
     return command(
         name,
         -4,
@@ -188,14 +179,18 @@ def _store_command(name: str, *, summary: str) -> CommandSpec:
         summary=summary,
         keys_at=(1, 1, 1),
         find_keys=lambda argv: [argv[0], *_parse_numkeys(name, argv[1:])],
-        options=_OPTIONS[name],
+        options=options,
         key_flags="OW update, RO access",
     )
 
 
-@_read_command("zunion", summary="Returns the union of sorted sets.")
-@_read_command("zinter", summary="Returns the intersection of sorted sets.")
-@_read_command("zdiff", summary="Returns the difference of sorted sets.")
+@_read_command(
+    "zunion", "WEIGHTS AGGREGATE WITHSCORES", summary="Returns the union of sorted sets."
+)
+@_read_command(
+    "zinter", "WEIGHTS AGGREGATE WITHSCORES", summary="Returns the intersection of sorted sets."
+)
+@_read_command("zdiff", "WITHSCORES", summary="Returns the difference of sorted sets.")
 def combine(keys: Keys, args: Args) -> Reply:
     """Execute ``ZUNION``, ``ZINTER`` or ``ZDIFF``."""
     request = _parse_request(keys, args.name, args)
@@ -203,9 +198,11 @@ def combine(keys: Keys, args: Args) -> Reply:
     return members_reply(len(scored), scored, request.with_scores)
 
 
-@_store_command("zunionstore", summary="Stores the union of sorted sets.")
-@_store_command("zinterstore", summary="Stores the intersection of sorted sets.")
-@_store_command("zdiffstore", summary="Stores the difference of sorted sets.")
+@_store_command("zunionstore", "WEIGHTS AGGREGATE", summary="Stores the union of sorted sets.")
+@_store_command(
+    "zinterstore", "WEIGHTS AGGREGATE", summary="Stores the intersection of sorted sets."
+)
+@_store_command("zdiffstore", "", summary="Stores the difference of sorted sets.")
 def combine_and_store(keys: Keys, args: Args) -> int:
     """Execute ``ZUNIONSTORE``, ``ZINTERSTORE`` or ``ZDIFFSTORE``."""
     request = _parse_request(keys, args.name, args[1:])
@@ -213,7 +210,9 @@ def combine_and_store(keys: Keys, args: Args) -> int:
     return store(keys, args, args[0], scored, args.name)
 
 
-@_read_command("zintercard", summary="Returns the size of the intersection of sorted sets.")
+@_read_command(
+    "zintercard", "LIMIT", summary="Returns the size of the intersection of sorted sets."
+)
 def zintercard(keys: Keys, args: Args) -> int:
     request = _parse_request(keys, args.name, args)
     return sum(1 for _ in islice(_intersection(request, args), request.limit or None))

@@ -150,7 +150,7 @@ class CommandAttempt:
         """
         arguments, count = self._arguments, len(self._names)
         # Number of arguments before the keys: the timeout, if any, and ``numkeys``.
-        leading = {"lmpop": 1, "zmpop": 1, "blmpop": 2, "bzmpop": 2}.get(self._spec.name, 0)
+        leading = 0 if self._spec.keys_at[0] else 1 + ("blocking" in self._spec.flags)
         head, tail = (
             [*arguments[: leading - 1], b"1"] if leading else [],
             arguments[leading + count :],
