@@ -43,6 +43,7 @@ from raftcache.cache.ops import (
     Effects,
     Eval,
     Execute,
+    ExecuteMany,
     Expire,
     Get,
     Idempotent,
@@ -799,7 +800,7 @@ core.set_overlay_types(
     _Pending,
     Entry,
     frozenset(name for name, spec in COMMANDS_BY_NAME.items() if "denyoom" in spec.flags),
-    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect),
+    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect, ExecuteMany),
 )
 
 

@@ -227,16 +227,20 @@ static int has_no_member_ttls(PyObject *collection)
 }
 
 /* Return the item of ``CALLS`` for the command with the lowercase ``name``, or NULL. */
-static const CallSpec *find_command(PyObject *name)
+static const CallSpec *find_call(const char *name)
 {
-    if (!PyUnicode_Check(name) || !PyUnicode_IS_COMPACT_ASCII(name))
-        return NULL;
-    const char *text = PyUnicode_DATA(name);
-    size_t length = (size_t)PyUnicode_GET_LENGTH(name);
     for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)
-        if (spec->name[0] == text[0] && strcmp(spec->name, text) == 0)
-            return strlen(text) == length ? spec : NULL;
+        if (spec->name[0] == name[0] && strcmp(spec->name, name) == 0)
+            return spec;
     return NULL;
+}
+
+/* Return the text of a command's ``name``, or an empty string if it is not a valid name. */
+static const char *command_name(PyObject *name)
+{
+    int valid = PyUnicode_Check(name) && PyUnicode_IS_COMPACT_ASCII(name)
+        && strlen(PyUnicode_DATA(name)) == (size_t)PyUnicode_GET_LENGTH(name);
+    return valid ? PyUnicode_DATA(name) : "";
 }
 
 /* Run a command with the tuple ``args`` on ``old``, which is the key's value or NULL. The caller sets ``call->now_ms``

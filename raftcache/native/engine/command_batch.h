@@ -34,6 +34,7 @@ enum {
     SET_MANY = 14,
     READ_UNCHANGED = 22,
     EXECUTE = 32,
+    EXECUTE_MANY = 33,
     QUERY = 34,
     INSPECT = 37,
     OTHER = 255

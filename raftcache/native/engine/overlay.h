@@ -13,7 +13,8 @@
 /* Must match ``overlay.py``. */
 #define MIN_SHARED_BYTES 128
 #define CHANGE_BYTES 32
-/* Must match ``execute.MAX_BYTES``. */
+/* Must match ``execute.py``. */
+#define KEY_STEPS 3
 #define MAX_VALUE_BYTES ((size_t)1 << 30)
 
 /* -- layout of the Python objects */
@@ -88,8 +89,9 @@ typedef struct {
     Py_ssize_t offsets[OP_FIELD_COUNT];
 } OpLayout;
 
-static OpLayout op_layouts[] = {{.code = EXECUTE}, {.code = QUERY},  {.code = ATOMIC}, {.code = GET},    {.code = SET},
-                                {.code = INCR},    {.code = EXPIRE}, {.code = DELETE}, {.code = INSPECT}};
+static OpLayout op_layouts[] = {{.code = EXECUTE}, {.code = QUERY},       {.code = ATOMIC}, {.code = GET},
+                                {.code = SET},     {.code = INCR},        {.code = EXPIRE}, {.code = DELETE},
+                                {.code = INSPECT}, {.code = EXECUTE_MANY}};
 static PyObject *overlay_type, *pending_type, *python_entry_type, *denyoom_commands;
 static PyObject *live_name, *meter_name, *undo_name, *match_name;
 static Py_ssize_t overlay_offsets[OVERLAY_SLOT_COUNT], pending_offsets[PENDING_FIELDS];
@@ -234,8 +236,8 @@ typedef struct {
     /* Total size of the values in the results. */
     size_t reply_bytes;
     /* The changed keys in order, each with a reference to its ``_Pending``. That is NULL for the deletion of a missing
-     * key. */
-    PyObject *keys[MAX_STEP_OPERATIONS], *states[MAX_STEP_OPERATIONS];
+     * key. An operation changes at most two keys. */
+    PyObject *keys[2 * MAX_STEP_OPERATIONS], *states[2 * MAX_STEP_OPERATIONS];
     size_t count;
 } Step;
 
@@ -398,6 +400,66 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
     return result;
 }
 
+/* Run the list command ``name`` on ``entry``, make the outcome the entry of ``key``, and return the reply. */
+static PyObject *step_list_command(Step *step, const char *name, PyObject *args, PyObject *key, Fields *entry)
+{
+    Call call;
+    call.now_ms = 0, call.resp2 = 0;
+    PyObject *reply = NULL, *value = run_command(&call, find_call(name), args, entry->value, &reply);
+    if (value == NULL)
+        return NULL;
+    add_cost(&step->cost, call.cost.steps + KEY_STEPS, call.cost.bytes);
+    entry->value = has_members(value, kind_of(value)) ? value : NULL, entry->token = 0;
+    if (!stage_entry(step, key, entry, Py_None, 0))
+        Py_CLEAR(reply);
+    Py_DECREF(value);
+    return reply;
+}
+
+/* Return 1 if the item ``index`` of the tuple ``args`` is ``LEFT``, 0 if it is ``RIGHT``, and -1 otherwise. */
+static int list_end(PyObject *args, Py_ssize_t index)
+{
+    Span arg;
+    return !as_key(PyTuple_GET_ITEM(args, index), &arg) ? -1
+        : is_word(arg, "left")                          ? 1
+        : is_word(arg, "right")                         ? 0
+                                                        : -1;
+}
+
+/* Evaluate an ``ExecuteMany`` of ``RPOPLPUSH`` or ``LMOVE`` from an existing list to another key of database 0. */
+static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, Span name, Fields source)
+{
+    const char *command = command_name(op_field(layout, op, OP_NAME));
+    PyObject *args = op_field(layout, op, OP_ARGS);
+    Py_ssize_t count = strcmp(command, "rpoplpush") == 0 ? 2 : strcmp(command, "lmove") == 0 ? 4 : -1;
+    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) != count || source.value == NULL
+        || database_of(name.data, name.length))
+        return NULL;
+    PyObject *first = PyTuple_GET_ITEM(args, 0), *other = PyTuple_GET_ITEM(args, 1), *entry;
+    int from_left = count == 2 ? 0 : list_end(args, 2), to_left = count == 2 ? 1 : list_end(args, 3);
+    Span other_name;
+    if (from_left < 0 || to_left < 0 || !PyBytes_CheckExact(other) || !as_key(other, &other_name)
+        || PyObject_RichCompareBool(first, key, Py_EQ) != 1 || PyObject_RichCompareBool(other, key, Py_NE) != 1
+        || may_have_refresh_lease(native_item(step, NATIVE_LEASES), other_name))
+        return NULL;
+    PyObject *none = PyTuple_New(0), *pushed = NULL, *element = NULL, *result = NULL;
+    PyObject *reply = none == NULL ? NULL : step_list_command(step, from_left ? "lpop" : "rpop", none, key, &source);
+    Fields target;
+    if (reply != NULL && (entry = live_entry(step, other, other_name)) != NULL) {
+        const char *begin = PyBytes_AS_STRING(reply), *text = strchr(begin, '\n') + 1; /* a bulk string */
+        element = Py_BuildValue("(y#)", text, PyBytes_GET_SIZE(reply) - (text - begin) - 2);
+        step->counters[OVERLAY_VERSION]--; /* both keys get the same version */
+        if (element != NULL && read_fields(entry, &target))
+            pushed = step_list_command(step, to_left ? "lpush" : "rpush", element, other, &target);
+        Py_DECREF(entry);
+    }
+    step->needs_memory = 1;
+    if (pushed != NULL)
+        result = short_result(step, OK, source.value == NULL ? 0 : source.version, reply);
+    Py_XDECREF(none), Py_XDECREF(reply), Py_XDECREF(element), Py_XDECREF(pushed);
+    return result;
+}
+
 /* Evaluate a ``Get`` or an ``Inspect``. */
 static PyObject *step_read(Step *step, const Fields *entry, int is_inspect)
 {
@@ -488,7 +550,7 @@ static PyObject *step_typed_write(Step *step, const OpLayout *layout, PyObject *
     }
 }
 
-/* Evaluate a single-key operation, and return its result. */
+/* Evaluate an operation other than an ``Atomic``, and return its result. */
 static PyObject *step_single(Step *step, PyObject *op)
 {
     const OpLayout *layout = layout_of(op);
@@ -497,13 +559,14 @@ static PyObject *step_single(Step *step, PyObject *op)
     Fields fields;
     if (!PyBytes_CheckExact(key) || !as_key(key, &name))
         return NULL;
-    const CallSpec *spec = find_command(op_field(layout, op, OP_NAME));
+    const CallSpec *spec = is_call(layout->code) ? find_call(command_name(op_field(layout, op, OP_NAME))) : NULL;
     if ((is_call(layout->code) && (spec == NULL || (spec->effect == WRITES) != (layout->code == EXECUTE)))
         || may_have_refresh_lease(native_item(step, NATIVE_LEASES), name)
         || (entry = live_entry(step, key, name)) == NULL)
         return NULL;
     if (read_fields(entry, &fields))
         result = is_call(layout->code)                       ? step_command(step, layout, spec, op, key, fields)
+            : layout->code == EXECUTE_MANY                   ? step_move(step, layout, op, key, name, fields)
             : layout->code == GET || layout->code == INSPECT ? step_read(step, &fields, layout->code == INSPECT)
                                                              : step_typed_write(step, layout, op, key, &fields);
     Py_DECREF(entry);
@@ -637,7 +700,7 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
         && !((running || !changes || is_memory_ample(&step)) && charge_step(&step, running)
              && commit_step(&step, before)))
         Py_CLEAR(result);
-    if (result != NULL && step.needs_memory && (running || layout->code == ATOMIC))
+    if (result != NULL && step.needs_memory && (running || layout->code == ATOMIC || layout->code == EXECUTE_MANY))
         set_overlay_slot(overlay, running ? OVERLAY_NEEDS_MEMORY : OVERLAY_ANY_NEEDS_MEMORY, Py_NewRef(Py_True));
     for (size_t i = 0; i < step.count; i++)
         Py_XDECREF(step.states[i]);

@@ -11,16 +11,20 @@ import pytest
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
+from raftcache.cache.engine.effects import build_changes
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import (
     Append,
     Atomic,
+    Change,
     Condition,
     Configure,
     Delete,
+    Effects,
     Eval,
     Execute,
+    ExecuteMany,
     Expire,
     Get,
     Incr,
@@ -34,6 +38,7 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
 )
+from raftcache.cache.types.collection import pack
 from raftcache.native import core
 from tests.support.repetitions import seeds
 
@@ -54,8 +59,13 @@ def simple(random: Random) -> Any:
     condition = rarely(None, *map(Condition, (Match.EXISTS, Match.ABSENT, Match.PERSISTENT)))
     lease = Condition(Match.REFRESH_LEASE, tuple(range(500)))
     flags, keep_ttl = rarely(0, 7, 2**32), rarely(False, True)
+    pair = key, random.choice(KEYS)
+    ends = random.choice((b"left", b"RIGHT")), rarely(b"Left", b"right", b"up")
     return random.choice(
         (
+            ExecuteMany("rpoplpush", key, pair),
+            ExecuteMany(rarely("lmove", "smove", "rpoplpush"), key, (*pair, *ends), True),
+            Execute("lpush", key, (value, field, b"\r\n")),
             Get(key),
             Inspect(key),
             Set(key, value, ttl_ms, flags, condition, keep_ttl, get, at_ms),
@@ -99,6 +109,18 @@ def outcome(overlay: Overlay, op: Any) -> Any:
         return type(error), error.args
 
 
+def changes_of(machine: Machine, effects: Effects) -> set[Change]:
+    """Return the changes with the contents of each collection in place of its splices.
+
+    C and Python insert the fields in a different order when a hash becomes large.
+    """
+    entries: Any = build_changes(machine.cache, effects)
+    return {
+        replace(each, splices=(), value=pack(entries[each.key].value)) if each.kind else each
+        for each in effects.changes
+    }
+
+
 @pytest.mark.parametrize("seed", seeds(6, 16))
 def test_overlay_results_and_effects_match_python(seed: int) -> None:
     random, machine = Random(seed), Machine()
@@ -120,7 +142,7 @@ def test_overlay_results_and_effects_match_python(seed: int) -> None:
             assert outcome(native, op) == outcome(python, op), op
         effects, expected = native.effects(), python.effects()
         # A rollback reorders the changes, and C has nothing to roll back after an exception.
-        assert {*effects.changes} == {*expected.changes}
+        assert changes_of(machine, effects) == changes_of(machine, expected)
         assert effects == replace(expected, changes=effects.changes)
         assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
 
@@ -129,6 +151,7 @@ def test_overlay_evaluates_common_operations_in_c() -> None:
     ops = (
         *(Set(b"s", b"1", 1000, condition=Condition(Match.ABSENT)), Incr(b"s"), Get(b"s")),
         *(Execute("hset", b"h", (b"f", b"v")), Expire(b"h", 1000), Query("hget", b"h", (b"f",))),
+        *(Execute("rpush", b"l", (b"x",)), ExecuteMany("rpoplpush", b"l", (b"l", b"m"))),
         *(Inspect(b"s"), Delete(b"s"), Delete(b"s")),
     )
     overlay = Machine().overlay(1)
