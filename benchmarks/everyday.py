@@ -422,9 +422,11 @@ JOB_HEADERS = (
 )
 
 
-def job_rows(servers: Mapping[str, Deployment], rounds: int) -> Iterator[list[str]]:
-    """Run each of ``JOB_PROGRAMS`` on all deployments in turn, and yield its table row."""
-    for program in JOB_PROGRAMS:
+def job_rows(
+    servers: Mapping[str, Deployment], programs: Sequence[str], rounds: int
+) -> Iterator[list[str]]:
+    """Run each of ``programs`` on all deployments in turn, and yield its table row."""
+    for program in programs:
         costs: dict[str, list[float]] = {name: [] for name in servers}
         for round_index in range(rounds):
             print(f"round {round_index + 1}/{rounds}: {program}", file=sys.stderr, flush=True)
@@ -471,7 +473,8 @@ def main() -> int:
     table = markdown_table if args.markdown else text_table
     with start_deployments(args.path) as servers:
         if args.jobs:
-            print(table(JOB_HEADERS, [*job_rows(servers, args.rounds)]))
+            programs = [name for name in JOB_PROGRAMS if any(x in name for x in patterns)]
+            print(table(JOB_HEADERS, [*job_rows(servers, programs, args.rounds)]))
             return 0
         for round_index in range(args.rounds):
             for load_index, load in enumerate(selected):
