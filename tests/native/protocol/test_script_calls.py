@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
+import sys
 from random import Random
 
 import pytest
 
+from raftcache.cache import Machine
 from raftcache.cache.commands.spec import CommandSpec
+from raftcache.cache.ops import Eval
 from raftcache.config.limits import Limits
+from raftcache.runtime.tick import Tick
 from raftcache.server.resp import connection
 from raftcache.server.resp.scripting import executor
 from tests.support.cluster.stage import Stage
@@ -61,6 +66,26 @@ def test_script_commands_match_python(database: str, monkeypatch: pytest.MonkeyP
     assert [reply[:4] for reply in native] == [b"*32\r"] * 30 + [b"-ERR"] * len(TOO_LONG)
 
 
+def test_script_commands_leak_no_references() -> None:
+    stage, random = Stage(durable=False, groups=1), Random(1)
+    node = stage.node(name := stage.leader(0))
+    calls = [random_call(random) for _ in range(10)]
+    Client(stage, name).pipeline(("SCRIPT", "LOAD", RUN_ALL))
+    sha = hashlib.sha1(RUN_ALL.encode()).hexdigest().encode()
+    ops = [Eval(b"", sha, args=tuple(map(str.encode, ("2", *each[4:])))) for each in calls]
+
+    def blocks_after_scripts() -> int:
+        overlay = Machine().overlay(1)
+        overlay.run_script = node.run_script
+        assert all((overlay.evaluate(op).value or b"").startswith(b"*32") for op in ops)
+        del overlay
+        gc.collect()
+        return sys.getallocatedblocks()
+
+    counts = [blocks_after_scripts() for _ in range(4)]
+    assert counts[3] - counts[2] < 10
+
+
 def test_common_scripts_are_not_planned_in_python(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Stage(durable=False, groups=1)
     client = Client(stage, stage.leader(0))
@@ -68,17 +93,29 @@ def test_common_scripts_are_not_planned_in_python(monkeypatch: pytest.MonkeyPatc
         "redis.call('incr', KEYS[1]) redis.call('hset', 'h', 1, 2)"
         " return redis.call('exists', 'h') + redis.call('ttl', 'h') + redis.call('del', 'h')"
     )
-    client.pipeline(("SCRIPT", "LOAD", source))
+    client.pipeline(("EVAL", source, "1", "k"))
     monkeypatch.delattr(CommandSpec, "plan")
     monkeypatch.delattr(connection.PendingReply, "render")
     sha = hashlib.sha1(source.encode()).hexdigest()
     assert client.pipeline(*[("EVALSHA", sha, "1", "k")] * 2) == [b":1\r\n"] * 2
 
 
+def test_first_call_of_script_respects_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first call checks the source, so a pipeline of such calls could stall the node."""
+    stage = Stage(durable=False, groups=1)
+    client = Client(stage, stage.leader(0))
+    client.pipeline(("SCRIPT", "LOAD", "return 1"), ("EVAL", "return 2", "0"))
+    monkeypatch.setattr(Tick, "exhausted", True)
+    for source, planned in (b"return 1", False), (b"return 2", True):
+        args = [b"EVALSHA", hashlib.sha1(source).hexdigest().encode(), b"0"]
+        assert (client._connection.plan([args]) is not None) == planned
+
+
 def test_evalsha_matches_python() -> None:
     stage = Stage(durable=False, groups=GROUPS)
     sources = "return {KEYS, ARGV}", "return redis.call('GET')", "return redis.call('GET', KEYS[2])"
     keys = stage.key_of(0), stage.key_of(1), b"", b"\0db1:a", b"k" * 101
+    arguments: list[tuple[bytes, ...]]
     arguments = [(b"1", key) for key in keys] + [(b"2", keys[0], key, b"x") for key in keys]
     arguments += [(), (b"0",), (b"1",), (b"-1",), (b"01", b"k"), (b"x",)]
     shas = [hashlib.sha1(source.encode()).hexdigest() for source in sources]

@@ -198,7 +198,7 @@ class ScriptCommands:
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
             checkpoint()
-        outcome = None
+        outcome: Any = None
         if self._native:
             outcome = core.call_command(
                 overlay.evaluate, args, version == 3, self._database, self._read_only,

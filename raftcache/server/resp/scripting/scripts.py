@@ -188,13 +188,16 @@ def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
     This is several times faster than ``dispatch.plan``, and has the same result.
 
     Returns:
-        The plan, or None if the call is invalid, needs an ACL or routing check, or spans groups.
+        The plan, or None if the call is invalid, needs an ACL or routing check, spans groups, or is
+        the first call of the script on this node.
     """
     backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
     if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
         return None
     source, keys = backend.service.scripts.find(args[1]), args[3 : 3 + count]
     if source is None or source.crossing or not backend.cluster_version:
+        return None
+    if source.declares_keys is None:  # checking the source counts toward the iteration's budget
         return None
     for key in keys:
         if key < b"\1" or len(key) > backend.max_key_bytes:
