@@ -43,6 +43,7 @@ from raftcache.cache.ops import (
     Effects,
     Eval,
     Execute,
+    ExecuteMany,
     Expire,
     Get,
     Idempotent,
@@ -70,6 +71,12 @@ MIN_SHARED_BYTES: Final = 128
 """Minimum length of a string that is logged as a reference to a stored value, if only its
 expiration or its key changes.
 """
+MAX_STORED_BYTES: Final = 8 * 1024 * 1024
+"""Maximum size of a reply that an idempotency session stores, but at least two values.
+
+The reply is part of a single log entry. A retry of an operation with a larger reply, such as a
+``BLMPOP`` of a million elements, is not applied again, but returns an error.
+"""
 _EDIT_BYTES: Final = 64
 """Size that each partial overwrite counts for, in addition to its bytes. A string is logged in full
 once its edits are as large as the string.
@@ -78,6 +85,10 @@ _CHANGE_BYTES: Final = 32
 """Approximate encoded size of a key's metadata in an ``Effects``."""
 
 _UNSEEN: Final[Any] = object()
+_NOT_STORED: Final = Result(
+    Status.PRECONDITION_FAILED,
+    value=b"UNCERTAIN The command was applied, but its reply was lost and was too large to store",
+)
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
@@ -435,7 +446,13 @@ class Overlay(Transaction):
         savepoint, keep = self.savepoint(), False
         self._running, self.long_replies = True, deferred
         try:
-            if type(op) is Atomic:
+            if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
+                self.long_replies = None
+                try:
+                    result, succeeded = self.cache.meter.run(self.run_script, op, self), True
+                except LimitError as error:
+                    result, succeeded = limit_result(error), False
+            elif type(op) is Atomic:
                 result = evaluate(self, op, deferred, reply_bytes)
                 succeeded = result.status is Status.OK
             else:
@@ -478,7 +495,11 @@ class Overlay(Transaction):
             self.deferred = deferred
         # Do not store an out-of-memory error, because a retry may succeed.
         if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
-            self._last_uses[op.session] = use = replace(use, result=result)
+            too_long = len(result.value or b"") > max(
+                MAX_STORED_BYTES, 2 * self.cache.limits.value_bytes
+            )
+            stored = _NOT_STORED if too_long else result
+            self._last_uses[op.session] = use = replace(use, result=stored)
             self._uses.append(use)
         return result
 
@@ -670,8 +691,10 @@ class Overlay(Transaction):
         A savepoint that is taken while an operation runs is valid until that operation ends.
         """
         deferred = 0 if self.deferred is None else len(self.deferred.deferred)
-        lengths = len(self.events), len(self._missed), len(self._uses), deferred
-        counters = self._version, self.cost, self._total_cost, self._hits, self._misses, *lengths
+        counters = (
+            self._version, self.cost, self._total_cost, self._hits, self._misses,
+            len(self.events), len(self._missed), len(self._uses), deferred,
+        )  # fmt: skip
         self._savepoint = Savepoint(self._savepoint, counters, {})
         return self._savepoint
 
@@ -795,7 +818,7 @@ core.set_overlay_types(
     _Pending,
     Entry,
     frozenset(name for name, spec in COMMANDS_BY_NAME.items() if "denyoom" in spec.flags),
-    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect),
+    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect, ExecuteMany),
 )
 
 

@@ -13,7 +13,7 @@ completes the transaction accordingly (see ``Transactions.recover``).
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -96,9 +96,9 @@ below ``participant.MAX_AHEAD_MS``.
 """
 TXN_BYTES: Final = 16
 
-_INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
+INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
 """Result statuses of a ``Prepare`` that leave open whether the group voted yes."""
-_NOT_A_REJECTION: Final = _INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
+_NOT_A_REJECTION: Final = INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
 """Result statuses of a ``Prepare`` after which the transaction may still commit or be retried.
 
 Any other status rejects the transaction permanently.
@@ -376,19 +376,21 @@ class Coordinator:
 
     def begin(self) -> None:
         """Split the transaction by Raft group, and start executing it."""
-        self._split(split_into_slices(self._atomic, self._owner.slots.group_of, long=self._long))
+        steps = split_into_slices(self._atomic, self._owner.slots.group_of, long=self._long)
+        self._split(steps, self._owner.runtime.now())
 
-    def _split(self, steps: Generator[None, None, list[Slice]]) -> None:
+    def _split(self, steps: Generator[None, None, list[Slice]], started: float) -> None:
         owner = self._owner
         try:
             next(steps)
         except StopIteration as done:
             self._slices = done.value
         else:
-            owner.runtime.call_soon(self._split, steps)
+            owner.runtime.call_soon(self._split, steps, started)
             return
-        if self._deadline > owner.runtime.now():
+        if self._deadline > started:
             self._deadline += extra_time_s([each.group for each in self._slices])
+            self._deadline += owner.runtime.now() - started if self._long else 0.0
         self._execute()
 
     def _finish(self, results: Sequence[Result]) -> None:
@@ -399,6 +401,8 @@ class Coordinator:
 
     def _count_down(self) -> None:
         self._pending -= 1
+        if not self._pending and self._long:
+            self._owner.runtime.tick.release(self._slices, 1)
         if not self._pending and self._on_end is not None:
             self._on_end()
 
@@ -522,11 +526,8 @@ class Coordinator:
         if buggify("vote reply lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         owner.note_votes(voters, votes)
-        statuses = {vote.status for vote in votes}
-        commit = statuses == {Status.OK}
-        # No group voted no, but a reply is missing. ``recover`` reads the votes from the logs.
-        if not commit and statuses <= {Status.OK, *_INDETERMINATE} and len(votes) == len(voters):
-            mark("transaction participant's vote not received")
+        commit = outcome_of(voters, votes)
+        if commit is None:
             self._pending += 1
             owner.recover(txn, voters, self._count_down)
             self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
@@ -541,7 +542,10 @@ class Coordinator:
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
         # Committed, now or by an earlier attempt of the same session.
-        if commit or statuses == {Status.CREATED}:
+        if commit and self._long:
+            results: list[Result] = []
+            self._merge(merge_results(self._atomic, self._slices, votes, results), results)
+        elif commit or statuses == {Status.CREATED}:
             self._finish((Result(Status.OK, parts=self._results(votes)),))
         # A slice has exceeded its share of the reply limit, but the whole may still fit.
         elif not sequential and any(cause_of(vote) == REPLY_TOO_LARGE for vote in votes):
@@ -565,7 +569,19 @@ class Coordinator:
             self._prepare(sequential=True)
 
     def _results(self, replies: Sequence[Result]) -> tuple[Result, ...]:
-        return merge_results(self._atomic, self._slices, replies)
+        results: list[Result] = []
+        for _ in merge_results(self._atomic, self._slices, replies, results):
+            pass
+        return tuple(results)
+
+    def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
+        """Deliver the ``results`` of a large transaction once ``steps`` has produced them."""
+        tick = self._owner.runtime.tick
+        for _ in steps:
+            if tick.exhausted:
+                tick.defer(partial(self._merge, steps, results), long=True)
+                return
+        self._finish((Result(Status.OK, parts=tuple(results)),))
 
     def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
         self._pending += 1
@@ -583,8 +599,6 @@ class Round:
         requests: The (group, operation) pairs.
         finish: Receives the results of the submitted operations, in order.
         sequential: Run all operations one at a time, in a single queue.
-        before: Steps of other transactions, by group, to submit together with the group's first
-            operation. Their results are ignored.
     """
 
     def __init__(
@@ -595,9 +609,8 @@ class Round:
         finish: FinishCallback,
         *,
         sequential: bool = False,
-        before: Mapping[int, Sequence[TwoPhaseCommit]] | None = None,
     ) -> None:
-        self._submit, self._before = router.submit, dict(before or {})
+        self._submit = router.submit
         self._requests = requests
         self._deadline = deadline
         self._finish = finish
@@ -625,11 +638,10 @@ class Round:
         group, op = self._requests[index]
         if self._sequential and type(op) is Prepare:
             op = replace(op, reply_bytes=self._reply_bytes)
-        ops = *self._before.pop(group, ()), op
-        self._submit(ops, self._deadline, partial(self._on_result, queue, index), group=group)
+        self._submit((op,), self._deadline, partial(self._on_result, queue, index), group=group)
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
-        self._results[index] = result = results[len(results) - 1]
+        self._results[index] = result = results[0]
         if self._sequential:
             self._reply_bytes += total_value_bytes(results)
         if self._queues[queue] and result.status <= Status.CREATED:
@@ -638,6 +650,21 @@ class Round:
         del self._queues[queue]
         if not self._queues:
             self._finish([self._results[index] for index in sorted(self._results)])
+
+
+def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | None:
+    """Return whether a transaction has committed, given the replies to its ``Prepare`` requests.
+
+    Returns:
+        None if no group voted no, but a reply is missing. ``Transactions.recover`` must then read
+        the votes from the logs. A request that was never sent counts as a no vote.
+    """
+    statuses = {vote.status for vote in votes}
+    commit = statuses == {Status.OK}
+    if not commit and statuses <= {Status.OK, *INDETERMINATE} and len(votes) == len(voters):
+        mark("transaction participant's vote not received")
+        return None
+    return commit
 
 
 def extra_time_s(groups: Sequence[int], size: int = 0) -> float:

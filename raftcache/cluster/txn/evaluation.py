@@ -6,8 +6,8 @@ group validates the keys that were used when it votes. No result, not even an er
 unless every group has validated them.
 
 The first attempt takes no locks (Kung and Robinson, TODS 1981). If it conflicts with another write,
-the next attempt first locks the keys with a read-only transaction. The vote on the effects follows
-that transaction's commit in the same log entry, so no write can come between them.
+the next attempt first locks the keys with a read-only transaction. The vote on the effects releases
+those locks (``Prepare.unlocks``), so no write can come between them.
 """
 
 from __future__ import annotations
@@ -32,34 +32,37 @@ from raftcache.cache.ops import (
     LIMITS,
     Atomic,
     Call,
-    Decide,
     Effects,
     Eval,
     Export,
     Idempotent,
     Inspect,
     Move,
+    Packed,
     Prepare,
     Result,
     SetMany,
     Status,
 )
 from raftcache.cache.types.meter import PAUSE_WORK, Meter
+from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
+    INDETERMINATE,
     TXN_BYTES,
     Coordinator,
     Round,
     Transactions,
     TransactionVoters,
     extra_time_s,
+    outcome_of,
     votes_of,
 )
 from raftcache.cluster.txn.overlay import ClusterOverlay, KeyReader, ReadFailedError, sleep
-from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
+from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
@@ -79,8 +82,7 @@ of seconds, and returns the new deadline.
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
-_INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
-_TRANSIENT: Final = _INDETERMINATE | {Status.OK, Status.ABORTED}
+_TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
 """Votes that are no reason to reject the operations."""
 
 _log: Any = structlog.get_logger("raftcache.cluster")
@@ -96,7 +98,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
     independent = type(op) is Atomic and op.independent
     return any(
-        type(each) is Eval
+        type(each) in (Eval, Packed)
         or (isinstance(each, Call) and reads_other_keys(each))
         or (
             (
@@ -106,6 +108,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
             and len({*slots.groups_of(keys_used(each))}) > 1
         )
         for each in (op.ops if type(op) is Atomic else (op,))
+        if type(each) not in SINGLE_KEY
     )
 
 
@@ -160,7 +163,10 @@ class CrossGroupEvaluator:
         def run() -> None:
             evaluation = _Evaluation(self, ops, deadline, renew)
             try:
-                results = [*map(_without_versions, evaluation.run())]
+                results = [
+                    packing.pack_result(result) if type(op) is Packed else _without_versions(result)
+                    for op, result in zip(ops, evaluation.run(), strict=False)
+                ]
             except Exception:
                 _log.exception("cross-group evaluation failed")
                 results = [Result(Status.INVALID)]
@@ -216,9 +222,10 @@ class _Evaluation:
 
     def run(self) -> Sequence[Result]:
         """Return the results of leading operations, after as many attempts as necessary."""
+        self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
+            reader = KeyReader(self._transactions, self._owner.replicas, self._read_deadline)
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -231,12 +238,32 @@ class _Evaluation:
             locking = True
         return [_UNAVAILABLE]
 
+    def _unpack(self, op: Packed) -> Atomic:
+        """Decode a large transaction, and add its keys to the known keys."""
+        self._extend(0.0)
+        atomic = packing.unpack(op)
+        self._keys.update(dict.fromkeys(all_keys(op.empty)))
+        for each in checkpointed(atomic.ops):
+            for key in checkpointed(keys_used(each)):
+                self._keys[key] = None
+        self._extend(0.0)
+        return atomic
+
+    def _read_deadline(self) -> float:
+        """Return the deadline of the next read. Many keys get more time while reads succeed."""
+        if len(self._keys) > SLICE_KEYS:
+            self._extend(0.0)
+        return self._deadline
+
     def end(
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
     ) -> None:
         """Release any locks and deliver ``results``."""
         self._on_end = on_end
         self._unlock()
+        for op in self._ops:
+            if type(op) is Atomic:
+                self._runtime.tick.release(op.ops)
         try:
             finish(results)
         finally:
@@ -261,7 +288,10 @@ class _Evaluation:
 
     def _read_locked(self, reader: KeyReader) -> None:
         """Lock the known keys and add them to ``reader``. If that fails, continue without locks."""
-        ops = tuple(Inspect(key) if reader.has_replica(key) else Export(key) for key in self._keys)
+        ops = tuple(
+            Inspect(key) if reader.has_replica(key) else Export(key)
+            for key in checkpointed(self._keys)
+        )
         # A read in a transaction does not report since when a key has been missing, so the groups
         # must verify that no watched key was created and removed again (see ``watch_token``).
         watched = (each for op in self._ops if type(op) is Atomic for each in op.watched)
@@ -315,7 +345,7 @@ class _Evaluation:
             if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
                 break
         self._ops = self._ops[: len(results)]
-        self._keys = dict.fromkeys(overlay.used_keys)
+        self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
         self._evaluation_s = self._runtime.now() - started
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         parts = overlay.parts(home)
@@ -347,62 +377,44 @@ class _Evaluation:
         Args:
             home: The group that stores the idempotency session, if there is one.
         """
+        # The group of the session may report the evaluation's own failure instead of voting yes.
+        # That vote must come last, because the failure is valid only if all others are yes.
+        parts = sorted(parts, key=lambda each: each[0] in home)
         transactions, groups = self._transactions, [group for group, _ in parts]
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
         if extra_s := extra_time_s(groups, size):
             self._extend(extra_s)
         txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups, size)
+        unlocks: dict[int, list[bytes]] = {}
+        if self._lock is not None and self._lock.held is not None:
+            for group, vote_id, _ in votes_of(*self._lock.held):
+                unlocks.setdefault(group, []).append(vote_id)
         requests = [
-            (group, Prepare(vote_id, voters, until_ms, part))
+            (group, Prepare(vote_id, voters, until_ms, part, unlocks=(*unlocks.pop(group, ()),)))
             for (_, part), (group, vote_id, until_ms) in zip(
                 parts, votes_of(txn, voters), strict=True
             )
         ]
         if (op := self._idempotent) is not None:
-            index = groups.index(home[0])
+            index = groups.index(home[0]) if results[0].status is Status.OK else -1
             evaluated = _without_versions(results[0]), fingerprint(op.op)
             prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
             requests[index] = home[0], prepare
-        votes = self._vote(txn, voters, requests, extra_s)
-        statuses = {vote.status for vote in votes}
-        self._pending += 1
-        if (
-            statuses - {Status.OK}
-            and statuses <= {Status.OK, *_INDETERMINATE}
-            and len(votes) == len(voters)
-        ):
-            mark("transaction participant's vote not received")
-            transactions.recover(txn, voters, self._count_down)
-            return [_UNKNOWN] * len(results)
-        transactions.decide(txn, voters, commit=statuses == {Status.OK}, then=self._count_down)
-        if statuses == {Status.OK}:
-            return results
-        return self._rejection(votes)
-
-    def _vote(
-        self,
-        txn: bytes,
-        voters: TransactionVoters,
-        requests: Sequence[tuple[int, Prepare]],
-        extra_s: float,
-    ) -> Sequence[Result]:
-        """Send the ``Prepare`` operations, each group's first with the release of its locks."""
-        transactions, unlocks = self._transactions, dict[int, list[Decide]]()
-        if self._lock is not None and self._lock.held is not None:
-            for group, vote_id, until_ms in votes_of(*self._lock.held):
-                unlocks.setdefault(group, []).append(Decide(vote_id, until_ms, True))
-        deadline = (
-            min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S) + extra_s
-        )
+        deadline = min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
         transactions.coordinated.add(txn)
         votes: Sequence[Result] = wait(
-            lambda finish: Round(
-                transactions.router, requests, deadline, finish, before=unlocks
-            ).begin()
+            lambda finish: Round(transactions.router, requests, deadline + extra_s, finish).begin()
         )
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)
-        return [*votes[:-1], _UNKNOWN] if buggify("vote reply lost") else votes
+        if buggify("vote reply lost"):
+            votes = [*votes[:-1], _UNKNOWN]
+        self._pending += 1
+        if (commit := outcome_of(voters, votes)) is None:
+            transactions.recover(txn, voters, self._count_down)
+            return [_UNKNOWN] * len(results)
+        transactions.decide(txn, voters, commit=commit, then=self._count_down)
+        return results if commit else self._rejection(votes)
 
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
         """Return the results for a transaction that was aborted, or None to try again."""

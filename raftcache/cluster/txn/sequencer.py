@@ -24,7 +24,7 @@ from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
-from raftcache.cluster.txn.slices import SLICE_BYTES, count_keys, is_long
+from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters
@@ -39,6 +39,11 @@ An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait fo
 """
 EPOCH_TIMEOUT_S: Final = 0.05
 """Time after which the next epoch starts even if a group has not acknowledged the previous one."""
+SMALL_EPOCH_KEYS: Final = 128
+"""Maximum number of keys in an epoch that the next one may overlap (see ``_may_start_epoch``).
+
+After a larger epoch, waiting is faster, because its clients can then share the next epoch.
+"""
 STALL_S: Final = 0.25
 """Time after which a group that has not answered a step of a two-phase commit counts as stalled.
 
@@ -57,6 +62,12 @@ MAX_SHARED_WAIT_S: Final = 0.25
 The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
 happens at once if the pipeline must run alone or wait for a group.
 """
+MAX_DEADLINE_SPREAD_S: Final = 0.5
+"""Maximum difference between the deadline of a transaction and that of the first in its commit.
+
+A commit may start until the latest of its deadlines. This limit keeps a transaction from being
+applied long after its client has timed out.
+"""
 EXPIRY_MARGIN_S: Final = 0.1
 """Time before its deadline at which a waiting transaction fails, but at most 10% of its timeout.
 
@@ -72,7 +83,7 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 def suits_sequencer(op: Atomic) -> bool:
     """Return whether a cross-group transaction writes and is small enough for an epoch."""
     return (
-        count_keys(op.ops) <= EPOCH_KEYS
+        not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
         and not is_long(op)
         and not all(type(each) in (Get, Inspect) for each in op.ops)
@@ -90,6 +101,11 @@ class _Submission:
         self.shared = len(batch.pipelines) > 1
         """Whether the batch has pipelines of several clients, which get their results together."""
         self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
+
+    @property
+    def extensible(self) -> bool:
+        """Whether the client allows a large command to postpone the deadline."""
+        return self.batch.extensible_until > 0
 
     def extend(self, deadline: float) -> None:
         """Postpone the deadline because of a large command, as far as the client allows."""
@@ -214,7 +230,7 @@ class Sequencer:
     def _start_waiting(self) -> None:
         """Start the next epoch if it is due, and the transactions that can run alone now."""
         self._pipelines = [each for each in self._pipelines if each.members]
-        now, collecting = self._runtime.now(), self._epoch is None
+        now, collecting = self._runtime.now(), self._may_start_epoch()
         if not collecting and buggify("next epoch starts early"):
             collecting = True
         waiting = []
@@ -228,6 +244,22 @@ class Sequencer:
                 waiting.append(pipeline)
         if waiting:
             self._start(waiting, now)
+
+    def _may_start_epoch(self) -> bool:
+        """Return whether the next epoch may start.
+
+        It can start while the groups apply the decision on a small epoch, which saves one round of
+        replication. No waiting transaction may need a locked key then, because overlapping epochs
+        could starve that transaction.
+        """
+        if self._epoch is None:
+            return True
+        previous = self._epoch[0]
+        return (
+            previous.decided_at is not None
+            and len(previous.keys) <= SMALL_EPOCH_KEYS
+            and all(each.running or self._is_free(each.members[0]) for each in self._pipelines)
+        )
 
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
         """Start the leading transactions of the ``waiting`` pipelines, if their keys are free."""
@@ -280,7 +312,13 @@ class Sequencer:
 
     def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
         """Add as many leading transactions of ``pipeline`` to ``commit`` as can share it."""
-        evaluated = pipeline.members[0].evaluated
+        evaluated, submission = pipeline.members[0].evaluated, pipeline.submission
+        if commit.pipelines:
+            first = commit.pipelines[0].submission
+            if abs(submission.expires_at - first.expires_at) > MAX_DEADLINE_SPREAD_S or (
+                evaluated and submission.extensible != first.extensible
+            ):
+                return
         for member in pipeline.members:
             if (
                 not (member.shares_evaluation if evaluated else member.parts is not None)

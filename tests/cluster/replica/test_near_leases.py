@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -33,6 +34,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
+from raftcache.cluster import packing
 from raftcache.cluster.replica import near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
 from tests.support.cluster.stage import Stage
@@ -139,6 +141,16 @@ def test_write_waits_one_lease_and_delays_no_other_client(
     assert not any(reply.startswith(b"-") for reply in writer.replies(len(commands)))
     assert waits_one_lease(stage.scheduler.now - started)
     assert stage.read(names["<k>"].encode()).version != version
+
+
+def test_packed_transaction_waits_for_lease(stage: Stage) -> None:
+    key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
+    members = [str(number) for number in range(4 * packing.CHUNK_ITEMS)]
+    client.pipeline(("MULTI",), ("SADD", other, *members), ("SET", key, "new"))
+    assert acquire(stage, key)
+    with patch.object(packing, "unpack", wraps=packing.unpack) as unpack:
+        assert waits_one_lease(duration(stage, lambda: client.pipeline(("EXEC",))))
+    assert unpack.call_count == 2 and stage.read(key.encode()).value == b"new"
 
 
 def test_restore_waits_for_lease(stage: Stage) -> None:

@@ -63,6 +63,26 @@ def test_epoch_orders_transactions_of_all_nodes_identically_in_every_group(stage
     assert counters(stage).aborted_epochs == 0
 
 
+@pytest.mark.parametrize("same_keys", [False, True])
+def test_epoch_overlaps_previous_one_only_if_their_keys_differ(
+    stage: Stage, same_keys: bool
+) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n1")
+    node, results = stage.node("n1"), list[Result]()
+    first, second = (increments(stage.key_of(0, n), stage.key_of(1, n)) for n in (0, 1 - same_keys))
+
+    def on_first(_: object) -> None:
+        node.atomically(second, node.now() + 5.0, results.extend)
+
+    entries = node.replicas[1].metrics.batch_operations
+    before = entries.count
+    node.atomically(first, node.now() + 5.0, on_first)
+    stage.until(lambda: bool(results))
+    assert results[0].status is Status.OK and counters(stage).aborted_epochs == 0
+    assert entries.count - before == (3 if same_keys else 2)
+
+
 def test_conditional_transaction_fails_without_affecting_others(stage: Stage) -> None:
     one, two = stage.key_of(0), stage.key_of(1)
     blind = increments(one, two)
@@ -95,6 +115,21 @@ def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
     node.atomically(op, node.now() + 1e-6, hurried.extend)
     assert results_of(stage, op)[0].status is Status.OK
     stage.until(lambda: bool(hurried))
+
+
+def test_epoch_does_not_apply_transaction_long_after_its_timeout(stage: Stage) -> None:
+    node, replica = stage.node(stage.leader(0)), stage.node(stage.leader(1)).replicas[1]
+    keys, hurried = (stage.key_of(0, 1), stage.key_of(1, 1)), list[Result]()
+    replica.pause()
+    node.atomically(increments(*keys), node.now() + 0.1, hurried.extend)
+    patient = start_transaction(
+        stage, increments(stage.key_of(0), stage.key_of(1)), stage.leader(0)
+    )
+    stage.wait(0.7)
+    replica.resume()
+    stage.until(lambda: bool(patient))
+    assert patient[0].status is Status.OK and hurried[0].status is not Status.OK
+    assert [stage.read(key).value for key in keys] == [None, None]
 
 
 @pytest.mark.parametrize("lost", [0, 2])

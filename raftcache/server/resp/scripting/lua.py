@@ -244,6 +244,7 @@ class Interpreter:
         if in_process:
             lua.execute("attach_watchdog()")
         lua.execute("debug = nil")  # otherwise lupa builds a traceback for each error
+        lua.gccollect()  # leaves no finalizers to run during a script
 
     def _callbacks(self) -> dict[str, Callable[..., Any]]:
         """Return the Python functions that Lua calls, by their Lua names."""
@@ -291,8 +292,8 @@ class Interpreter:
         source: bytes,
         name: bytes,
         library: bool,
-        keys: list[bytes] | None,
-        args: list[bytes],
+        keys: Sequence[bytes] | None,
+        args: Sequence[bytes],
         resp3: bool,
         call_node: CallNode,
     ) -> bytes:

@@ -11,7 +11,7 @@ interpreter or worker, so a long script does not delay the scripts of other grou
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Final, NamedTuple, Protocol
 
@@ -46,7 +46,6 @@ _MIN_WORKER_TIMEOUT_S: Final = 1.0
 """Lower bound of the time after which a silent worker is killed, which is ``max_script_time``."""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
-_INVALID_QUERY: Final = "ERR the worker sent an invalid message; the script was not applied"
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
 _log = structlog.get_logger("raftcache.scripts")
@@ -145,27 +144,6 @@ class LuaRunner:
             ),
         )
 
-    def run(
-        self,
-        script: Script,
-        keys: list[bytes],
-        args: list[bytes],
-        resp3: bool,
-        host: ScriptHost,
-        *,
-        isolated: bool,
-    ) -> bytes:
-        """Run a script or function, and return its RESP reply, which may be an error reply.
-
-        Args:
-            isolated: Whether the script must run in a worker process.
-
-        Raises:
-            CompileError: The script has a syntax error.
-            LimitError: The script exceeded a limit. The caller must roll back its effects.
-        """
-        return self._run(script, keys, args, resp3, host, isolated)
-
     def compile(self, script: Script, *, isolated: bool) -> bytes:
         """Compile a script, or load a function library, without calling it.
 
@@ -177,17 +155,28 @@ class LuaRunner:
             CompileError: The source is invalid.
             LimitError: Loading exceeded a limit.
         """
-        return self._run(script, None, [], False, _NoHost(self._backend), isolated)
+        return self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
 
-    def _run(
+    def run(
         self,
         script: Script,
-        keys: list[bytes] | None,
-        args: list[bytes],
+        keys: Sequence[bytes] | None,
+        args: Sequence[bytes],
         resp3: bool,
         host: ScriptHost,
+        *,
         isolated: bool,
     ) -> bytes:
+        """Run a script or function, and return its RESP reply, which may be an error reply.
+
+        Args:
+            keys: The script's ``KEYS``, or None to only compile it (see ``compile``).
+            isolated: Whether the script must run in a worker process.
+
+        Raises:
+            CompileError: The script has a syntax error.
+            LimitError: The script exceeded a limit. The caller must roll back its effects.
+        """
         code, name, _, library = script
         if len(self._idle) < self._interpreters:
             checkpoint()  # the longest steps of several scripts must not add up to one stall
@@ -249,10 +238,11 @@ class LuaRunner:
         try:
             worker.start(request, inbox.put)
             while (message := inbox.take()).startswith(lua.QUERY):
-                version, args = _decode_query(memoryview(message)[1:])
                 try:
-                    reply = _reply_to(version, args, host)
+                    reply = _reply_to(message, host)
                     checkpoint()
+                except msgspec.DecodeError:
+                    raise WorkerError("the worker sent an invalid message") from None
                 except Exception:
                     worker.reply(b"")  # cheaper than restarting the worker
                     inbox.take()
@@ -261,8 +251,6 @@ class LuaRunner:
         except WorkerTimeoutError:
             limit = self._backend.limits.max_script_time
             raise lua.ScriptLimitError(f"max_script_time ({limit:g} s)") from None
-        except msgspec.DecodeError:
-            raise LimitError(_INVALID_QUERY) from None
         except WorkerError as failure:
             raise LimitError(f"ERR {failure}; the script was not applied") from None
         finally:
@@ -278,8 +266,11 @@ class LuaRunner:
         return result
 
 
-def _reply_to(version: int, args: list[bytes], host: ScriptHost) -> bytes:
+def _reply_to(query: bytes, host: ScriptHost) -> bytes:
     """Return the reply to a query from a worker."""
+    checkpoint()  # each step copies the query, which may be large
+    version, args = _decode_query(memoryview(query)[1:])
+    checkpoint()
     if version == lua.LOG:
         _log_message(int(args[0]), args[1])
         return OK
