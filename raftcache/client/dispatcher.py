@@ -297,7 +297,7 @@ class Dispatcher:
                 failures[attempt] = f"{attempt}: {failure}"
                 connected |= failure.was_sent or failure.is_tls_failure
                 sent |= failure.was_sent
-                if failure.was_sent and monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
+                if monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
                     patience *= ATTEMPT_GROWTH
             else:
                 self._healthy = True
