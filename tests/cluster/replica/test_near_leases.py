@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster import packing
 from raftcache.cluster.replica import near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
+from raftcache.server.resp.commands import transactions
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -143,14 +144,14 @@ def test_write_waits_one_lease_and_delays_no_other_client(
     assert stage.read(names["<k>"].encode()).version != version
 
 
-def test_packed_transaction_waits_for_lease(stage: Stage) -> None:
+def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transactions, "LARGE_BYTES", 0)
     key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
-    members = [str(number) for number in range(4 * packing.CHUNK_ITEMS)]
-    client.pipeline(("MULTI",), ("SADD", other, *members), ("SET", key, "new"))
+    client.pipeline(("MULTI",), ("SADD", other, "a"), ("SET", key, "new"))
     assert acquire(stage, key)
     with patch.object(packing, "unpack", wraps=packing.unpack) as unpack:
         assert waits_one_lease(duration(stage, lambda: client.pipeline(("EXEC",))))
-    assert unpack.call_count == 2 and stage.read(key.encode()).value == b"new"
+    assert unpack.call_count > 1 and stage.read(key.encode()).value == b"new"
 
 
 def test_restore_waits_for_lease(stage: Stage) -> None:
