@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import starmap
 from typing import Final
 
 from raftcache.cache.command_batch import LIGHT
@@ -20,6 +21,7 @@ from raftcache.cache.ops import (
     Export,
     Inspect,
     Result,
+    Set,
     SetMany,
     Simple,
     Status,
@@ -110,9 +112,13 @@ def split_into_slices(
             if count % KEYS_PER_STEP == 0:
                 yield
         for number, items in parts.items():
-            for part in _set_many(items, each.only_new) if type(each) is SetMany else (each,):
-                buckets[number].indexes.append(index)
-                buckets[number].ops.append(part)
+            ops: list[Simple] = [each]
+            if type(each) is SetMany and long and not (each.only_new or op.independent):
+                ops = [*starmap(Set, items)]  # the C extension prepares only these
+            elif type(each) is SetMany:
+                ops = [SetMany(tuple(items), each.only_new)]
+            buckets[number].indexes += [index] * len(ops)
+            buckets[number].ops += ops
             if len(items) > SLICE_KEYS:
                 yield
     for watched in op.watched:
@@ -132,12 +138,6 @@ def split_into_slices(
             if number % 16 == 0 or keys > SLICE_KEYS:
                 yield
     return slices
-
-
-def _set_many(items: list[tuple[bytes, bytes]], only_new: bool) -> list[SetMany]:
-    """Return operations that store ``items``, small enough for the C extension if possible."""
-    step = len(items) if only_new else SLICE_KEYS  # a repeated key would fail the condition
-    return [SetMany(tuple(items[x : x + step]), only_new) for x in range(0, len(items), step)]
 
 
 def split_by_group(
