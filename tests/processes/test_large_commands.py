@@ -122,7 +122,9 @@ def lists(size: int, client: Client) -> Iterator[Step]:
     yield "COPY across groups", line("COPY a:m b:l"), integer(1)
     script = "return #redis.call('LRANGE', KEYS[1], 0, -1)"
     yield "LRANGE in a script", command("EVAL", script, 1, B + b"l"), integer(size)
-    script = "return redis.call('LRANGE', KEYS[1], 0, -1)"
+    # The elements would exceed ``max_response_bytes``, so the script returns their lengths.
+    script = "local t = redis.call('LRANGE', KEYS[1], 0, -1) for i = 1, #t do t[i] = #t[i] end"
+    script += " return t"
     yield "reply of a script", command("EVAL", script, 1, B + b"l"), array(size)
     yield "LTRIM", line("LTRIM a:l 0 0"), rb"^\+OK"
     yield "LPOP", line("LPOP b:l", size), array(size)
