@@ -46,7 +46,7 @@ MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
 """Maximum memory for the pending writes of all prepared transactions, unless the group's memory
 budget is larger.
 """
-MAX_AHEAD_MS: Final = 60_000
+MAX_AHEAD_MS: Final = 120_000
 """Maximum time in milliseconds that a transaction's voting deadline may lie in the future.
 
 The time is measured from the state machine time (the timestamp of the last applied log entry). The

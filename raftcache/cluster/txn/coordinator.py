@@ -90,7 +90,9 @@ first adds this time.
 """
 STAGED_BYTES_PER_S: Final = 1024 * 1024
 """Size of a part for which a transaction gets one more second."""
-MAX_EXTRA_LIFETIMES: Final = 4.5
+KEYS_PER_S: Final = 4096
+"""Number of keys for which a transaction gets one more second."""
+MAX_EXTRA_LIFETIMES: Final = 10.5
 """Maximum extra time of a large transaction, as a multiple of ``LIFETIME_MS``. The total must stay
 below ``participant.MAX_AHEAD_MS``.
 """
@@ -173,14 +175,14 @@ class Transactions:
 
     # -- group clocks and versions
 
-    def voters(self, groups: Sequence[int], size: int = 0) -> TransactionVoters:
+    def voters(self, groups: Sequence[int], extra_s: float = 0.0) -> TransactionVoters:
         """Return a (group, voting deadline) pair for each of ``groups``, for a transaction that
         starts now.
 
-        Each deadline is in milliseconds on that Raft group's replicated monotonic clock. ``size``
-        is as for ``extra_time_s``.
+        Each deadline is in milliseconds on that Raft group's replicated monotonic clock. ``extra_s``
+        is the result of ``extra_time_s``.
         """
-        lifetime_ms = LIFETIME_MS + int(extra_time_s(groups, size) * 1000)
+        lifetime_ms = LIFETIME_MS + int(extra_s * 1000)
         return tuple((group, self._now_ms(group) + lifetime_ms) for group in groups)
 
     def _now_ms(self, group: int) -> int:
@@ -373,6 +375,7 @@ class Coordinator:
         self._read_only = all(type(each) in (Get, Inspect) for each in atomic.ops)
         self._long = self._session is None and is_long(atomic)
         self._slices: list[Slice] = []
+        self._extra_s = 0.0
 
     def begin(self) -> None:
         """Split the transaction by Raft group, and start executing it."""
@@ -388,8 +391,10 @@ class Coordinator:
         else:
             owner.runtime.call_soon(self._split, steps, started)
             return
+        keys = sum(len(each.ops) for each in self._slices) if self._long else 0
+        self._extra_s = extra_time_s([each.group for each in self._slices], keys=keys)
         if self._deadline > started:
-            self._deadline += extra_time_s([each.group for each in self._slices])
+            self._deadline += self._extra_s
             self._deadline += owner.runtime.now() - started if self._long else 0.0
         self._execute()
 
@@ -481,7 +486,7 @@ class Coordinator:
         """
         owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         groups = [each.group for each in self._slices]
-        voters = owner.voters(groups)
+        voters = owner.voters(groups, self._extra_s)
         owner.coordinated.add(txn)
         requests: list[tuple[int, Prepare]] = []
         # Slices that vote in parallel get equal shares of the reply limit. In sequential mode,
@@ -509,7 +514,7 @@ class Coordinator:
             )
             requests.append((group, prepare))
         attempt_deadline = min(
-            self._deadline, owner.runtime.now() + ATTEMPT_TIMEOUT_S + extra_time_s(groups)
+            self._deadline, owner.runtime.now() + ATTEMPT_TIMEOUT_S + self._extra_s
         )
         on_votes = partial(self._on_votes, txn, voters, sequential)
         Round(owner.router, requests, attempt_deadline, on_votes, sequential=sequential).begin()
@@ -667,7 +672,7 @@ def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | Non
     return commit
 
 
-def extra_time_s(groups: Sequence[int], size: int = 0) -> float:
+def extra_time_s(groups: Sequence[int], size: int = 0, keys: int = 0) -> float:
     """Return the extra timeout, in seconds, for a large transaction.
 
     Such a transaction is split into several parts per group. Each part after a group's first adds
@@ -676,8 +681,10 @@ def extra_time_s(groups: Sequence[int], size: int = 0) -> float:
     Args:
         groups: The group of each part.
         size: Size in bytes of the largest part, which its group may have to log in stages.
+        keys: Number of keys in all parts.
     """
-    extra_s = SLICE_S * (len(groups) - len(set(groups))) + size // STAGED_BYTES_PER_S
+    extra_s = SLICE_S * (len(groups) - len(set(groups)))
+    extra_s += size // STAGED_BYTES_PER_S + keys // KEYS_PER_S
     return min(extra_s, MAX_EXTRA_LIFETIMES * LIFETIME_MS / 1000)
 
 

@@ -371,9 +371,10 @@ class _Evaluation:
         parts = sorted(parts, key=lambda each: each[0] in home)
         transactions, groups = self._transactions, [group for group, _ in parts]
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
-        if extra_s := extra_time_s(groups, size):
+        if extra_s := extra_time_s(groups, size, len(self._keys)):
             self._extend(extra_s)
-        txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups, size)
+        txn = self._runtime.random.randbytes(TXN_BYTES)
+        voters = transactions.voters(groups, extra_s)
         unlocks: dict[int, list[bytes]] = {}
         if self._lock is not None and self._lock.held is not None:
             for group, vote_id, _ in votes_of(*self._lock.held):
