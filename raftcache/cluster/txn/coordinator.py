@@ -179,8 +179,8 @@ class Transactions:
         """Return a (group, voting deadline) pair for each of ``groups``, for a transaction that
         starts now.
 
-        Each deadline is in milliseconds on that Raft group's replicated monotonic clock. ``extra_s``
-        is the result of ``extra_time_s``.
+        Each deadline is in milliseconds on that Raft group's replicated monotonic clock.
+        ``extra_s`` is the result of ``extra_time_s``.
         """
         lifetime_ms = LIFETIME_MS + int(extra_s * 1000)
         return tuple((group, self._now_ms(group) + lifetime_ms) for group in groups)

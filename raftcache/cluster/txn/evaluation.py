@@ -220,7 +220,12 @@ class _Evaluation:
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, self._read_deadline)
+            reader = KeyReader(
+                self._transactions,
+                self._owner.replicas,
+                lambda: self._deadline,
+                partial(self._extend, 0.0),
+            )
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -243,12 +248,6 @@ class _Evaluation:
                 self._keys[key] = None
         self._extend(0.0)
         return atomic
-
-    def _read_deadline(self) -> float:
-        """Return the deadline of the next read. Many keys get more time while reads succeed."""
-        if len(self._keys) > SLICE_KEYS:
-            self._extend(0.0)
-        return self._deadline
 
     def end(
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]

@@ -34,6 +34,8 @@ reaches. Each group replaces them with its own.
 """
 READ_KEYS: Final = 1024
 """Maximum number of keys that one request reads in advance."""
+PROGRESS_READS: Final = 256
+"""Number of reads after which an evaluation restarts its timeout."""
 CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
 """Delays between the checks whether the local replica has applied the version of a key that its
 leader reported. After the last check, the value is transferred instead.
@@ -56,6 +58,7 @@ class KeyReader:
     Args:
         replicas: The local replicas, by group.
         deadline: Returns the monotonic time at which reads fail.
+        on_progress: Called after every ``PROGRESS_READS`` reads.
     """
 
     def __init__(
@@ -63,7 +66,9 @@ class KeyReader:
         transactions: Transactions,
         replicas: Mapping[int, Replica],
         deadline: Callable[[], float],
+        on_progress: Callable[[], None],
     ) -> None:
+        self._on_progress, self._reads = on_progress, 0
         self._runtime, self._router = transactions.runtime, transactions.router
         self._replicas, self._deadline = replicas, deadline
         self.group_of = transactions.slots.group_of
@@ -113,6 +118,8 @@ class KeyReader:
     def add(self, op: Any, result: Result) -> bool:
         """Record the result of a ``Get``, ``Inspect`` or ``Export``. Return whether it sufficed."""
         key, is_string = op.key, result.status is Status.OK
+        if result.status in _FOUND or result.status is Status.NOT_FOUND:
+            self._count_read()
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None
         elif result.status not in _FOUND:
@@ -127,6 +134,11 @@ class KeyReader:
             self.found[key] = local
         return key in self.found
 
+    def _count_read(self) -> None:
+        self._reads += 1
+        if self._reads % PROGRESS_READS == 0:
+            self._on_progress()
+
     def _operation(self, key: bytes) -> Get | Export:
         return Get(key) if self.has_replica(key) else Export(key)
 
@@ -138,6 +150,7 @@ class KeyReader:
         replica = self._replicas.get(self.group_of(key))
         if replica is None or not replica.raft.leader_ready:
             return None
+        self._count_read()
         return None if key in replica.machine.participant.locks else _copy(replica, key)
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:

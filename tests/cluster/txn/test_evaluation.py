@@ -28,6 +28,7 @@ from raftcache.cache.ops import (
     Status,
     watch_token,
 )
+from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import overlay as cluster_overlay
 from raftcache.cluster.txn.overlay import KeyReader, sleep
 from tests.support.cluster.stage import Stage
@@ -58,6 +59,23 @@ def copy_value(op: Eval, overlay: Overlay) -> Result:
     value = overlay.evaluate(Get(op.args[0])).value or b""
     overlay.evaluate(Set(op.args[1], value))
     return Result(Status.OK, value=value)
+
+
+def test_script_with_many_undeclared_keys_restarts_its_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def read_slowly(op: Eval, overlay: Overlay) -> Result:
+        for number in range(12):
+            overlay.evaluate(Get(stage.key_of(number % 2, number)))
+            sleep(node.runtime, 0.25)
+        return Result(Status.OK)
+
+    monkeypatch.setattr(cluster_overlay, "PROGRESS_READS", 2)
+    stage, results = with_script(read_slowly), list[Result]()
+    node = stage.node("n1")
+    node.sequence((Eval(b"k", b""),), ExtensibleDeadline(node.now() + 2), results.extend)
+    stage.until(lambda: bool(results))
+    assert results[0].status is Status.OK
 
 
 @pytest.mark.parametrize("has_replicas", [True, False])
