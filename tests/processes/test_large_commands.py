@@ -115,10 +115,12 @@ def sets(size: int, client: Client) -> Iterator[Step]:
 
 
 def lists(size: int, client: Client) -> Iterator[Step]:
-    yield "RPUSH", line("RPUSH a:l", *numbered(b"%036d", size)), integer(size)
+    # Lua 5.1 hashes only every second byte of these strings, so each digit occurs twice.
+    numbers = [b"%019d%017d" % (n, n) for n in range(size)]
+    yield "RPUSH", line("RPUSH a:l", *numbers), integer(size)
     yield "SORT", line("SORT a:l DESC STORE a:m"), integer(size)
     yield "SORT_RO", line("SORT_RO a:l ALPHA LIMIT 0 3"), array(3)
-    yield "LREM", line("LREM a:l 0", b"%036d" % (size - 1)), integer(1)
+    yield "LREM", line("LREM a:l 0", numbers[-1]), integer(1)
     yield "COPY across groups", line("COPY a:m b:l"), integer(1)
     script = "return #redis.call('LRANGE', KEYS[1], 0, -1)"
     yield "LRANGE in a script", command("EVAL", script, 1, B + b"l"), integer(size)
