@@ -164,7 +164,7 @@ class Overlay(Transaction):
     __slots__ = (
         "_any_needs_memory", "_entries", "_hits", "_key_bytes", "_missed", "_misses", "_native",
         "_needs_memory", "_operation_base", "_pending", "_pinned_bytes", "_running", "_savepoint",
-        "_stored", "_total_cost", "_version", "cache", "changed", "cost", "written",
+        "_script", "_stored", "_total_cost", "_version", "cache", "changed", "cost", "written",
     )  # fmt: skip
 
     all_groups = False
@@ -210,6 +210,8 @@ class Overlay(Transaction):
         self._last_uses: dict[bytes, SessionUse] = {}
         self._savepoint: Savepoint | None = None
         self._running = self._needs_memory = self._any_needs_memory = False
+        self._script: Savepoint | None = None
+        """The state before the running operation, if that is a script outside a transaction."""
         self._moved: bytes | None = None
         self._hits = self._misses = self._key_bytes = 0
         self.written = 0
@@ -429,7 +431,7 @@ class Overlay(Transaction):
         self._running, self.long_replies = True, deferred
         try:
             if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
-                self.long_replies = None
+                self.long_replies, self._script = None, savepoint
                 try:
                     result, succeeded = self.cache.meter.run(self.run_script, op, self), True
                 except LimitError as error:
@@ -441,6 +443,8 @@ class Overlay(Transaction):
                 result = self.evaluate(op)
                 succeeded = result.status not in (Status.LIMIT_EXCEEDED, Status.TOO_LARGE)
             self._release(savepoint)
+            if self.all_groups and self._may_use_reserve():
+                self._needs_memory = False  # the groups check their memory when they vote
             if succeeded and savepoint.undo and not self._admit_changes(savepoint.undo):
                 parts = (_OUT_OF_MEMORY,) * len(op.ops) if type(op) is Atomic else ()
                 return Result(Status.OUT_OF_MEMORY, parts=parts)
@@ -454,7 +458,7 @@ class Overlay(Transaction):
                     self._revoke_leases((*savepoint.undo, *islice(reversed(self._missed), missed)))
             else:
                 self.roll_back(savepoint)
-            self._running, self.long_replies = False, None
+            self._running, self.long_replies, self._script = False, None, None
             self._savepoint = outer = savepoint.outer
             if outer is not None:
                 _merge(savepoint, outer)
@@ -508,7 +512,7 @@ class Overlay(Transaction):
                 pending = self._shared_state(key, entry, moved, False)
             states.append(pending)
             cost += pending.cost - self._own_cost(key)
-        if cost > self.cost and not all(cache.fits(key, cost) for key in paced(entries)):
+        if cost > self.cost and not all(self._fits(key, cost) for key in paced(entries)):
             return False
         self._version, self.cost = self._version + 1, cost
         for (key, entry), pending in zip(paced(entries.items()), states, strict=True):
@@ -582,7 +586,7 @@ class Overlay(Transaction):
         """Account for the memory of a single-key write, or return the result that rejects it."""
         if self._running:
             cost = self.cost + pending.cost - self._own_cost(key)
-            if cost > self.cost and not self.cache.fits(key, cost):
+            if cost > self.cost and not self._fits(key, cost):
                 return Result(Status.TOO_LARGE)
             self.cost, self._needs_memory = cost, self._needs_memory or needs_memory(op)
             return None
@@ -600,6 +604,24 @@ class Overlay(Transaction):
         used = table.pinned_bytes + table.unclassified_bytes + self._total_cost
         return self._pinned_bytes is None and used + cost <= table.budget
 
+    def _fits(self, key: bytes, cost: int) -> bool:
+        """Return whether the running operation may write entries of ``cost`` bytes in total."""
+        cache = self.cache
+        reserve = cache.table.budget // RENAME_SLACK_DIVISOR
+        return cache.fits(key, cost) or (
+            self._may_use_reserve() and cache.fits(key, cost - reserve)
+        )
+
+    def _may_use_reserve(self) -> bool:
+        """Return whether a script is running whose first changed key has shrunk or is gone.
+
+        Such a script may use the same reserve of memory as ``RENAME``, so that consumers can drain
+        a full queue. Redis likewise checks the memory only until a script's first write.
+        """
+        for key, before in () if self._script is None else self._script.undo.items():
+            return self._pending[key].cost < self._usage(key, before)[0]
+        return False
+
     def _admit_changes(self, undo: dict[bytes, _Pending | None]) -> bool:
         """Return whether the changes of a finished operation fit in memory.
 
@@ -609,7 +631,8 @@ class Overlay(Transaction):
         if self._is_memory_ample(0):
             return True
         budget = self.cache.table.budget
-        limit = budget if self._needs_memory else budget + budget // RENAME_SLACK_DIVISOR
+        in_budget = self._needs_memory and not self._may_use_reserve()
+        limit = budget if in_budget else budget + budget // RENAME_SLACK_DIVISOR
         changes = [(key, before, self._pending[key]) for key, before in checkpointed(undo.items())]
         return self._admit(changes, limit, applied=True)
 

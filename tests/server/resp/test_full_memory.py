@@ -22,6 +22,24 @@ async def fill(served: Served) -> list[bytes]:
 
 
 @with_settings(policy="noeviction")
+@pytest.mark.parametrize(
+    "first", ["redis.call('RPOP', KEYS[1])", "redis.call('DEL', KEYS[3])"], ids=["pop", "delete"]
+)
+async def test_script_that_starts_with_a_removal_runs_when_full(served: Served, first: str) -> None:
+    """Redis checks the memory only until a script's first write, so consumers make progress."""
+    wire = await served.connect()
+    await wire.call("SET", "{q}:old", "v")
+    for size in (50_000, 1000, 20):
+        while (await wire.call("RPUSH", "{q}:wait", bytes(size))).startswith(b":"):
+            pass
+    lock = "redis.call('SET', KEYS[2], string.rep('x', ARGV[1]), 'PX', 30000)"
+    keys = 3, "{q}:wait", "{q}:lock", "{q}:old"
+    for script, size in ((f"{lock} {first}", 1000), (f"{first} {lock}", 99_000)):
+        assert (await wire.call("EVAL", script, *keys, size)).startswith(b"-OOM")
+    assert await wire.call("EVAL", f"{first} {lock} return 1", *keys, 1000) == b":1\r\n"
+
+
+@with_settings(policy="noeviction")
 async def test_noeviction_rejects_writes_with_oom(served: Served) -> None:
     replies = await fill(served)
     assert set(replies) == {b"+OK\r\n", b"-" + OOM + b"\r\n"}
