@@ -24,34 +24,6 @@ enum {
 /* The Lua types that ``lua_watchdog.h`` does not need. */
 enum { BRIDGE_NIL = 0, BRIDGE_BOOLEAN = 1, BRIDGE_NUMBER = 3, BRIDGE_TABLE = 5 };
 
-typedef int (*BridgeFunction)(lua_State *);
-
-/* X macro that lists the additional functions of the Lua API, with their result and parameter types. */
-#define BRIDGE_API(FUNCTION) \
-    FUNCTION(int, checkstack, int) \
-    FUNCTION(void, createtable, int, int) \
-    FUNCTION(void, getfield, int, const char *) \
-    FUNCTION(int, getmetatable, int) \
-    FUNCTION(void, pushboolean, int) \
-    FUNCTION(void, pushlightuserdata, void *) \
-    FUNCTION(void, pushlstring, const char *, size_t) \
-    FUNCTION(void, pushnumber, double) \
-    FUNCTION(void, rawgeti, int, int) \
-    FUNCTION(void, rawset, int) \
-    FUNCTION(void, rawseti, int, int) \
-    FUNCTION(void, settop, int) \
-    FUNCTION(int, toboolean, int) \
-    FUNCTION(const char *, tolstring, int, size_t *) \
-    FUNCTION(double, tonumber, int) \
-    FUNCTION(void *, touserdata, int)
-
-#define FIELD(result, name, ...) result (*name)(lua_State *, __VA_ARGS__);
-static struct {
-    BRIDGE_API(FIELD)
-    int (*error)(lua_State *);
-} lua_api;
-#undef FIELD
-
 typedef struct {
     PyObject_HEAD
     LuaWatchdog *watchdog;
@@ -66,19 +38,19 @@ typedef struct {
 /* Return the bridge of the running function. Its first two upvalues are those of ``watchdog_dispatch``. */
 static LuaBridge *bridge_of(lua_State *state)
 {
-    return lua_api.touserdata(state, LUA_GLOBALSINDEX - 3);
+    return lua.touserdata(state, LUA_GLOBALSINDEX - 3);
 }
 
 static Span bridge_string(lua_State *state, int index)
 {
     Span text;
-    text.data = (const uint8_t *)lua_api.tolstring(state, index, &text.length);
+    text.data = (const uint8_t *)lua.tolstring(state, index, &text.length);
     return text;
 }
 
 static void bridge_push_string(lua_State *state, const uint8_t *data, size_t length)
 {
-    lua_api.pushlstring(state, (const char *)data, length);
+    lua.pushlstring(state, (const char *)data, length);
 }
 
 /* Return the decimal text of a number, which is stored in ``out``. */
@@ -105,7 +77,7 @@ static int bridge_do_nothing(lua_State *state)
 static int bridge_isolate(lua_State *state, LuaWatchdog *watchdog)
 {
     watchdog->exceeded = 1;
-    return lua_api.error(state);
+    return lua.error(state);
 }
 
 /* Push the Lua value for the next RESP2 value of ``input``, like ``Interpreter._to_lua``. ``pushed`` counts the values. */
@@ -113,7 +85,7 @@ static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *in
 {
     const uint8_t *line = input->pos, *end = memchr(line, '\r', (size_t)(input->end - line));
     int64_t number = 0;
-    if (end == NULL || end == line || input->end - end < 2 || !lua_api.checkstack(state, 4))
+    if (end == NULL || end == line || input->end - end < 2 || !lua.checkstack(state, 4))
         goto invalid;
     if (++*pushed % BRIDGE_VALUES_PER_HOOK == 0) { /* any call runs the hook */
         lua.pushcclosure(state, bridge_do_nothing, 0);
@@ -122,24 +94,24 @@ static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *in
     Span head = {line + 1, (size_t)(end - line - 1)};
     input->pos = end + 2;
     if (*line == '+' || *line == '-') {
-        lua_api.createtable(state, 0, 0);
+        lua.createtable(state, 0, 0);
         bridge_push_string(state, head.data, head.length);
         lua.setfield(state, -2, *line == '+' ? "ok" : "err");
     } else if (!parse_int64(head, &number))
         goto invalid;
     else if (*line == ':')
-        lua_api.pushnumber(state, (double)number);
+        lua.pushnumber(state, (double)number);
     else if (number < 0)
-        lua_api.pushboolean(state, 0);
+        lua.pushboolean(state, 0);
     else if (*line == '$' && number <= input->end - input->pos - 2) {
         bridge_push_string(state, input->pos, (size_t)number);
         input->pos += number + 2;
     } else if (*line == '*' && number <= INT_MAX) {
         /* The table grows as in Redis, because its capacity affects the length of a table with holes. */
-        lua_api.createtable(state, 0, 0);
+        lua.createtable(state, 0, 0);
         for (int index = 1; index <= number; index++) {
             bridge_push_reply(state, watchdog, input, pushed);
-            lua_api.rawseti(state, -2, index);
+            lua.rawseti(state, -2, index);
             watchdog->steps += BRIDGE_VALUE_STEPS;
         }
     } else
@@ -191,7 +163,7 @@ static int bridge_command(lua_State *state, int raises)
         return watchdog_dispatch(state);
     for (int i = 0; i < count; i++) {
         int type = lua.type(state, i + 1);
-        double number = type == BRIDGE_NUMBER ? lua_api.tonumber(state, i + 1) : 0.5;
+        double number = type == BRIDGE_NUMBER ? lua.tonumber(state, i + 1) : 0.5;
         if (type == LUA_TSTRING)
             args[i] = bridge_string(state, i + 1);
         else if (number >= -0x1p62 && number <= 0x1p62 && number == (double)(int64_t)number)
@@ -201,14 +173,14 @@ static int bridge_command(lua_State *state, int raises)
     }
     bridge_run_command(bridge, args, count);
     if (bridge->reply == NULL)
-        return lua_api.error(state); /* the script cannot catch it (see ``resolve_error`` in ``sandbox.lua``) */
+        return lua.error(state); /* the script cannot catch it (see ``resolve_error`` in ``sandbox.lua``) */
     const uint8_t *reply = (const uint8_t *)PyBytes_AS_STRING(bridge->reply);
     Py_ssize_t size = PyBytes_GET_SIZE(bridge->reply);
     bridge->watchdog->steps += BRIDGE_CALL_STEPS + size / 64;
     if (size > 2 * WATCHDOG_MAX_BLOCK_BYTES) /* each long string may be compared with several others */
         return bridge_isolate(state, bridge->watchdog);
     bridge_push_reply(state, bridge->watchdog, &(Input){reply, reply + size}, &(size_t){0});
-    return raises && *reply == '-' ? lua_api.error(state) : 1;
+    return raises && *reply == '-' ? lua.error(state) : 1;
 }
 
 static int bridge_call(lua_State *state)
@@ -230,41 +202,41 @@ static int bridge_push_packed(lua_State *state, Input *input, int depth, int *bu
     static const uint8_t STRING_MARKERS[] = {0xd9, 0xda, 0, 0}, MAP_MARKERS[] = {0, 0xde, 0, 0};
     uint64_t size;
     int64_t integer;
-    if (input->pos == input->end || --*budget < 0 || depth > BRIDGE_MAX_DEPTH || !lua_api.checkstack(state, 4))
+    if (input->pos == input->end || --*budget < 0 || depth > BRIDGE_MAX_DEPTH || !lua.checkstack(state, 4))
         return 0;
     uint8_t first = *input->pos;
     if (consume_byte(input, NIL))
-        lua_api.settop(state, lua.gettop(state) + 1);
+        lua.settop(state, lua.gettop(state) + 1);
     else if (consume_byte(input, FALSE_) || consume_byte(input, FALSE_ + 1))
-        lua_api.pushboolean(state, first != FALSE_);
+        lua.pushboolean(state, first != FALSE_);
     else if (first == 0xcb && input->end - input->pos > 8) {
         double number;
         size = 0;
         for (int i = 1; i <= 8; i++)
             size = size << 8 | input->pos[i];
         input->pos += 9;
-        lua_api.pushnumber(state, (memcpy(&number, &size, sizeof number), number));
+        lua.pushnumber(state, (memcpy(&number, &size, sizeof number), number));
     } else if (unpack_header(input, &size, FIXSTR, 32, STRING_MARKERS)) {
         if (size > (uint64_t)(input->end - input->pos))
             return 0;
         bridge_push_string(state, input->pos, (size_t)size);
         input->pos += size;
     } else if (unpack_array(input, &size)) {
-        lua_api.createtable(state, 0, 0);
+        lua.createtable(state, 0, 0);
         for (uint64_t index = 1; index <= size; index++) {
             if (!bridge_push_packed(state, input, depth + 1, budget))
                 return 0;
-            lua_api.rawseti(state, -2, (int)index);
+            lua.rawseti(state, -2, (int)index);
         }
     } else if (unpack_header(input, &size, 0x80, 16, MAP_MARKERS)) {
-        for (lua_api.createtable(state, 0, 0); size > 0; size--) {
+        for (lua.createtable(state, 0, 0); size > 0; size--) {
             if (!bridge_push_packed(state, input, depth + 1, budget) || lua.type(state, -1) != LUA_TSTRING
                 || !bridge_push_packed(state, input, depth + 1, budget))
                 return 0;
-            lua_api.rawset(state, -3);
+            lua.rawset(state, -3);
         }
     } else if (unpack_int(input, &integer))
-        lua_api.pushnumber(state, (double)integer);
+        lua.pushnumber(state, (double)integer);
     else
         return 0;
     return 1;
@@ -281,7 +253,7 @@ static int bridge_unpack(lua_State *state)
     bridge_of(state)->watchdog->steps += BRIDGE_VALUE_STEPS * (BRIDGE_MAX_VALUES - budget);
     if (done && input.pos == input.end)
         return 1;
-    lua_api.settop(state, 1);
+    lua.settop(state, 1);
     return watchdog_dispatch(state);
 }
 
@@ -315,9 +287,9 @@ static int bridge_put_number(BridgeReply *out, const char *marker, int64_t numbe
 /* Return whether the table on top of the stack, which has no metatable, has the field ``name``. */
 static int bridge_has_field(lua_State *state, const char *name)
 {
-    lua_api.getfield(state, -1, name);
+    lua.getfield(state, -1, name);
     int found = lua.type(state, -1) != BRIDGE_NIL;
-    lua_api.settop(state, -2);
+    lua.settop(state, -2);
     return found;
 }
 
@@ -332,12 +304,12 @@ static int bridge_put_value(lua_State *state, BridgeReply *out, int depth)
         return bridge_put_number(out, "$", (int64_t)text.length) && bridge_put_line(out, "", text.data, text.length);
     }
     if (type == BRIDGE_NUMBER) {
-        double number = lua_api.tonumber(state, -1);
+        double number = lua.tonumber(state, -1);
         return number >= -0x1p62 && number <= 0x1p62 && bridge_put_number(out, ":", (int64_t)number);
     }
     if (type == BRIDGE_BOOLEAN)
-        return bridge_put_line(out, lua_api.toboolean(state, -1) ? ":1" : out->resp3 ? "_" : "$-1", "", 0);
-    if (type != BRIDGE_TABLE || depth == BRIDGE_MAX_DEPTH || lua_api.getmetatable(state, -1))
+        return bridge_put_line(out, lua.toboolean(state, -1) ? ":1" : out->resp3 ? "_" : "$-1", "", 0);
+    if (type != BRIDGE_TABLE || depth == BRIDGE_MAX_DEPTH || lua.getmetatable(state, -1))
         return 0;
     for (size_t i = 0; i < Py_ARRAY_LENGTH(TYPED); i++)
         if (--out->budget < 0 || bridge_has_field(state, TYPED[i]))
@@ -345,17 +317,17 @@ static int bridge_put_value(lua_State *state, BridgeReply *out, int depth)
     for (int found = 1; found; length += found) {
         if (--out->budget < 0)
             return 0;
-        lua_api.rawgeti(state, -1, length + 1);
+        lua.rawgeti(state, -1, length + 1);
         found = lua.type(state, -1) != BRIDGE_NIL;
-        lua_api.settop(state, -2);
+        lua.settop(state, -2);
     }
     if (!bridge_put_number(out, "*", length))
         return 0;
     for (int index = 1; index <= length; index++) {
-        lua_api.rawgeti(state, -1, index);
+        lua.rawgeti(state, -1, index);
         if (!bridge_put_value(state, out, depth + 1))
             return 0;
-        lua_api.settop(state, -2);
+        lua.settop(state, -2);
     }
     return 1;
 }
@@ -366,10 +338,10 @@ static int bridge_encode_reply(lua_State *state)
     const LuaBridge *bridge = bridge_of(state);
     BridgeReply out;
     out.budget = BRIDGE_MAX_VALUES, out.resp3 = bridge->client_resp3, out.used = 0;
-    lua_api.settop(state, 1);
+    lua.settop(state, 1);
     if (bridge->script_resp3 || !bridge_put_value(state, &out, 0))
         return 0;
-    lua_api.pushlstring(state, out.bytes, out.used);
+    lua.pushlstring(state, out.bytes, out.used);
     return 1;
 }
 
@@ -377,7 +349,7 @@ static int bridge_encode_reply(lua_State *state)
 
 static const struct {
     const char *name;
-    BridgeFunction function;
+    lua_CFunction function;
 } BRIDGE_FUNCTIONS[] = {
     {"redis.call", bridge_call},
     {"redis.pcall", bridge_pcall},
@@ -389,18 +361,10 @@ static const struct {
  * function are the bridge and the index of the function. */
 static int bridge_new_closure(lua_State *state)
 {
-    lua_api.settop(state, 2);
+    lua.settop(state, 2);
     lua.pushvalue(state, LUA_GLOBALSINDEX - 1);
-    lua.pushcclosure(state, BRIDGE_FUNCTIONS[(size_t)lua_api.tonumber(state, LUA_GLOBALSINDEX - 2)].function, 3);
+    lua.pushcclosure(state, BRIDGE_FUNCTIONS[(size_t)lua.tonumber(state, LUA_GLOBALSINDEX - 2)].function, 3);
     return 1;
-}
-
-static int bridge_find_functions(const char *path)
-{
-    void *library = dlopen(path, RTLD_NOW | RTLD_NOLOAD);
-#define FIND(result, name, ...) (*(void **)&lua_api.name = dlsym(library, "lua_" #name)) &&
-    return library != NULL && BRIDGE_API(FIND)(*(void **)&lua_api.error = dlsym(library, "lua_error"));
-#undef FIND
 }
 
 static PyObject *bridge_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
@@ -408,19 +372,18 @@ static PyObject *bridge_new(PyTypeObject *type, PyObject *args, PyObject *keywor
     const char *path;
     unsigned long long address;
     PyObject *watchdog;
-    if (!PyArg_ParseTuple(args, "sKO!", &path, &address, &LuaWatchdogType, &watchdog))
+    lua_State *thread;
+    if (!PyArg_ParseTuple(args, "sKO!", &path, &address, &LuaWatchdogType, &watchdog)
+        || (thread = watchdog_thread(path, address)) == NULL)
         return NULL;
-    if (lua_api.error == NULL && !bridge_find_functions(path))
-        return PyErr_Format(PyExc_OSError, "%s does not export the Lua API", path);
     LuaBridge *bridge = (LuaBridge *)type->tp_alloc(type, 0);
     if (bridge == NULL)
         return NULL;
     bridge->watchdog = (LuaWatchdog *)Py_NewRef(watchdog);
-    lua_State *thread = (lua_State *)(uintptr_t)address;
-    lua_api.createtable(thread, 0, 0);
+    lua.createtable(thread, 0, 0);
     for (size_t i = 0; i < Py_ARRAY_LENGTH(BRIDGE_FUNCTIONS); i++) {
-        lua_api.pushlightuserdata(thread, bridge);
-        lua_api.pushnumber(thread, (double)i);
+        lua.pushlightuserdata(thread, bridge);
+        lua.pushnumber(thread, (double)i);
         lua.pushcclosure(thread, bridge_new_closure, 2);
         lua.setfield(thread, -2, BRIDGE_FUNCTIONS[i].name);
     }

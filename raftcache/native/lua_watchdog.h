@@ -52,6 +52,7 @@ typedef struct {
     int event; /* the other fields are not used */
 } lua_Debug;
 typedef void (*lua_Hook)(lua_State *, lua_Debug *);
+typedef int (*lua_CFunction)(lua_State *);
 typedef void *(*lua_Alloc)(void *, void *, size_t, size_t);
 typedef struct LuaString {
     struct LuaString *next; /* in the hash chain, which starts with the newest string */
@@ -75,20 +76,43 @@ struct lua_State { /* the start of it */
     unsigned short c_calls;
 };
 
+/* X macro that lists the functions of the Lua API, with their result types and their parameters after the state. */
+#define LUA_FUNCTIONS(FUNCTION) \
+    FUNCTION(void, call, int, int) \
+    FUNCTION(int, checkstack, int) \
+    FUNCTION(void, createtable, int, int) \
+    FUNCTION(int, error) \
+    FUNCTION(lua_Alloc, getallocf, void **) \
+    FUNCTION(void, getfield, int, const char *) \
+    FUNCTION(lua_Hook, gethook) \
+    FUNCTION(int, getmetatable, int) \
+    FUNCTION(int, gettop) \
+    FUNCTION(void, insert, int) \
+    FUNCTION(size_t, objlen, int) \
+    FUNCTION(void, pushboolean, int) \
+    FUNCTION(void, pushcclosure, lua_CFunction, int) \
+    FUNCTION(void, pushlightuserdata, void *) \
+    FUNCTION(void, pushlstring, const char *, size_t) \
+    FUNCTION(void, pushnumber, double) \
+    FUNCTION(void, pushvalue, int) \
+    FUNCTION(void, rawgeti, int, int) \
+    FUNCTION(void, rawset, int) \
+    FUNCTION(void, rawseti, int, int) \
+    FUNCTION(void, setallocf, lua_Alloc, void *) \
+    FUNCTION(void, setfield, int, const char *) \
+    FUNCTION(int, sethook, lua_Hook, int, int) \
+    FUNCTION(void, settop, int) \
+    FUNCTION(int, toboolean, int) \
+    FUNCTION(const char *, tolstring, int, size_t *) \
+    FUNCTION(double, tonumber, int) \
+    FUNCTION(void *, touserdata, int) \
+    FUNCTION(int, type, int)
+
+#define FIELD(result, name, ...) result (*name)(lua_State *, ##__VA_ARGS__);
 static struct {
-    lua_Alloc (*getallocf)(lua_State *, void **);
-    void (*setallocf)(lua_State *, lua_Alloc, void *);
-    lua_Hook (*gethook)(lua_State *);
-    int (*sethook)(lua_State *, lua_Hook, int, int);
-    int (*gettop)(lua_State *);
-    int (*type)(lua_State *, int);
-    size_t (*objlen)(lua_State *, int);
-    void (*pushcclosure)(lua_State *, int (*)(lua_State *), int);
-    void (*pushvalue)(lua_State *, int);
-    void (*insert)(lua_State *, int);
-    void (*call)(lua_State *, int, int);
-    void (*setfield)(lua_State *, int, const char *);
+    LUA_FUNCTIONS(FIELD)
 } lua;
+#undef FIELD
 
 typedef struct {
     PyObject_HEAD
@@ -300,17 +324,15 @@ static int watchdog_new_dispatch(lua_State *state)
 static int watchdog_find_functions(const char *path)
 {
     void *library = sizeof(void *) == 8 ? dlopen(path, RTLD_NOW | RTLD_NOLOAD) : NULL;
-#define FIND(name) (*(void **)&lua.name = dlsym(library, "lua_" #name))
-    return library != NULL && FIND(getallocf) && FIND(setallocf) && FIND(gethook) && FIND(sethook) && FIND(gettop)
-        && FIND(type) && FIND(objlen) && FIND(pushcclosure) && FIND(pushvalue) && FIND(insert) && FIND(call)
-        && FIND(setfield);
+#define FIND(result, name, ...) &&(*(void **)&lua.name = dlsym(library, "lua_" #name))
+    return library != NULL LUA_FUNCTIONS(FIND);
 #undef FIND
 }
 
 /* Return the Lua thread at ``address``, or raise ``OSError`` if the Lua API is not in ``path``. */
 static lua_State *watchdog_thread(const char *path, unsigned long long address)
 {
-    if (lua.setfield != NULL || watchdog_find_functions(path))
+    if (lua.type != NULL || watchdog_find_functions(path)) /* ``type`` is looked up last */
         return (lua_State *)(uintptr_t)address;
     PyErr_Format(PyExc_OSError, "%s does not export the Lua API for a 64-bit platform", path);
     return NULL;
