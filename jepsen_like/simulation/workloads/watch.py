@@ -56,9 +56,11 @@ class _EntryChanges(NamedTuple):
     """The effect of a log entry on the reference model."""
 
     required: dict[bytes, int]
-    """The keys whose version differs from that before the entry. A missing key has version 0."""
+    """The versions of the keys that the entry wrote, and 0 for each key that it removed, even if
+    the same entry had created the key.
+    """
     allowed: dict[bytes, int]
-    """The same keys, and those that the entry created and removed again."""
+    """The same keys, and those that a new eviction policy has reclassified."""
     cleared: bool
 
 
@@ -111,7 +113,7 @@ class WatchWorkload(SelfCheckingClient):
     def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         entries = model.entries
         allowed = {key: entries[key].version if key in entries else 0 for key in model.changed}
-        required = {key: new for key, new in allowed.items() if new != self._versions.get(key, 0)}
+        required = {k: new for k, new in allowed.items() if not new or new != self._versions.get(k)}
         cleared, self._cleared[group] = model.cleared != self._cleared[group], model.cleared
         self._versions |= required
         if allowed or cleared:
