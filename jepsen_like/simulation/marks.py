@@ -25,7 +25,7 @@ ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
     "vote on an epoch lost": 0.2,
-    "effects made to fail validation": 0.15,
+    "effects made to fail validation": 0.2,
     "entry applied in small steps": 0.5,
     "evaluation with log entries in flight": 0.5,
 }

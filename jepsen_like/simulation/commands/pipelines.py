@@ -49,6 +49,11 @@ DEPTHS: Final = (1, 2, 4, 8)
 """Possible numbers of units in a pipeline."""
 RACE_PROBABILITY: Final = 0.4
 """Fraction of rounds in which the clients try to provoke an anomaly."""
+ONE_TAG_PROBABILITY: Final = 0.6
+"""Fraction of the other rounds in which all units use the same hash tag.
+
+The leader of that group then evaluates the pipelines. Most other pipelines go to the sequencer.
+"""
 MAX_UNITS: Final = 48
 """Number of units after which the clients switch to new keys."""
 TYPES: Final = (b"string", b"list", b"stream")
@@ -216,7 +221,10 @@ class PipelineClient(PipelinedTester):
         if shared.random() < RACE_PROBABILITY:
             drawn = await self._race(keys, shared)
         else:
-            drawn = [self._draw_unit(keys) for _ in range(rng.choice(DEPTHS))]
+            tags = (
+                [shared.choice(keys.tags)] if shared.random() < ONE_TAG_PROBABILITY else keys.tags
+            )
+            drawn = [self._draw_unit(tags) for _ in range(rng.choice(DEPTHS))]
         keys.units += len(drawn)
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
             reads: list[MicroOp] = [("get", key) for key in keys.names]
@@ -262,10 +270,10 @@ class PipelineClient(PipelinedTester):
     def _append(self, key: str) -> MicroOp:
         return "append", key, f"<{next(self._workload.numbers)}>"
 
-    def _draw_unit(self, keys: KeySet) -> Unit:
-        """Return a random unit."""
+    def _draw_unit(self, tags: Sequence[bytes]) -> Unit:
+        """Return a random unit on keys with some of the hash ``tags``."""
         rng = self._rng
-        tags = keys.tags if rng.random() < 0.4 else [rng.choice(keys.tags)]
+        tags = tags if rng.random() < 0.4 else [rng.choice(tags)]
         kinds = TYPES[:1] if rng.random() < 0.3 else TYPES
         unit: list[MicroOp] = []
         for _ in range(rng.choice((1, 2, 2, 3))):
