@@ -26,6 +26,8 @@ ALWAYS_ENABLED: Final = {
     "cross-group evaluation pauses after a read": 0.5,
     "vote on an epoch lost": 0.2,
     "effects made to fail validation": 0.2,
+    "outcome for blocked clients reported as unknown": 0.4,
+    "wait queues dropped": 0.05,
     "entry applied in small steps": 0.5,
     "evaluation with log entries in flight": 0.5,
 }

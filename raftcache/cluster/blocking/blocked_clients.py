@@ -346,7 +346,8 @@ class BlockedClients:
         """
         for group, queues in [*self._queues.items()]:
             queues.on_timer()
-            if (queues.outdated or not queues) and self._queues.get(group) is queues:
+            drop = queues.outdated or not queues or buggify("wait queues dropped")
+            if drop and self._queues.get(group) is queues:
                 self._queues.pop(group).close()
         if self._recalled:
             timeout_s = 0.0 if buggify("release of a pop not awaited") else REPLY_TIMEOUT_S

@@ -34,7 +34,7 @@ from raftcache.cluster.batches import Batch, size_of
 from raftcache.cluster.messages import BatchKind, Wait, WaitUpdate, Wakeup
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft.proposals import ProposalOutcome
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
@@ -473,6 +473,8 @@ class _Serving:
         Otherwise, the clients wait again, or their nodes must determine the outcome.
         """
         queues, served, self._served = self._queues, self._served, []
+        if served and buggify("outcome for blocked clients reported as unknown"):
+            outcome = ProposalOutcome.UNKNOWN
         for queued, result in served:
             if outcome is ProposalOutcome.APPLIED:
                 mark("blocked client served by the leader")
