@@ -225,7 +225,12 @@ class _Evaluation:
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, self._read_deadline)
+            reader = KeyReader(
+                self._transactions,
+                self._owner.replicas,
+                lambda: self._deadline,
+                partial(self._extend, 0.0),
+            )
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -248,12 +253,6 @@ class _Evaluation:
                 self._keys[key] = None
         self._extend(0.0)
         return atomic
-
-    def _read_deadline(self) -> float:
-        """Return the deadline of the next read. Many keys get more time while reads succeed."""
-        if len(self._keys) > SLICE_KEYS:
-            self._extend(0.0)
-        return self._deadline
 
     def end(
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
@@ -382,9 +381,10 @@ class _Evaluation:
         parts = sorted(parts, key=lambda each: each[0] in home)
         transactions, groups = self._transactions, [group for group, _ in parts]
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
-        if extra_s := extra_time_s(groups, size):
+        if extra_s := extra_time_s(groups, size, len(self._keys)):
             self._extend(extra_s)
-        txn, voters = self._runtime.random.randbytes(TXN_BYTES), transactions.voters(groups, size)
+        txn = self._runtime.random.randbytes(TXN_BYTES)
+        voters = transactions.voters(groups, extra_s)
         unlocks: dict[int, list[bytes]] = {}
         if self._lock is not None and self._lock.held is not None:
             for group, vote_id, _ in votes_of(*self._lock.held):
