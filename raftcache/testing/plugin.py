@@ -49,5 +49,5 @@ def raftcache_client(raftcache_cluster: Cluster) -> Client:
     ``near_cache_prefixes``. In an ``async`` test, use its attribute ``aio``.
     """
     client = raftcache_cluster.client()
-    client.get_json("/healthz")
+    client.get_json("/v1/cluster")
     return client
