@@ -11,7 +11,7 @@ The package imports no server code. Members with a leading underscore are privat
 - ``operations``: the operations on keys.
 - ``near``: the near cache, without I/O. ``near_listener``: the thread that receives its
   revocations.
-- ``fast_path``: the first attempt of a blocking ``get`` or ``set``.
+- ``fast_path``: the first attempt of a ``get`` or ``set``.
 - ``dispatcher``: failover, retries, discovery and the connection pool.
 - ``connection``: HTTP/1.1 on a non-blocking socket.
 - ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.

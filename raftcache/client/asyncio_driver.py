@@ -57,6 +57,8 @@ class AsyncioDriver:
         if not slots.locked():
             await slots.acquire()
             return slots.release
+        if not timeout:
+            return None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 await slots.acquire()

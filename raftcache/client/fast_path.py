@@ -1,4 +1,4 @@
-"""The first attempt of a blocking ``get`` or ``set``, without coroutines or the HTTP parser.
+"""The first attempt of a ``get`` or ``set``, without the retry loop or the HTTP parser.
 
 A client waits for a round trip between nodes, so its code runs with cold CPU caches, and its cost
 depends on how much code that is. This path handles only a small request on an idle connection to a
@@ -11,10 +11,16 @@ from __future__ import annotations
 import re
 from os import getpid
 from time import monotonic
-from typing import Final
+from typing import Final, TypeAlias
 
+from raftcache.client.connection import Connection
 from raftcache.client.dispatcher import MAX_IDLE_S, Dispatcher, Request
+from raftcache.client.drivers import Driver
 
+Result: TypeAlias = tuple[bytes | None, bytes] | None
+"""The version as decimal text (None for a miss) and the body, or None if the caller must pass the
+request to ``Dispatcher.send``.
+"""
 MAX_REQUEST_BYTES: Final = 8192
 """Largest value. An idle socket accepts a request of this size at once."""
 MAX_RESPONSE_BYTES: Final = 16_384
@@ -28,46 +34,65 @@ _match_head: Final = re.compile(
 ).match
 
 
-def attempt(dispatcher: Dispatcher, request: Request) -> tuple[bytes | None, bytes] | None:
-    """Send a ``GET``, or a ``PUT`` with an idempotency key.
+def attempt(dispatcher: Dispatcher, request: Request) -> Result:
+    """Send a ``GET``, or a ``PUT`` with an idempotency key, and block until the response."""
+    if (connection := _send(dispatcher, request)) is None:
+        return None
+    connection._poller.poll(dispatcher.patience * 1000)
+    return _receive(dispatcher, request, connection)
 
-    Returns:
-        The version as decimal text (None for a miss) and the body, or None if the caller must pass
-        ``request`` to ``Dispatcher.send``.
-    """
+
+async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request) -> Result:
+    """Send a ``GET``, or a ``PUT`` with an idempotency key, and wait through ``driver``."""
+    if (release := await driver.admit(0)) is None:
+        return None
+    try:
+        if (connection := _send(dispatcher, request)) is None:
+            return None
+        await driver.wait_for_socket(connection.socket.fileno(), False, dispatcher.patience)
+        return _receive(dispatcher, request, connection)
+    finally:
+        release()
+
+
+def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
+    """Return the connection on which ``request`` was sent, or None if it was not sent."""
     process, node, now = dispatcher._process, dispatcher.nodes[0], monotonic()
     if not dispatcher._healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None
-    is_write = request.body is not None
     try:
-        if is_write:
-            if len(request.body) > MAX_REQUEST_BYTES:  # type: ignore[arg-type]
+        if request.body is not None:
+            if len(request.body) > MAX_REQUEST_BYTES:
                 return None
-            request.session = session = process.sessions.pop()
-        connection = (idle := process.idle[node.url]).pop()
-    except LookupError:
-        return None
-    sock, poll, age = connection.socket, connection._poller.poll, now - connection.used_at
-    try:
-        if age > RECENT_S and (age > MAX_IDLE_S or poll(0)):
+            request.session = request.session or process.sessions.pop()
+        connection = process.idle[node.url].pop()
+        age, connection.used_at = now - connection.used_at, now
+        if age > RECENT_S and (age > MAX_IDLE_S or connection.is_stale()):
             return None
-        if sock.send(data := request.encode(node)) < len(data):
-            return None  # the node cannot execute an incomplete request
-    except OSError:
+        data = request.encode(node)
+        # A node does not execute an incomplete request.
+        return connection if connection.socket.send(data) == len(data) else None
+    except (LookupError, OSError):
         return None
+
+
+def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -> Result:
+    """Read the response to ``request`` without waiting."""
     try:
-        data = sock.recv(MAX_RESPONSE_BYTES) if poll(dispatcher.patience * 1000) else b""
+        data = connection.socket.recv(MAX_RESPONSE_BYTES)
     except OSError:
         data = b""
+    session = request.session
     if head := _match_head(data):
         (missing, version, length), body = head.groups(), data[head.end() :]
-        is_final = not is_write and b"problem:key-not-found" in body if missing else version
+        is_final = not session and b"problem:key-not-found" in body if missing else version
         if is_final and length and int(length) == len(body):
-            connection.used_at = monotonic()
-            idle.append(connection)
-            if is_write:
+            process, connection.used_at = dispatcher._process, monotonic()
+            if (idle := process.idle.get(connection.node.url)) is not None:
+                idle.append(connection)
+            if session:
                 process.sessions.append((session[0], session[1] + 1))
             return None if missing else version, body
-    connection.unread, connection.used_at = data, now
-    request.sent_on, request.in_doubt = connection, is_write
+    connection.unread = data
+    request.sent_on, request.in_doubt = connection, session is not None
     return None

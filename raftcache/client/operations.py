@@ -36,6 +36,7 @@ from raftcache.client.errors import (
     WrongType,
     error_for,
 )
+from raftcache.client.fast_path import attempt_with
 from raftcache.client.options import Duration, milliseconds, seconds
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ MAX_CONFLICT_INTERVAL_S: Final = 0.05
 DELETION_TIMEOUT_S: Final = 3600.0
 IF_ABSENT: Final = b"If-None-Match: *\r\n"
 _JSON: Final = b"Content-Type: application/json\r\n"
+_WITH_KEY: Final = Retry.WITH_KEY
 _is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
 
 
@@ -225,6 +227,8 @@ class Operations(Generic[V]):
 
     def _name(self, key: Key) -> bytes:
         """Return the name under which the cluster stores ``key``."""
+        if type(key) is str and key.isascii() and key:
+            return self._prefix + key.encode()
         if not (name := self._prefix + to_bytes(key, "key")):
             raise InvalidRequest("The key must not be empty.")
         return name
@@ -311,7 +315,7 @@ class Operations(Generic[V]):
 
     def _put_request(self, name: bytes, data: bytes, ttl_ms: int, headers: bytes) -> Request:
         target = key_target(name, b"?ttl=%dms" % ttl_ms if ttl_ms else b"")
-        return Request(Retry.WITH_KEY, b"PUT", target, headers, data)
+        return Request(_WITH_KEY, b"PUT", target, headers, data)
 
     def _set_request(
         self, key: Key, value: Any, ttl: Duration | None, if_version: int | None
@@ -345,9 +349,15 @@ class Operations(Generic[V]):
             WrongType: The key holds a collection.
         """
         name = self._name(key)
-        if self._near is not None and (found := self._near.get(name)) is not None:
+        if (near := self._near) is not None and (found := near.get(name)) is not None:
             return default if found.value is None else self._decode(found.value)
-        entry = await self._read(name)
+        if near is not None and (near.holder is None or name.startswith(near.prefixes)):
+            entry = await self._read(name)
+        else:
+            request = Request(Retry.READ, b"GET", key_target(name))
+            if result := await attempt_with(self._driver, self._dispatcher, request):
+                return self._decode(result[1]) if result[0] else default
+            entry = entry_of(await self._send(request))
         return default if entry is None else self._decode(entry.value)
 
     async def entry(
@@ -429,7 +439,10 @@ class Operations(Generic[V]):
         Raises:
             Conflict: The key does not have the version `if_version`.
         """
-        return await self._write(self._set_request(key, value, ttl, if_version), version_of)
+        request = self._set_request(key, value, ttl, if_version)
+        if stored := await attempt_with(self._driver, self._dispatcher, request):
+            return int(stored[0] or 0)
+        return await self._write(request, version_of)
 
     async def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
         """Store a value only if the key does not exist, and return whether it was stored."""

@@ -277,8 +277,12 @@ def test_write_whose_response_is_lost_is_applied_once(proxy: LossyProxy) -> None
     assert proxy.lost == 7
 
 
-def test_fast_path_passes_lost_and_large_responses_to_dispatcher(proxy: LossyProxy) -> None:
-    keys = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S).namespace("fast:")
+@pytest.mark.parametrize("blocking", [True, False])
+def test_fast_path_passes_lost_and_large_responses_to_dispatcher(
+    proxy: LossyProxy, blocking: bool
+) -> None:
+    keys: Any = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S).namespace("fast:")
+    keys = keys if blocking else Awaiting(keys.aio)
     large = bytes(range(256)) * 400
     version = keys.set("k", large)
     assert keys.get("k") == large
