@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import redis
+from cachetools import LRUCache
 from pymemcache.client.base import Client as Memcached
 
 from raftcache import Client, Forbidden, Unavailable
@@ -38,11 +39,13 @@ from tests.support.waiting import wait_until
 async def test_python_client_over_mutual_tls_and_unix_socket(secured: TlsCluster) -> None:
     cert, key = secured.certs.files("client")
     options: Any = {"password": PASSWORD, "ca_file": secured.certs.ca, "timeout": 60}
-    with Client(secured.strict.url, cert_file=cert, key_file=key, **options) as client:
+    near = LRUCache[Any, Any](10)
+    with Client(secured.strict.url, cert_file=cert, key_file=key, near=near, **options) as client:
         value = os.urandom(500_000)
         client.set("large", value)
         assert await client.aio.get("large") == value
         assert client.delete("large")
+        wait_until(lambda: client._keys._near.holder, "the WebSocket of the near cache")
     with Client(f"unix:{secured.strict.unix['http']}", **options) as client:
         assert client.get("greeting") == GREETING
     with pytest.raises(Unavailable, match="requires a certificate"):
