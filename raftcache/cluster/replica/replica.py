@@ -1076,9 +1076,10 @@ class Replica:
         self._update_raft_metrics()
         self._update_epoch()
         self._check_transfers()
-        self.locks.expire_waiters()
+        if self.locks.waiting:
+            self.locks.expire_waiters()
         self._isolated(self.evaluator.on_timer)
-        if self.busy:
+        if (self.applying or self.evaluator.active) and self.busy:
             self._decline_votes()
         if not self.raft.is_leader:
             if self._recency.due:
