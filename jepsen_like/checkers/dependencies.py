@@ -453,7 +453,10 @@ class _List:
         newest = elements[count - 1] if count else None
         if newest is not None:
             writer = self._writers[newest]
-            if self._last[writer] != newest and writer != number:
+            if writer == number:
+                proof = f"the value contained {json.dumps(newest)} before T1 appended it"
+                graph.report(AnomalyType.INTERNAL, key, proof, number)
+            elif self._last[writer] != newest:
                 proof = (
                     f"T2 saw only part of T1: it read {json.dumps(newest)}, but not the element"
                     " that T1 appended next"

@@ -101,6 +101,12 @@ def test_check_cycles_command_reports_verdict(
     assert text in capsys.readouterr().out
 
 
+def test_transaction_that_reads_its_own_append_twice_is_an_anomaly() -> None:
+    micro_ops = ("append", "a", "1 "), ("get", "a")
+    history = [Operation(1, "txn", "", micro_ops, (None, "1 1 "), 5, 6, True, 0)]
+    assert anomalies(history) == {AnomalyType.INTERNAL}
+
+
 def test_initial_values_count_as_writes() -> None:
     """This applies to lists, counters and registers."""
     history = [
