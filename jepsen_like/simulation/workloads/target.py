@@ -175,8 +175,12 @@ class SimTarget:
         """Return whether a large command made progress so recently that a timeout that it extended
         may not have expired yet. Timeouts restart for up to ``BUSY_S`` after each of its stages.
         """
-        progress_at = self.last_reached_at.get("long evaluation proposes a stage")
-        return progress_at is not None and self._scheduler.now < progress_at + BUSY_S + HANG_S
+        marks = (
+            "long evaluation proposes a stage",
+            "long cross-group evaluation restarts its timeout",
+        )
+        times = (self.last_reached_at[name] for name in marks if name in self.last_reached_at)
+        return any(self._scheduler.now < at + BUSY_S + HANG_S for at in times)
 
     def reapplied_operations(self) -> list[Operation]:
         """Return an extra history operation for each idempotent write that was legitimately applied

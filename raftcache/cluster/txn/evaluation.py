@@ -12,7 +12,8 @@ those locks (``Prepare.unlocks``), so no write can come between them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -44,7 +45,6 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.cache.types.meter import PAUSE_WORK, Meter
 from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
@@ -72,8 +72,8 @@ HOLD_FACTOR: Final = 2
 evaluation. It is in addition to ``coordinator.RECOVER_MS``.
 """
 
-RENEWAL_WORK: Final = 4 * 1024 * 1024
-"""Amount of work (``Meter.work``, about 15 ms) after which an evaluation restarts its timeout."""
+RENEWALS_PER_TIMEOUT: Final = 8
+"""Number of times per ``default_timeout`` that a long evaluation restarts its timeout."""
 
 Renew = Callable[[float], float]
 """A function that restarts the timeout of the operations if their clients allow it, adds a number
@@ -198,7 +198,7 @@ class _Evaluation:
     def __init__(
         self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
     ) -> None:
-        self._renew, self._work = renew, 0
+        self._renew = renew
         self._owner, self._transactions = owner, owner.transactions
         self._runtime, self._deadline = owner.transactions.runtime, deadline
         first = ops[0]
@@ -220,12 +220,7 @@ class _Evaluation:
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
-            reader = KeyReader(
-                self._transactions,
-                self._owner.replicas,
-                lambda: self._deadline,
-                partial(self._extend, 0.0),
-            )
+            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -240,13 +235,12 @@ class _Evaluation:
 
     def _unpack(self, op: Packed) -> Atomic:
         """Decode a large transaction, and add its keys to the known keys."""
-        self._extend(0.0)
-        atomic = packing.unpack(op)
-        self._keys.update(dict.fromkeys(all_keys(op.empty)))
-        for each in checkpointed(atomic.ops):
-            for key in checkpointed(keys_used(each)):
-                self._keys[key] = None
-        self._extend(0.0)
+        with self._renewing():
+            atomic = packing.unpack(op)
+            self._keys.update(dict.fromkeys(all_keys(op.empty)))
+            for each in checkpointed(atomic.ops):
+                for key in checkpointed(keys_used(each)):
+                    self._keys[key] = None
         return atomic
 
     def end(
@@ -268,12 +262,23 @@ class _Evaluation:
         if not self._pending:
             self._on_end()
 
-    def _pause(self) -> None:
-        """Yield to the event loop if necessary, and restart the timeout of a large command."""
-        self._work += PAUSE_WORK
-        if self._work % RENEWAL_WORK == 0:
-            self._extend(0.0)
-        checkpoint()
+    @contextmanager
+    def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
+        """Keep restarting the timeout during long work, unless a read of ``reader`` is stalled."""
+        interval_s = self._transactions.router.limits.default_timeout / RENEWALS_PER_TIMEOUT
+
+        def renew() -> None:
+            nonlocal timer
+            timer = self._runtime.call_later(interval_s, renew)
+            if reader is None or self._runtime.now() < reader.waiting_since + interval_s / 2:
+                mark("long cross-group evaluation restarts its timeout")
+                self._extend(0.0)
+
+        timer = self._runtime.call_later(interval_s, renew)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def _extend(self, extra_s: float) -> None:
         self._deadline = max(self._deadline, self._renew(extra_s))
@@ -316,27 +321,14 @@ class _Evaluation:
 
     def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
         """Evaluate and commit once. Return None if another attempt is needed."""
-        reader.prefetch(self._keys)
-        overlay, results, size = self._owner.overlay(reader), list[Result](), 0
-        overlay.cache.meter = Meter(self._pause)
-        overlay.unlock, started = self._unlock, self._runtime.now()
-        for op in self._ops:
-            try:
-                results.append(overlay.evaluate(op))
-            except ReadFailedError as error:
-                if not results:
-                    return [error.result]
-                self._ops = self._ops[: len(results)]  # the failed operation has used keys
-                return self._attempt(reader)
-            size += total_value_bytes(results[-1:])
-            checkpoint()
-            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
-                break
-        self._ops = self._ops[: len(results)]
-        self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
-        self._evaluation_s = self._runtime.now() - started
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
-        parts = overlay.parts(home)
+        with self._renewing(reader):
+            reader.prefetch(self._keys)
+            try:
+                overlay, results = self._evaluate(reader)
+            except ReadFailedError as error:
+                return [error.result]
+            parts = overlay.parts(home)
         if not home and not any(part.changes or part.missed for _, part in parts):
             locked = set() if self._lock is None else self._lock.keys
             if locked.issuperset(self._keys):
@@ -344,6 +336,31 @@ class _Evaluation:
             if self._lock is None and len(self._keys) <= SLICE_KEYS:
                 return results if self._validate(parts) else None
         return self._commit(parts, results, home)
+
+    def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
+        """Evaluate leading operations on a new overlay, and drop the other operations.
+
+        Raises:
+            ReadFailedError: The first operation needs a key that cannot be read.
+        """
+        overlay, results, size = self._owner.overlay(reader), list[Result](), 0
+        overlay.unlock, started = self._unlock, self._runtime.now()
+        for op in self._ops:
+            try:
+                results.append(overlay.evaluate(op))
+            except ReadFailedError:
+                if not results:
+                    raise
+                self._ops = self._ops[: len(results)]  # the failed operation has used keys
+                return self._evaluate(reader)
+            size += total_value_bytes(results[-1:])
+            checkpoint()
+            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
+                break
+        self._ops = self._ops[: len(results)]
+        self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
+        self._evaluation_s = self._runtime.now() - started
+        return overlay, results
 
     def _idempotent_key(self) -> bytes:
         """Return the key whose group stores the idempotency session."""

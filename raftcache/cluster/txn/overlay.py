@@ -7,6 +7,7 @@ not transferred.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -34,8 +35,6 @@ reaches. Each group replaces them with its own.
 """
 READ_KEYS: Final = 1024
 """Maximum number of keys that one request reads in advance."""
-PROGRESS_READS: Final = 256
-"""Number of reads after which an evaluation restarts its timeout."""
 CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
 """Delays between the checks whether the local replica has applied the version of a key that its
 leader reported. After the last check, the value is transferred instead.
@@ -58,7 +57,6 @@ class KeyReader:
     Args:
         replicas: The local replicas, by group.
         deadline: Returns the monotonic time at which reads fail.
-        on_progress: Called after every ``PROGRESS_READS`` reads.
     """
 
     def __init__(
@@ -66,14 +64,14 @@ class KeyReader:
         transactions: Transactions,
         replicas: Mapping[int, Replica],
         deadline: Callable[[], float],
-        on_progress: Callable[[], None],
     ) -> None:
-        self._on_progress, self._reads = on_progress, 0
         self._runtime, self._router = transactions.runtime, transactions.router
         self._replicas, self._deadline = replicas, deadline
         self.group_of = transactions.slots.group_of
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
         """The result of a ``Get`` and the value for each key, which is None if it is missing."""
+        self.waiting_since = math.inf
+        """Monotonic time at which the pending read was submitted, or infinity if there is none."""
 
     def has_replica(self, key: bytes) -> bool:
         """Return whether this node has an up-to-date replica of the group of ``key``."""
@@ -118,8 +116,6 @@ class KeyReader:
     def add(self, op: Any, result: Result) -> bool:
         """Record the result of a ``Get``, ``Inspect`` or ``Export``. Return whether it sufficed."""
         key, is_string = op.key, result.status is Status.OK
-        if result.status in _FOUND or result.status is Status.NOT_FOUND:
-            self._count_read()
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None
         elif result.status not in _FOUND:
@@ -134,23 +130,20 @@ class KeyReader:
             self.found[key] = local
         return key in self.found
 
-    def _count_read(self) -> None:
-        self._reads += 1
-        if self._reads % PROGRESS_READS == 0:
-            self._on_progress()
-
     def _operation(self, key: bytes) -> Get | Export:
         return Get(key) if self.has_replica(key) else Export(key)
 
     def _submit(self, ops: Sequence[Get | Export]) -> Sequence[Result]:
-        return wait(partial(self._router.submit, ops, self._deadline()))
+        self.waiting_since = self._runtime.now()
+        results: Sequence[Result] = wait(partial(self._router.submit, ops, self._deadline()))
+        self.waiting_since = math.inf
+        return results
 
     def _read_local(self, key: bytes) -> tuple[Result, Value | None] | None:
         """Read ``key`` if this node leads its group and no transaction has locked it."""
         replica = self._replicas.get(self.group_of(key))
         if replica is None or not replica.raft.leader_ready:
             return None
-        self._count_read()
         return None if key in replica.machine.participant.locks else _copy(replica, key)
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:

@@ -61,16 +61,13 @@ def copy_value(op: Eval, overlay: Overlay) -> Result:
     return Result(Status.OK, value=value)
 
 
-def test_script_with_many_undeclared_keys_restarts_its_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_script_with_many_undeclared_keys_restarts_its_timeout() -> None:
     def read_slowly(op: Eval, overlay: Overlay) -> Result:
         for number in range(12):
             overlay.evaluate(Get(stage.key_of(number % 2, number)))
             sleep(node.runtime, 0.25)
         return Result(Status.OK)
 
-    monkeypatch.setattr(cluster_overlay, "PROGRESS_READS", 2)
     stage, results = with_script(read_slowly), list[Result]()
     node = stage.node("n1")
     node.sequence((Eval(b"k", b""),), ExtensibleDeadline(node.now() + 2), results.extend)
@@ -228,3 +225,17 @@ def test_cross_group_failure_in_a_session_is_not_delivered_unvalidated() -> None
     fails = Set(home, b"", condition=Condition(Match.EXISTS))
     op = Idempotent(b"session", 0, Atomic((Eval(home, b""), fails)))
     assert run_transaction(stage, op).status is Status.UNAVAILABLE
+
+
+def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
+    def script(op: Eval, overlay: Overlay) -> Result:
+        sleep(stage.node().runtime, 7.0 if op.args[0] == one else 0.0)
+        return copy_value(op, overlay)
+
+    stage, results = with_script(script), list[Result]()
+    node, one, two = stage.node("n3"), stage.key_of(0), stage.key_of(1)
+    for args in ((two, one), (one, two)):
+        deadline = ExtensibleDeadline(node.now() + 5.0)
+        node.sequence([Eval(one, b"", args=args)], deadline, results.extend)
+    stage.until(lambda: len(results) == 2, 10.0)
+    assert [each.status for each in results] == [Status.OK] * 2
