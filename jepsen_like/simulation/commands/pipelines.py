@@ -14,7 +14,8 @@ Random units rarely form such a cycle across groups, even if the server allows i
 the clients therefore send the units of a known anomaly (see ``_race``).
 
 A script that appends to a string also derives the string's expiration time from the token. After
-each log entry, that time must correspond to the last token that a script has appended.
+each log entry, that time must correspond to the last token that a script has appended, and no
+token may occur twice.
 """
 
 from __future__ import annotations
@@ -53,6 +54,10 @@ ONE_TAG_PROBABILITY: Final = 0.6
 """Fraction of the other rounds in which all units use the same hash tag.
 
 The leader of that group then evaluates the pipelines. Most other pipelines go to the sequencer.
+"""
+EPOCH_PROBABILITY: Final = 0.8
+"""Fraction of the pipelines with two hash tags that end with two cross-group transactions, which
+can share an epoch.
 """
 MAX_UNITS: Final = 48
 """Number of units after which the clients switch to new keys."""
@@ -153,7 +158,7 @@ class PipelineWorkload:
         self._cluster = cluster
         self.scripted: set[bytes] = set()
         """The arguments of all script calls, which include their tokens."""
-        checker.entry_listeners.append(self._check_expirations)
+        checker.entry_listeners.append(self._check_strings)
         tags = (f"{{pipeline-{number}}}" for number in count(1))
         self._tags = (tag.encode() for tag in tags if not target.evicts(tag))
         self._key_sets: list[KeySet] = []
@@ -172,12 +177,16 @@ class PipelineWorkload:
             self._key_sets.append(KeySet([first, second]))
         return self._key_sets[-1]
 
-    def _check_expirations(self, group: int, index: int, model: ReferenceModel) -> None:
-        """Check the expiration times of the workload's strings that a log entry has changed."""
-        for key in model.changed if self.scripted else ():
+    def _check_strings(self, group: int, index: int, model: ReferenceModel) -> None:
+        """Check the tokens and expiration times of the strings that a log entry has changed."""
+        for key in model.changed if self._key_sets else ():
             if key.startswith(b"{pipeline-") and key.endswith(b"string") and key in model.entries:
                 entry = model.entries[key]
-                tokens = [x for x in re.findall(rb"<\d+>", entry.value) if x in self.scripted]
+                tokens = re.findall(rb"<\d+>", entry.value)
+                if len({*tokens}) < len(tokens):
+                    details = f"group {group}, entry {index}: {key!r} is {entry.value!r}"
+                    self._cluster.scheduler.violation("write applied twice", details)
+                tokens = [x for x in tokens if x in self.scripted]
                 expected = EXPIRES_MS + int(tokens[-1][1:-1]) if tokens else 0
                 if entry.unix_ms != expected:
                     self._cluster.scheduler.violation(
@@ -218,13 +227,16 @@ class PipelineClient(PipelinedTester):
         await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
         keys, wire = self._workload.current_keys(), self._pool[connection]
         shared = random.Random(f"{self._workload.salt} {scheduler.now // ROUND_S}")
+        tags = keys.tags
         if shared.random() < RACE_PROBABILITY:
             drawn = await self._race(keys, shared)
         else:
-            tags = (
-                [shared.choice(keys.tags)] if shared.random() < ONE_TAG_PROBABILITY else keys.tags
-            )
+            tags = [shared.choice(tags)] if shared.random() < ONE_TAG_PROBABILITY else tags
             drawn = [self._draw_unit(tags) for _ in range(rng.choice(DEPTHS))]
+        if len(tags) > 1 and rng.random() < EPOCH_PROBABILITY:
+            first_tag, second_tag = rng.sample(keys.tags, 2)
+            names = [(first_tag + b"string").decode(), (second_tag + rng.choice(TYPES)).decode()]
+            drawn += [([*map(self._append, names)], b"MULTI") for _ in range(2)]
         keys.units += len(drawn)
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
             reads: list[MicroOp] = [("get", key) for key in keys.names]
@@ -301,9 +313,13 @@ class PipelineClient(PipelinedTester):
             if self._number:
                 return [([("get", two), append(one)], rng.choice((b"MULTI", b"EVAL")))]
             form = rng.choice((b"undeclared", b"undeclared", b"EVAL", b"WATCH"))
+            string = (near + b"string").decode()
             return [
                 ([("get", one), append(two), append(other)], form),
                 ([("get", other)], b"plain"),
+                # The second of these units must keep the expiration time that the first sets.
+                ([append(string)], b"EVAL"),
+                ([append(string), append(other)], b"MULTI EVAL"),
             ]
         # A fractured read of undeclared keys, which the sequencer does not order with the writes.
         # The reads of the remaining keys leave time for a write between those of its two keys.

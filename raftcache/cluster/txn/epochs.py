@@ -168,7 +168,7 @@ class Epoch(Coordinator):
     def _on_votes(
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
-        if buggify("vote on an epoch lost"):
+        if votes[-1].status is _OK and buggify("vote on an epoch lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         super()._on_votes(txn, voters, sequential, votes)
 
