@@ -162,6 +162,11 @@ class PipelineWorkload:
         tags = (f"{{pipeline-{number}}}" for number in count(1))
         self._tags = (tag.encode() for tag in tags if not target.evicts(tag))
         self._key_sets: list[KeySet] = []
+        candidates = (f"{{unwritten-{number}}}string" for number in range(64))
+        self.unwritten = [*islice(filter(target.evicts, candidates), 1)]
+        """A key that is never written, if a group evicts and therefore has no other keys of this
+        workload. Reading it involves that group in a transaction.
+        """
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
         self.salt = cluster.scheduler.make_rng("pipelines").random()
@@ -236,7 +241,8 @@ class PipelineClient(PipelinedTester):
         if len(tags) > 1 and rng.random() < EPOCH_PROBABILITY:
             first_tag, second_tag = rng.sample(keys.tags, 2)
             names = [(first_tag + b"string").decode(), (second_tag + rng.choice(TYPES)).decode()]
-            drawn += [([*map(self._append, names)], b"MULTI") for _ in range(2)]
+            far: list[MicroOp] = [("get", key) for key in self._workload.unwritten]
+            drawn += [([*map(self._append, names), *far], b"MULTI") for _ in range(2)]
         keys.units += len(drawn)
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
             reads: list[MicroOp] = [("get", key) for key in keys.names]
