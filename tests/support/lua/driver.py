@@ -76,7 +76,8 @@ class Lua:
 
         runtime.worker = worker  # type: ignore[method-assign,assignment]
         service = SimpleNamespace(runtime=runtime, random_int=lambda: 1)
-        self._limits = Limits(**{"max_script_time": 60} | settings)  # allow for a busy machine
+        settings.setdefault("max_script_time", 60)  # allow for a busy machine
+        self._limits = Limits(**settings)
         backend: Any = SimpleNamespace(limits=self._limits, service=service)
         self.runner = LuaRunner(backend)
         self.host, self.fiber = Host(self._limits), Fiber(runtime.tick, list)

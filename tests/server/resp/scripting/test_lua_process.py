@@ -92,7 +92,8 @@ async def test_worker_is_reused_after_an_aborted_or_canceled_script(lua: Lua) ->
 
 async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:
     long, host = lua.run("return redis.call('BLOCK')"), lua.host
-    assert await asyncio.gather(lua.run("return 1"), lua.run("return 2")) == [b":1\r\n", b":2\r\n"]
+    first, second = await asyncio.gather(lua.run("return 1"), lua.run("return 2"))
+    assert (first, second) == (b":1\r\n", b":2\r\n")
     while not host.blocked:
         await asyncio.sleep(0.001)
     host.blocked.pop()(None)
