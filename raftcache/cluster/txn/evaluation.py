@@ -266,19 +266,18 @@ class _Evaluation:
     def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
         """Keep restarting the timeout during long work, unless a read of ``reader`` is stalled."""
         interval_s = self._transactions.router.limits.default_timeout / RENEWALS_PER_TIMEOUT
-
-        def renew() -> None:
-            nonlocal timer
-            timer = self._runtime.call_later(interval_s, renew)
-            if reader is None or self._runtime.now() < reader.waiting_since + interval_s / 2:
-                mark("long cross-group evaluation restarts its timeout")
-                self._extend(0.0)
-
-        timer = self._runtime.call_later(interval_s, renew)
+        self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
         try:
             yield
         finally:
-            timer.cancel()
+            self._renewal.cancel()
+            del self._renewal
+
+    def _on_renewal(self, interval_s: float, reader: KeyReader | None) -> None:
+        self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
+        if reader is None or self._runtime.now() < reader.waiting_since + interval_s / 2:
+            mark("long cross-group evaluation restarts its timeout")
+            self._extend(0.0)
 
     def _extend(self, extra_s: float) -> None:
         self._deadline = max(self._deadline, self._renew(extra_s))
