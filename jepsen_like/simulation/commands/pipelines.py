@@ -239,6 +239,9 @@ class PipelineClient(PipelinedTester):
             tags = [shared.choice(tags)] if shared.random() < ONE_TAG_PROBABILITY else tags
             drawn = [self._draw_unit(tags) for _ in range(rng.choice(DEPTHS))]
         if len(tags) > 1 and rng.random() < EPOCH_PROBABILITY:
+            if not self._number:  # a read that the epochs of the other clients may fracture
+                order = rng.sample(keys.names, len(keys.names))
+                drawn.append(([("get", key) for key in order], b"undeclared"))
             first_tag, second_tag = rng.sample(keys.tags, 2)
             names = [(first_tag + b"string").decode(), (second_tag + rng.choice(TYPES)).decode()]
             far: list[MicroOp] = [("get", key) for key in self._workload.unwritten]
