@@ -9,8 +9,8 @@ commands or scripts runs on the leader instead (see ``overlay.Overlay``).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from raftcache.cache.commands.replies import LongReplies, ReplySink
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
     Status,
     unchanged,
 )
+from raftcache.cache.types.meter import Meter
 from raftcache.cache.types.runs import paced
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
@@ -51,8 +52,6 @@ _COPY_LIMIT_EXCEEDED: Final = Result(
 
 _MAX_NATIVE_PARTS: Final = 1024
 """Maximum number of keys in a ``SetMany`` that the C extension applies (``MAX_PARTS``)."""
-
-_T = TypeVar("_T")
 
 
 class Transaction:
@@ -219,12 +218,18 @@ class Transaction:
         work=lambda op, _: ENTRY_WORK * len(op.items),
     )
     def _set_many(self, op: SetMany) -> Result:
+        # C charges no work for a SetMany, and a log entry must cost the same on every replica.
+        if len(op.items) <= _MAX_NATIVE_PARTS:
+            return Meter().run(self._store_items, op)
+        return self._store_items(op)
+
+    def _store_items(self, op: SetMany) -> Result:
         if op.only_new and any(self.live(key) is not None for key, _ in paced(op.items)):
             return Result(Status.PRECONDITION_FAILED)
         version = self._version + 1
         # If a key is repeated, the last value wins.
         entries: dict[bytes, Entry | None]
-        entries = {key: Entry(value, version) for key, value in _paced(op.items)}
+        entries = {key: Entry(value, version) for key, value in paced(op.items)}
         new = (
             [key for key in paced(entries) if self.live(key) is None] if self.cache.notifies else []
         )
@@ -360,17 +365,9 @@ def limit_result(error: LimitError) -> Result:
     return Result(Status.LIMIT_EXCEEDED, value=str(error).encode())
 
 
-def _paced(items: Collection[_T]) -> Iterable[_T]:
-    """Like ``paced``, but never charge for an operation that the C extension could apply.
-
-    C charges nothing for it, and a log entry must have the same CPU cost on every replica.
-    """
-    return items if len(items) <= _MAX_NATIVE_PARTS else paced(items)
-
-
 def sizes_of(changed: Mapping[bytes, Entry | Edit | None]) -> dict[bytes, int | None]:
     """Map each changed key to the length of its new value. Deleted keys map to None."""
-    return {key: None if new is None else size_of(new) for key, new in _paced(changed.items())}
+    return {key: None if new is None else size_of(new) for key, new in paced(changed.items())}
 
 
 def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) -> None:
