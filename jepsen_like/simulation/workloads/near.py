@@ -402,7 +402,7 @@ class NearWorkload(SelfCheckingClient):
     ) -> None:
         """Compare a copy, which may be awaiting a renewal, with its session at the leader."""
         violation, key = self._scheduler.violation, stored.key
-        if key not in session.keys and session.revoked.isdisjoint((key, ALL_KEYS)):
+        if key not in session.keys and key not in session.revoked:
             violation("near cache copy unknown to the leader", f"{key!r} on {node.name}")
         if any(
             session.until > at + replica.leases._lease_s for _, at in session.revocations.values()

@@ -104,7 +104,9 @@ class _LeaseSession:
 
     def blocks(self, keys: Keys, now: float) -> bool:
         """Return whether the holder may still use a revoked copy of one of ``keys``."""
-        return now < self.until and _overlap(self.revoked, keys)
+        if now >= self.until:
+            return False
+        return bool(self.revoked) if ALL_KEYS in keys else not self.revoked.isdisjoint(keys)
 
 
 class _DelayedWrite:
@@ -249,7 +251,7 @@ class NearLeases:
         session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
         if not self._holders.is_reachable(op.node):
             return None
-        if session is not None and (session.retired or _overlap(session.revoked, {key})):
+        if session is not None and (session.retired or key in session.revoked):
             return None
         if session is not None and key in session.keys:
             return session
@@ -391,11 +393,11 @@ class NearLeases:
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
             if session.keys and (everything or not keys.isdisjoint(session.keys)):
-                revoked = self._take_copies(session, keys)
-                message = messages.get((session.node, revoked))
+                revoked, sent = self._take_copies(session, keys)
+                message = messages.get((session.node, sent))
                 if message is None:
-                    listed = None if ALL_KEYS in revoked else sorted(x or b"" for x in revoked)
-                    message = messages[session.node, revoked] = RevokeCopies(
+                    listed = None if ALL_KEYS in sent else sorted(x or b"" for x in sent)
+                    message = messages[session.node, sent] = RevokeCopies(
                         self._replica.id, self._runtime.random.getrandbits(63), listed, []
                     )
                 message.holders.append(session.holder)
@@ -414,17 +416,21 @@ class NearLeases:
         write.sessions = blocking
         return write
 
-    def _take_copies(self, session: _LeaseSession, keys: Keys) -> Keys:
-        """Remove ``keys`` from a session, and return the keys to revoke."""
+    def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys]:
+        """Remove ``keys`` from a session. Return the revoked keys, and the keys for the message.
+
+        The revoked keys are always listed, so that a holder cannot delay writes to keys that it was
+        never granted.
+        """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
         if ALL_KEYS in keys or size > MAX_REVOKED_BYTES:
-            session.keys = set()
+            held, session.keys = frozenset(session.keys), set()
             self._charge(session, SESSION_BYTES - session.bytes)
-            return frozenset((ALL_KEYS,))
+            return held, frozenset((ALL_KEYS,))
         session.keys -= held
         self._charge(session, -size)
-        return held
+        return held, held
 
     def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
         """Record that a write to ``keys`` has to wait, and suspend the grants of these keys."""
@@ -533,10 +539,3 @@ class NearLeases:
         self._count_timeout(session)
         del self.sessions[session.holder]
         self.bytes -= session.bytes
-
-
-def _overlap(revoked: set[bytes | None], keys: Keys | set[bytes | None]) -> bool:
-    """Return whether two sets of keys, of which ``keys`` is not empty, have a key in common."""
-    return bool(revoked) and (
-        ALL_KEYS in revoked or ALL_KEYS in keys or not revoked.isdisjoint(keys)
-    )

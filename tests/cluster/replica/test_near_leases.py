@@ -242,6 +242,20 @@ def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: S
     assert node.holders.counters.timeouts["ann"] > timeouts
 
 
+def test_revocation_of_all_copies_delays_no_write_to_other_keys(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(near_leases, "MAX_REVOKED_BYTES", 0)
+    key, held, other, holder = new_key(stage), new_key(stage), new_key(stage), next(_holders)
+    assert acquire(stage, key, holder) and acquire(stage, held, holder)
+    node, started = stage.node(), stage.scheduler.now
+    node.write(Set(key.encode(), b"v"), node.now() + 5)
+    stage.wait(0.02)
+    assert duration(stage, lambda: stage.set(other.encode(), b"v")) < PROMPT_S
+    stage.set(held.encode(), b"v")
+    assert waits_one_lease(stage.scheduler.now - started)
+
+
 def test_only_strings_and_missing_keys_with_the_prefix_are_granted(stage: Stage) -> None:
     collection, expiring = new_key(stage), new_key(stage)
     Client(stage, "n1").pipeline(("RPUSH", collection, "a"), ("SET", expiring, "v", "PX", "10000"))
