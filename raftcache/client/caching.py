@@ -25,7 +25,7 @@ from raftcache.client.errors import (
     TooLarge,
     Unavailable,
 )
-from raftcache.client.operations import Entry, Key, Operations, entry_of, key_target
+from raftcache.client.operations import IF_ABSENT, Entry, Key, Operations, entry_of, key_target
 from raftcache.client.options import Duration, milliseconds
 
 P = ParamSpec("P")
@@ -109,8 +109,7 @@ class Recaching:
                     token = int(response.headers.get(b"raftcache-recache-token", 0))
                     break
                 if entry is None and request.is_repeated:
-                    # The lost response may have granted the lease. A deletion ends it.
-                    await keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name)))
+                    await self._end_lease_of_missing(name)  # the lost response may have granted it
                     continue
                 entry = entry or entry_of(await keys._wait_for_change(name, 0, WAIT_INTERVAL_S))
                 if entry is not None:
@@ -157,10 +156,15 @@ class Recaching:
             return
         with contextlib.suppress(Error, RuntimeError):
             if (entry := await self.keys._read(name)) is None:
-                await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name)))
+                await self._end_lease_of_missing(name)
             else:
                 ttl_ms = 0 if entry.ttl is None else max(1, int(entry.ttl * 1000))
                 await self._store(name, entry.value, ttl_ms, token)
+
+    async def _end_lease_of_missing(self, name: bytes) -> None:
+        """End the refresh lease of a missing key by a deletion, unless the key exists by now."""
+        with contextlib.suppress(Conflict):
+            await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name), IF_ABSENT))
 
 
 def _log(message: str, *arguments: object) -> None:
