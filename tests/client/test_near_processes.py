@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import threading
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -57,6 +58,15 @@ def hold(client: raftcache.Client, key: str) -> None:
         return near_of(client).get(key.encode()) is not None
 
     wait_until(is_cached, f"a copy of {key}")
+
+
+def test_response_with_lease_forbids_http_caching(
+    cluster: Cluster, writer: raftcache.Client
+) -> None:
+    writer.set("near:stored", "v")
+    url = f"{cluster.node(2).http_url}/v1/keys/near:stored?holder={'0' * 32}.n2"
+    with urllib.request.urlopen(url) as response:
+        assert response.headers["Cache-Control"] == "no-store"
 
 
 def test_reads_from_memory_observe_every_write(

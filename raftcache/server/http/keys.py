@@ -362,7 +362,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     if status == 412:
         raise _precondition_failed(request, result.version, headers)
     if status == 304:
-        headers |= {"Cache-Control": "no-cache"} | _etag(result)
+        headers = {"Cache-Control": "no-cache"} | headers | _etag(result)
         return web.Response(status=304, headers=headers)
     response = get_response(result)
     response.headers.update(headers)

@@ -154,7 +154,7 @@ async def _receive(
 async def read_with_lease(
     request: web.Request, key: bytes, holder: str, deadline: float
 ) -> tuple[Result, dict[str, str]]:
-    """Read ``key`` at the leader. Return the result, and the response header of a granted lease.
+    """Read ``key`` at the leader. Return the result, and the response headers with any lease.
 
     A user without the ``lease`` permission for the key gets a plain read.
     """
@@ -164,7 +164,9 @@ async def read_with_lease(
         return await execute(request, Get(key), deadline), {}
     op = AcquireLease(key, holder, holder.partition(".")[2], user.name.decode(errors="replace"))
     result = await execute(request, op, deadline)
-    if not result.parts:
-        return result, {}
-    (grant,) = result.parts
-    return result, {LEASE: f"{grant.version} {grant.number} {grant.ttl_ms}"}
+    # After a revalidation, a caching proxy would repeat the lease header of the stored response.
+    headers = {"Cache-Control": "no-store"}
+    if result.parts:
+        (grant,) = result.parts
+        headers[LEASE] = f"{grant.version} {grant.number} {grant.ttl_ms}"
+    return result, headers
