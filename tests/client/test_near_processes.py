@@ -142,13 +142,14 @@ def test_forked_child_does_not_use_copies_of_its_parent(
 
 
 def test_unused_client_ends_its_thread_and_frees_its_cache(cluster: Cluster) -> None:
-    copies = cachetools.LRUCache[Any, Any](10)
+    copies, earlier = cachetools.LRUCache[Any, Any](10), {*threading.enumerate()}
     client = connect(cluster, near=copies)
     hold(client, "near:d")
     with pytest.raises(ValueError, match="another client"):
         connect(cluster, near=copies)
+    (thread,) = {x for x in threading.enumerate() if x.name == "raftcache-near"} - earlier
     del client
-    wait_until(lambda: all(x.name != "raftcache-near" for x in threading.enumerate()), "the exit")
+    wait_until(lambda: not thread.is_alive(), "the exit")
     connect(cluster, near=copies).close()
     assert not copies
 
