@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import threading
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -57,6 +58,15 @@ def hold(client: raftcache.Client, key: str) -> None:
         return near_of(client).get(key.encode()) is not None
 
     wait_until(is_cached, f"a copy of {key}")
+
+
+def test_response_with_lease_forbids_http_caching(
+    cluster: Cluster, writer: raftcache.Client
+) -> None:
+    writer.set("near:stored", "v")
+    url = f"{cluster.node(2).http_url}/v1/keys/near:stored?holder={'0' * 32}.n2"
+    with urllib.request.urlopen(url) as response:
+        assert response.headers["Cache-Control"] == "no-store"
 
 
 def test_reads_from_memory_observe_every_write(
@@ -132,13 +142,14 @@ def test_forked_child_does_not_use_copies_of_its_parent(
 
 
 def test_unused_client_ends_its_thread_and_frees_its_cache(cluster: Cluster) -> None:
-    copies = cachetools.LRUCache[Any, Any](10)
+    copies, earlier = cachetools.LRUCache[Any, Any](10), {*threading.enumerate()}
     client = connect(cluster, near=copies)
     hold(client, "near:d")
     with pytest.raises(ValueError, match="another client"):
         connect(cluster, near=copies)
+    (thread,) = {x for x in threading.enumerate() if x.name == "raftcache-near"} - earlier
     del client
-    wait_until(lambda: all(x.name != "raftcache-near" for x in threading.enumerate()), "the exit")
+    wait_until(lambda: not thread.is_alive(), "the exit")
     connect(cluster, near=copies).close()
     assert not copies
 
