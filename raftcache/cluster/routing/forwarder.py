@@ -391,12 +391,25 @@ class Forwarder:
 
     def _execute(self, batch: Batch) -> None:
         replica = self._replicas.get(batch.group)
-        if batch.kind is BatchKind.SEQUENCE:
-            self.to_sequencer(batch)  # any node may sequence, whether or not it leads group 0
-        elif replica is None:
+        if replica is None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        else:
+        elif batch.kind is not BatchKind.SEQUENCE:
             replica.submit(batch)
+        elif replica.raft.reads.lease_valid():
+            self.to_sequencer(batch)
+        else:
+            replica.raft.confirm_read(partial(self._sequence_if_leader, batch), lease=True)
+
+    def _sequence_if_leader(self, batch: Batch, is_leader: bool) -> None:
+        """Pass another node's transactions to the sequencer, unless this node has been deposed.
+
+        The sender reports an unknown outcome once group 0 has a new leader. A node that resumes
+        after a pause would otherwise overwrite whatever the clients have written since.
+        """
+        if is_leader:
+            self.to_sequencer(batch)
+        else:
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
 
     def _send_reply(
         self,

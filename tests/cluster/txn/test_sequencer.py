@@ -52,6 +52,22 @@ def silence(stage: Stage, group: int) -> None:
         node.peers.groups[group] = lambda *message: None
 
 
+def test_paused_sequencer_drops_transaction_that_its_sender_gave_up(stage: Stage) -> None:
+    keys, sequencer, via = (
+        (stage.key_of(0), stage.key_of(1)),
+        stage.leader(0),
+        stage.followers(0)[0],
+    )
+    process = stage.node(sequencer).process
+    process.pause()
+    result = run_transaction(stage, Atomic(tuple(Set(key, b"old") for key in keys)), via)
+    assert result.status is Status.UNKNOWN
+    assert run_transaction(stage, Atomic((Set(keys[0], b"new"),)), via).status is Status.OK
+    process.resume(timers_last=True)
+    stage.wait(3.0)
+    assert stage.read(keys[0], via).value == b"new"
+
+
 def test_epoch_orders_transactions_of_all_nodes_identically_in_every_group(stage: Stage) -> None:
     op = increments(stage.key_of(0), stage.key_of(1))
     pending = [start_transaction(stage, op, via) for via in stage.cluster.names * 20]
