@@ -865,6 +865,9 @@ class Node:
     def advertised_groups(self, *, recently: bool = False) -> Sequence[int]:
         return self.balancer.advertised_groups(recently=recently)
 
+    def cluster_id(self) -> str:
+        return self._status.cluster_id()
+
     def status(self) -> ClusterStatus:
         return self._status.status()
 

@@ -576,6 +576,10 @@ class Service(Protocol):
         """
         ...
 
+    def cluster_id(self) -> str:
+        """Return the ID of the node's cluster, or an empty string if it has not joined one."""
+        ...
+
     def status(self) -> ClusterStatus:
         """Return the members, groups and slots, for ``GET /v1/cluster``."""
         ...

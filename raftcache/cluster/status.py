@@ -228,6 +228,10 @@ class StatusReporter:
         ]
         return (reasons and f"; unreachable: {', '.join(reasons)}") or ""
 
+    def cluster_id(self) -> str:
+        """Return the ID of the node's cluster, or an empty string if it has not joined one."""
+        return self._peers.membership.cluster_id
+
     def status(self) -> ClusterStatus:
         """Return the response body of ``GET /v1/cluster``."""
         node, connected = self._topology.node, self._peers.connected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Annotated, Any, Final
 from urllib.parse import unquote
 
@@ -342,8 +343,12 @@ async def health(request: web.Request, query: Query) -> web.Response:
     """Check liveness.
 
     Returns 200 as long as the process is running. Requires no authentication.
+
+    The `Raftcache-Cluster-Digest` header is the hexadecimal SHA-256 digest of the cluster ID. With
+    it, a client can recognize a member before it sends credentials.
     """
-    return web.Response(headers=_TEXT, body=b"ok\n")
+    digest = hashlib.sha256(server_of(request).service.cluster_id().encode()).hexdigest()
+    return web.Response(headers=_TEXT | {"Raftcache-Cluster-Digest": digest}, body=b"ok\n")
 
 
 @endpoint(

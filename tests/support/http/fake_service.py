@@ -182,6 +182,9 @@ class FakeService:
             future.set_result([self._apply(op) for op in ops])
         return future
 
+    def cluster_id(self) -> str:
+        return ""
+
     def status(self) -> ClusterStatus:
         members = tuple(
             MemberStatus(
