@@ -15,7 +15,7 @@ from raftcache.client.errors import InvalidRequest
 from raftcache.client.locks import AsyncLock
 from raftcache.client.operations import Codec, Key, Operations, json_request, to_base64, to_bytes
 from raftcache.client.options import Duration, Options, seconds
-from raftcache.client.transactions import AsyncTransaction, transact
+from raftcache.client.transactions import AsyncTransaction, position_of_transaction, transact
 from raftcache.client.watch import AsyncWatch
 
 V = TypeVar("V")
@@ -112,26 +112,35 @@ class AsyncNamespace(Operations[V]):
             key: The lock's key. Including the namespace, it should start with `lock:`, so that the
                 default eviction policy never evicts it.
             ttl: Time after which the lock expires if this process stops renewing it.
-            timeout: Maximum time to wait for another holder. 0 tries once. None has no limit.
+            timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second.
+                0 tries once, within the client's timeout. None has no limit.
         """
         return AsyncLock(self, key, ttl, timeout)
 
+    @overload
     def transaction(
         self, function: Callable[Concatenate[AsyncTransaction[V], P], Awaitable[R]]
-    ) -> Callable[P, Coroutine[Any, Any, R]]:
+    ) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    @overload
+    def transaction(
+        self, function: Callable[Concatenate[T, AsyncTransaction[V], P], Awaitable[R]]
+    ) -> Callable[Concatenate[T, P], Coroutine[Any, Any, R]]: ...
+    def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Decorate a function so that its reads and writes form one serializable transaction.
 
-        The function receives a transaction as its first argument. It is called again whenever
-        another client has changed a key that it read, so it must not have other side effects. If
-        it raises an exception, nothing is written.
+        The function receives a transaction as its first argument, or after a first parameter named
+        `self` or `cls`. It is called again whenever another client has changed a key that it read,
+        so it must not have other side effects. A call that is repeated may have read inconsistent
+        values. If the function raises an exception, nothing is written.
         """
+        at = position_of_transaction(function)
 
         @functools.wraps(function)
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-            result: R = await transact(
-                self, AsyncTransaction, lambda tx: function(tx, *args, **kwargs)
-            )
-            return result
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            def call(tx: AsyncTransaction[V]) -> Any:
+                return function(*args[:at], tx, *args[at:], **kwargs)
+
+            return await transact(self, AsyncTransaction, call)
 
         del wrapper.__wrapped__  # the wrapper has a different signature
         return wrapper
@@ -168,6 +177,9 @@ class AsyncClient(AsyncNamespace[bytes]):
     ) -> Any:
         """Execute a Redis command, and return its RESP3 reply with all strings as bytes.
 
+        An infinite score is returned as `b"inf"` or `b"-inf"`, because the HTTP API encodes it as
+        a string. `float` converts both finite and infinite scores.
+
         Args:
             timeout: Replaces the client's timeout, for example for a blocking command.
             idempotent: Whether the command is harmless to repeat, as a read is. Otherwise, it is
@@ -178,10 +190,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         """
         if not arguments:
             raise InvalidRequest("A command name is required.")
-        encoded = [
-            {"$base64": to_base64(to_bytes(str(x) if type(x) in (int, float) else x, "argument"))}
-            for x in arguments
-        ]
+        encoded = [{"$base64": to_base64(_argument(each))} for each in arguments]
         retry = Retry.REPEATABLE if idempotent else Retry.NEVER
         request = json_request(retry, b"/v1/commands", encoded)
         request.accepts_timeout = False
@@ -212,7 +221,11 @@ class AsyncClient(AsyncNamespace[bytes]):
         return (await self._send(request)).json()
 
     async def close(self) -> None:
-        """Close the connections, end the watches, and stop renewing locks."""
+        """Close the connections, end the watches, and stop renewing locks.
+
+        A lock is not released, because its holder may still be running. Its `held` becomes false,
+        and it expires after its TTL unless `release` is called.
+        """
         self._dispatcher.close()
 
     async def __aenter__(self) -> Self:
@@ -220,6 +233,15 @@ class AsyncClient(AsyncNamespace[bytes]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _argument(value: object) -> bytes:
+    """Convert an argument of a Redis command to bytes."""
+    try:
+        return to_bytes(str(value) if type(value) in (int, float) else value, "argument")
+    except TypeError:
+        kind = type(value).__name__
+        raise TypeError(f"An argument must be str, bytes, int or float, not {kind}.") from None
 
 
 def _reply(value: Any) -> Any:

@@ -8,9 +8,11 @@ import inspect
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any
+from typing import Any, TypeVar
 
 from raftcache.client.drivers import Event
+
+T = TypeVar("T")
 
 
 class AsyncioDriver:
@@ -76,6 +78,21 @@ class AsyncioDriver:
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
+
+    async def shield(
+        self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
+    ) -> T:
+        task = asyncio.create_task(coroutine, name="raftcache")
+
+        async def finish() -> None:
+            with contextlib.suppress(Exception):  # no caller is left to receive it
+                await undo(await task)
+
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            self.spawn(finish())
+            raise
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         try:

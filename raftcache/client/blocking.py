@@ -26,7 +26,7 @@ from raftcache.client.operations import (
     version_of,
 )
 from raftcache.client.options import Duration, Options
-from raftcache.client.transactions import Transaction, transact
+from raftcache.client.transactions import Transaction, position_of_transaction, transact
 from raftcache.client.watch import Watch
 
 V = TypeVar("V")
@@ -179,12 +179,28 @@ class Namespace(Generic[V]):
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> Lock:
         return Lock(self._keys, key, ttl, timeout)
 
-    def transaction(self, function: Callable[Concatenate[Transaction[V], P], R]) -> Callable[P, R]:
+    @overload
+    def transaction(
+        self, function: Callable[Concatenate[Transaction[V], P], R]
+    ) -> Callable[P, R]: ...
+    @overload
+    def transaction(
+        self, function: Callable[Concatenate[T, Transaction[V], P], R]
+    ) -> Callable[Concatenate[T, P], R]: ...
+    def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        import inspect
+
+        if inspect.iscoroutinefunction(function):
+            name = getattr(function, "__qualname__", function)
+            raise TypeError(f"{name} is a coroutine function. Use AsyncClient or Client.aio.")
+        at = position_of_transaction(function)
+
         @functools.wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-            steps = transact(self._keys, Transaction, lambda tx: function(tx, *args, **kwargs))
-            result: R = run(steps)
-            return result
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            def call(tx: Transaction[V]) -> Any:
+                return function(*args[:at], tx, *args[at:], **kwargs)
+
+            return run(transact(self._keys, Transaction, call))
 
         del wrapper.__wrapped__  # the wrapper has a different signature
         return wrapper

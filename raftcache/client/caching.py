@@ -104,9 +104,12 @@ class Recaching:
             while available:
                 target = key_target(name, b"?recache=%dms" % self._lease_ms)
                 request = Request(Retry.REPEATABLE, b"GET", target)
-                entry = entry_of(response := await keys._send(request))
+                response = await keys._driver.shield(
+                    keys._send(request), lambda late: self._end_lease(name, _token_of(late))
+                )
+                entry = entry_of(response)
                 if response.headers.get(b"raftcache-recache") == b"granted":
-                    token = int(response.headers.get(b"raftcache-recache-token", 0))
+                    token = _token_of(response)
                     break
                 if entry is None and request.is_repeated:
                     await self._end_lease_of_missing(name)  # the lost response may have granted it
@@ -116,17 +119,24 @@ class Recaching:
                     return entry.value
         except (Unavailable, OutcomeUnknown):
             pass
-        if entry is not None and self._is_fresh(entry):
-            await self._end_lease(name, token)  # the value was stored after the first read
-            return entry.value
         try:
-            data = keys._encode(await keys._driver.call(function))
+            if entry is not None and self._is_fresh(entry):
+                await self._end_lease(name, token)  # the value was stored after the first read
+                return entry.value
+            return await self._compute(computation, name, function, token)
         except Exception:
             await self._end_lease(name, token)
             raise
         except BaseException:  # do not delay a cancellation
             keys._driver.spawn(self._end_lease(name, token))
             raise
+
+    async def _compute(
+        self, computation: _Computation, name: bytes, function: Callable[[], Any], token: int
+    ) -> bytes:
+        """Return the encoded result of ``function``, and store it unless ``token`` is 0."""
+        keys = self.keys
+        data = keys._encode(await keys._driver.call(function))
         try:
             if token:
                 await self._store(name, data, keys._ttl_ms, token)
@@ -165,6 +175,12 @@ class Recaching:
         """End the refresh lease of a missing key by a deletion, unless the key exists by now."""
         with contextlib.suppress(Conflict):
             await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name), IF_ABSENT))
+
+
+def _token_of(response: Response) -> int:
+    """Return the token of the refresh lease that ``response`` grants, or 0 if it grants none."""
+    granted = response.headers.get(b"raftcache-recache") == b"granted"
+    return int(response.headers.get(b"raftcache-recache-token", 0)) if granted else 0
 
 
 def _log(message: str, *arguments: object) -> None:

@@ -31,6 +31,7 @@ from raftcache.client.options import (
     DEFAULT_MAX_CONNECTIONS,
     DEFAULT_TIMEOUT_S,
     Options,
+    integer,
     parse_urls,
     seconds,
     tls_context,
@@ -99,6 +100,8 @@ class Request:
     """Whether the caller reads the body from ``Response.stream``."""
     is_batch = False
     """Whether the response reports failures per operation."""
+    ignores_close = False
+    """Whether the request is sent even if the client is closed."""
     in_doubt = False
     is_repeated = False
     """Whether the last attempt followed one in doubt."""
@@ -169,9 +172,9 @@ class Dispatcher:
         self.timeout = seconds(options.get("timeout", DEFAULT_TIMEOUT_S), "timeout")
         self.patience = min(ATTEMPT_TIMEOUT_S, self.timeout / 4)
         """Time in seconds after which the first attempt of an ordinary request is abandoned."""
-        self.max_connections = options.get("max_connections", DEFAULT_MAX_CONNECTIONS)
-        if self.max_connections < 1:
-            raise ValueError("max_connections must be at least 1.")
+        self.max_connections = integer(
+            options.get("max_connections", DEFAULT_MAX_CONNECTIONS), "max_connections", 1
+        )
         seeds, self._authorization = parse_urls(urls, options)
         secure = any(url.startswith("https:") for url in seeds)
         self._tls = tls_context(options) if secure else None
@@ -283,7 +286,7 @@ class Dispatcher:
         failures: dict[str, str] = {}
         attempts, connected, sent, now = 0, False, False, monotonic()
         while True:
-            if self.closed:
+            if self.closed and not request.ignores_close:
                 if request.in_doubt:
                     raise _failure(request, "The client was closed.")
                 raise RuntimeError("The client is closed.")
@@ -394,8 +397,13 @@ class Dispatcher:
         try:
             connection = await Connection.open(driver, node, deadline)
             if node.cluster_id:
-                status = await _cluster_status(driver, connection, node, deadline)
-                if status.get("cluster_id") != node.cluster_id or not connection.reusable:
+                from hashlib import sha256
+
+                anonymous = Node(node.url, b"", node.tls)  # another server must get no credentials
+                response = await _get(driver, connection, anonymous, b"/healthz", deadline)
+                digest = response.headers.get(b"raftcache-cluster-digest")
+                expected = sha256(node.cluster_id.encode()).hexdigest().encode()
+                if digest != expected or not connection.reusable:
                     connection.close()
                     raise AttemptError("not a member of this cluster", was_sent=False)
         except OSError as error:

@@ -65,6 +65,14 @@ class Driver(Protocol):
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function of the application. Under asyncio, it may be a coroutine function."""
 
+    async def shield(
+        self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
+    ) -> T:
+        """Return the result of ``coroutine``.
+
+        If the calling task is canceled, the coroutine continues, and ``undo`` receives its result.
+        """
+
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Execute ``coroutine`` in the background."""
 
@@ -107,6 +115,11 @@ class BlockingDriver:
             result.close()
             raise TypeError(f"{function!r} is a coroutine function. Use AsyncClient or Client.aio.")
         return result
+
+    async def shield(
+        self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
+    ) -> T:
+        return await coroutine  # a thread cannot be canceled
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         threading.Thread(target=run, args=(coroutine,), name="raftcache", daemon=True).start()

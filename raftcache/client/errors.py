@@ -131,6 +131,11 @@ _BY_STATUS: Mapping[int, type[Error]] = {
 
 def error_for(status: int, problem: str, message: str, version: int = 0) -> Error:
     """Return the exception for an HTTP status code and the last part of a problem type."""
+    if problem == "precondition-failed":  # the node's message explains HTTP headers
+        state = f"exists and has version {version}" if version else "does not exist"
+        message = f"The condition is not met: the key {state}. Nothing was applied."
+    elif problem == "wrong-type":
+        message = message.replace("POST /v1/commands", "Redis commands")
     default = OutcomeUnknown if status >= 500 else InvalidRequest
     error = (_BY_PROBLEM.get(problem) or _BY_STATUS.get(status, default))(message)
     error.problem = problem

@@ -33,6 +33,8 @@ VALID_FRACTION: Final = 0.95
 """The part of the TTL for which the client relies on a lock. The rest allows for clock drift."""
 WAIT_INTERVAL_S: Final = 1.0
 """Duration of a blocking read. It bounds the delay that a failed node causes a waiting client."""
+MIN_REQUEST_TIMEOUT_S: Final = 1.0
+"""Time that a request of an acquisition gets even if less of the lock's timeout remains."""
 _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -83,12 +85,20 @@ class _LockBase:
 
     @property
     def held(self) -> bool:
-        """Whether the lock is acquired, and was last renewed within its TTL."""
+        """Whether the lock is acquired, was last renewed within its TTL, and its client is open."""
+        if self._keys._dispatcher.closed:
+            return False
         hold = self._holds.get(self._owner())
         return hold is not None and hold.pid == os.getpid() and self._is_valid(hold)
 
     def _is_valid(self, hold: _Hold) -> bool:
         return not hold.lost and _now() < hold.renewed_at + self._ttl * VALID_FRACTION
+
+    def _request_timeout(self, deadline: float) -> float | None:
+        """Return the timeout in seconds for a request of an acquisition. None is the default."""
+        if not self._timeout:
+            return None
+        return min(self._keys._dispatcher.timeout, max(deadline - _now(), MIN_REQUEST_TIMEOUT_S))
 
     async def _acquire(self) -> None:
         keys, driver = self._keys, self._keys._driver
@@ -100,6 +110,7 @@ class _LockBase:
                 keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT),
                 _now(),
             )
+            request.timeout = self._request_timeout(deadline)
             try:
                 token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
                 hold = _Hold(token, sent_at, driver.event())
@@ -116,10 +127,13 @@ class _LockBase:
             while version and (remaining := deadline - _now()) > 0:
                 try:
                     wait = min(remaining, WAIT_INTERVAL_S)
-                    if (await keys._wait_for_change(self._name, version, wait)).status != 304:
+                    timeout = self._request_timeout(deadline - wait)
+                    response = await keys._wait_for_change(self._name, version, wait, timeout)
+                    if response.status != 304:
                         break
                 except Unavailable:  # the nodes may only have reached max_watchers
-                    break
+                    if _now() < deadline:
+                        break
             else:
                 if _now() >= deadline:
                     raise LockTimeout(f"Timed out waiting for the lock {self._key!r}.")
@@ -129,6 +143,7 @@ class _LockBase:
 
     async def _abandon(self, acquisition: Request) -> None:
         """Release the lock if an interrupted acquisition was applied. Otherwise, it expires."""
+        acquisition.timeout = None
         with contextlib.suppress(Error, RuntimeError):
             response = await self._keys._send(acquisition)
             await self._delete(int(response.headers[b"raftcache-fencing-token"]))
@@ -161,10 +176,10 @@ class _LockBase:
 
     async def _delete(self, token: int) -> bool:
         target = key_target(self._name, b"?fencing_token=%d" % token)
+        request = Request(Retry.WITH_KEY, b"DELETE", target)
+        request.ignores_close = True
         try:
-            return (
-                await self._keys._send(Request(Retry.WITH_KEY, b"DELETE", target))
-            ).status != 404
+            return (await self._keys._send(request)).status != 404
         except Conflict:
             return False
 
@@ -195,6 +210,9 @@ class Lock(_LockBase):
 
         Raises:
             LockTimeout: Another client held the lock until the timeout.
+            Unavailable: The cluster did not respond in time. The lock was not acquired.
+            OutcomeUnknown: The caller does not hold the lock, but its key may have been created.
+                The client removes the key in the background, or else it expires.
         """
         run(self._acquire())
 
@@ -218,7 +236,7 @@ class AsyncLock(_LockBase):
     """A `Lock` for `async with`. A task renews it, so a blocked event loop can lose the lock."""
 
     async def acquire(self) -> None:
-        """Wait for the lock and acquire it, or raise `LockTimeout`."""
+        """Wait for the lock and acquire it. The errors are those of `Lock.acquire`."""
         await self._acquire()
 
     async def release(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import binascii
 import copy
-import operator
 import re
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import (
@@ -37,7 +36,7 @@ from raftcache.client.errors import (
     error_for,
 )
 from raftcache.client.fast_path import attempt_with
-from raftcache.client.options import Duration, milliseconds, seconds
+from raftcache.client.options import Duration, integer, milliseconds, seconds
 
 if TYPE_CHECKING:
     from raftcache.client.near import NearCache
@@ -139,7 +138,7 @@ def _if_match(version: int | None) -> bytes:
     """Return the header for ``if_version``, where 0 stands for a missing key."""
     if version is None:
         return b""
-    return b'If-Match: "%d"\r\n' % version if operator.index(version) else IF_ABSENT
+    return b'If-Match: "%d"\r\n' % version if integer(version, "if_version", 0) else IF_ABSENT
 
 
 def _exists(response: Response, if_version: int | None) -> bool:
@@ -280,12 +279,14 @@ class Operations(Generic[V]):
         finally:
             near.end_read(read, grant)
 
-    async def _wait_for_change(self, name: bytes, version: int, wait: float) -> Response:
+    async def _wait_for_change(
+        self, name: bytes, version: int, wait: float, timeout: float | None = None
+    ) -> Response:
         """Read a key once it no longer has ``version`` (0: missing), or after ``wait`` seconds."""
         headers = b'If-None-Match: "%d"\r\n' % version if version else b""
         target = key_target(name, b"?wait=%dms" % max(1, wait * 1000))
         request = Request(Retry.READ, b"GET", target, headers)
-        request.wait = wait
+        request.wait, request.timeout = wait, timeout
         return await self._send(request)
 
     async def _resumable(self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -371,6 +372,9 @@ class Operations(Generic[V]):
         """
         if consistency == "linearizable":
             entry = await self._read(self._name(key))
+        elif consistency not in ("lease", "stale"):
+            message = f"consistency must be linearizable, lease or stale, not {consistency!r}."
+            raise InvalidRequest(message)
         else:
             target = key_target(self._name(key), b"?consistency=" + quote(consistency.encode()))
             entry = entry_of(await self._send(Request(Retry.READ, b"GET", target)))
@@ -502,7 +506,7 @@ class Operations(Generic[V]):
             InvalidRequest: The result would overflow.
             Conflict: The key does not exist, and `create` is false.
         """
-        suffix = b"/incr?by=%d" % operator.index(by)
+        suffix = b"/incr?by=%d" % integer(by, "by")
         if ttl_ms := self._milliseconds(ttl):
             suffix += b"&ttl=%dms" % ttl_ms
         headers = b"" if create else b"If-Match: *\r\n"
@@ -622,7 +626,8 @@ class Operations(Generic[V]):
         Raises:
             OutcomeUnknown: The deletion may be incomplete. Call the method again to complete it.
         """
-        names = self._prefix + to_bytes(prefix, "prefix")
+        if not (names := self._prefix + to_bytes(prefix, "prefix")):
+            raise InvalidRequest("The prefix must not be empty. To delete all keys, use flush.")
         request = Request(Retry.NEVER, b"DELETE", b"/v1/keys?prefix=" + quote(names))
         if timeout is None:
             request.wait, request.accepts_timeout = DELETION_TIMEOUT_S, False

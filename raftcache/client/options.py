@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import math
+import operator
 import os
 from collections.abc import Iterable
 from datetime import timedelta
@@ -44,10 +45,16 @@ def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float
     """Return ``duration`` in seconds.
 
     Raises:
+        TypeError: The duration is neither a number nor a ``timedelta``.
         InvalidRequest: The duration is not positive. The message calls it ``name``.
     """
     value = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if not (value > 0 or (allow_zero and value == 0)):
+    try:
+        valid = value > 0 or (allow_zero and value == 0)
+    except TypeError:
+        message = f"{name} must be a number of seconds or a timedelta, not {duration!r}."
+        raise TypeError(message) from None
+    if not valid:
         raise InvalidRequest(f"{name} must be greater than 0, not {duration!r}.")
     return value
 
@@ -56,6 +63,22 @@ def milliseconds(duration: Duration, name: str = "ttl") -> int:
     """Return a positive ``duration`` in milliseconds, at least 1, or 0 if it is infinite."""
     value = seconds(duration, name)
     return 0 if value == math.inf else round(value * 1000) or 1
+
+
+def integer(value: int, name: str, minimum: int = -(2**63)) -> int:
+    """Return ``value`` as a signed 64-bit integer. The messages call it ``name``.
+
+    Raises:
+        TypeError: The value is not an integer.
+        InvalidRequest: The value is less than ``minimum``, or too large.
+    """
+    try:
+        value = operator.index(value)
+    except TypeError:
+        raise TypeError(f"{name} must be an integer, not {value!r}.") from None
+    if not minimum <= value < 2**63:
+        raise InvalidRequest(f"{name} must be between {minimum} and {2**63 - 1}, not {value}.")
+    return value
 
 
 def _getenv(name: str) -> str | None:

@@ -6,7 +6,6 @@ the version of every key that was read, so the transaction takes effect at a sin
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, overload
 
@@ -24,7 +23,7 @@ from raftcache.client.operations import (
     error_of,
     to_base64,
 )
-from raftcache.client.options import Duration, milliseconds
+from raftcache.client.options import Duration, integer, milliseconds
 
 V = TypeVar("V")
 T = TypeVar("T")
@@ -77,7 +76,7 @@ class _TransactionBase(Generic[V]):
 
     def incr(self, key: Key, by: int = 1, *, ttl: Duration | None = None) -> None:
         """Add to a counter when the transaction commits. This alone never causes a conflict."""
-        name, by = self._keys._name(key), operator.index(by)
+        name, by = self._keys._name(key), integer(by, "by")
         self._buffer("incr", name, self._keys._milliseconds(ttl), by=by)
         self._changes.setdefault(name, []).append(by)
 
@@ -144,6 +143,13 @@ class AsyncTransaction(_TransactionBase[V]):
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, including the transaction's own writes, or `default`."""
         return await self._get(key, default)
+
+
+def position_of_transaction(function: Callable[..., Any]) -> int:
+    """Return the index of the parameter that receives the transaction: 1 in a method, else 0."""
+    import inspect
+
+    return int(next(iter(inspect.signature(function).parameters), "") in ("self", "cls"))
 
 
 async def transact(

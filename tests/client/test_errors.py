@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import pickle
 import subprocess
@@ -126,6 +127,67 @@ def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
     for call in (lambda: client.get(""), lambda: client.set("k", "v", ttl=0)):
         with pytest.raises(raftcache.InvalidRequest):
             call()
+
+
+@pytest.mark.parametrize(
+    ("call", "kind", "message"),
+    [
+        (lambda c: c.set("k", "v", ttl="5s"), TypeError, "ttl must be a number of seconds"),
+        (lambda c: Client(timeout=None), TypeError, "timeout must be a number"),  # type: ignore[arg-type]
+        (lambda c: c.set("k", "v", if_version=-1), ValueError, "if_version must be between 0"),
+        (lambda c: c.delete("k", if_version="1"), TypeError, "if_version must be an integer"),
+        (lambda c: c.incr("k", 1.5), TypeError, "by must be an integer"),
+        (lambda c: c.entry("k", consistency=None), ValueError, "consistency must be"),
+        (lambda c: c.delete_prefix(), ValueError, "use flush"),
+        (lambda c: c.command("SET", "a", None), TypeError, "An argument must be"),
+        (lambda c: c.transaction(asyncio.sleep), TypeError, "sleep is a coroutine function"),
+    ],
+)
+def test_invalid_argument_is_named_in_message(
+    dead_url: str, call: Any, kind: type[Exception], message: str
+) -> None:
+    with pytest.raises(kind, match=message):
+        call(Client(dead_url))
+
+
+def test_conflict_reports_version_instead_of_http_headers(stub: StubFactory) -> None:
+    with pytest.raises(raftcache.Conflict, match="exists and has version 7"):
+        connect(failing(stub, 412, "precondition-failed")).set("k", "v", if_version=0)
+
+
+def test_transaction_follows_self_in_methods(dead_url: str) -> None:
+    client = Client(dead_url)
+
+    class Account:
+        @client.transaction
+        def blocking(self, tx: raftcache.Transaction[bytes], amount: int) -> object:
+            return self, type(tx), amount
+
+        @client.aio.transaction
+        async def awaited(self, tx: raftcache.AsyncTransaction[bytes], amount: int) -> object:
+            return self, type(tx), amount
+
+    account = Account()
+    assert account.blocking(1) == (account, raftcache.Transaction, 1)
+    assert asyncio.run(account.awaited(2)) == (account, raftcache.AsyncTransaction, 2)
+
+
+def test_lock_timeout_limits_requests_to_unavailable_cluster(stub: StubFactory) -> None:
+    client = connect(failing(stub, 503, "unavailable"), timeout=3600)
+    with pytest.raises(raftcache.Unavailable):
+        client.lock("l", timeout=0.01).acquire()
+
+
+def test_discovered_address_of_other_cluster_gets_no_credentials(stub: StubFactory) -> None:
+    other = stub(200, **{"Raftcache-Cluster-Digest": "other"})
+    status = {"cluster_id": "own", "members": [{"url": other.url, "self": False}]}
+    seed = stub(200, json.dumps(status).encode())
+    client = Client(seed.url, password="sesame", timeout=1)
+    client.get_json("/v1/cluster")
+    seed.close()
+    with pytest.raises(raftcache.Unavailable, match="not a member"):
+        client.get("k")
+    assert not any("Authorization" in request.headers for request in other.requests)
 
 
 def test_cached_function_is_computed_while_cluster_is_unreachable(dead_url: str) -> None:

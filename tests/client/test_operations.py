@@ -188,6 +188,37 @@ def test_lock_excludes_others_and_is_renewed(keys: Any) -> None:
     assert not keys.exists("l")
 
 
+def test_lock_of_closed_client_is_not_held_and_can_be_released(shared: Cluster) -> None:
+    client = shared.client()
+    with client.lock("closed-lock") as lock:
+        client.close()
+        assert not lock.held
+    assert not shared.client().exists("closed-lock")
+
+
+@pytest.mark.parametrize("step", [b"?recache=", b"?recache_token="])
+async def test_canceled_computation_ends_its_lease(
+    keys: Any, monkeypatch: pytest.MonkeyPatch, step: bytes
+) -> None:
+    send = Dispatcher.send
+
+    async def cancel_once(dispatcher: Dispatcher, driver: Any, request: Any) -> Any:
+        if step not in request.target:
+            return await send(dispatcher, driver, request)
+        monkeypatch.undo()
+        response = await send(dispatcher, driver, request) if request.method == b"GET" else None
+        task.cancel()
+        await asyncio.sleep(0)
+        return response
+
+    monkeypatch.setattr(Dispatcher, "send", cancel_once)
+    task = asyncio.create_task(keys.aio.get_or_compute("k", lambda: "canceled", lease=3600))
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        assert await keys.aio.get_or_compute("k", lambda: "v") == b"v"
+
+
 def test_lost_lock_fails_transaction_and_exit(keys: Any) -> None:
     with pytest.raises(raftcache.LockLost, match="while it was held"), keys.lock("l") as lock:
         keys.set("l", "another holder")
