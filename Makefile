@@ -40,7 +40,7 @@ demo: $(VENV)/installed ## Start a local three-node cluster (Ctrl-C to stop)
 	@# With job control, Ctrl-C goes only to the demo, so make sees a normal exit.
 	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS)
 
-test: $(VENV)/installed-dev ## Run the default tests (about 3 minutes)
+test: $(VENV)/installed-dev ## Run the default tests (about 5 minutes)
 	@$(call pytest,not (integration or e2e or nightly))
 
 # These tests spend about 30% of their time waiting for processes, so use an extra worker.
