@@ -141,14 +141,11 @@ async def test_rolling_upgrade_allows_rollback_until_version_advances(
         await operator.restart(0, NEW)
         await operator.restart(1, NEW)
 
-        # A mixed cluster rejects the new command, also in scripts. The script declares no key, so
-        # that it is not forwarded to a leader with the old release, which lacks the command.
+        # A mixed cluster rejects the new command.
         operator.execute(0, "SET", "word", "abc")
         rejection = f"'reverse' requires release 99.1 on all nodes: .*n3 runs {OLD}"
-        script = "return redis.call('REVERSE', 'word')"
-        for arguments in (("REVERSE", "word"), ("EVAL", script, "0")):
-            with pytest.raises(redis.ResponseError, match=rejection):
-                operator.execute(0, *arguments)
+        with pytest.raises(redis.ResponseError, match=rejection):
+            operator.execute(0, "REVERSE", "word")
         assert operator.execute(2, "GET", "word") == b"abc"
 
         # All running nodes have the new release, but one with the old release is down.
@@ -156,6 +153,10 @@ async def test_rolling_upgrade_allows_rollback_until_version_advances(
             await asyncio.to_thread(operator.stop, 2)
             await asyncio.sleep(REPORTS_S)
         assert operator.status(0)["cluster_version"] == CLUSTER_VERSION
+        # A script runs on a leader, and only now does every leader know the new command.
+        with pytest.raises(redis.ResponseError, match=rejection):
+            operator.execute(0, "EVAL", "return redis.call('REVERSE', KEYS[1])", "1", "word")
+        assert operator.execute(1, "GET", "word") == b"abc"
         operator.stop(0)
         operator.start(0, OLD)
 

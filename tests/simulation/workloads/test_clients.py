@@ -15,5 +15,7 @@ def test_workers_write_unique_values() -> None:
     of a fault-free run.
     """
     history = run(1, Options(seconds=2.0, groups=1, families=())).history
-    values = [operation.args[0] for operation in history if operation.op == "set"]
-    assert len(set(values)) == len(values) > 0
+    writes = [(each.args[0], each.key, each.start) for each in history if each.op == "set"]
+    assert len({(value, key) for value, key, _ in writes}) == len(writes) > 0
+    # A multi-key command is recorded once per key, and only those records may share a value.
+    assert len({(value, start) for value, _, start in writes}) == len({x[0] for x in writes})
