@@ -283,7 +283,8 @@ class HttpTester(Tester):
         method, target, body, lines = _encode(request)
         idempotent = sequenced or (method not in ("GET", "HEAD") and self._rng.random() < 0.4)
         # Only writes are deduplicated. The reads of a retried batch return current values.
-        repeatable = idempotent and not any(part.method == "GET" for part in request.parts)
+        methods = {part.method for part in request.parts}
+        repeatable = idempotent and "GET" not in methods and methods != {"CHECK"}
         sequenced |= idempotent and request.method != "BATCH" and self._rng.random() < 0.3
         if sequenced:
             lines.append(f"Idempotency-Key: {self._session}")

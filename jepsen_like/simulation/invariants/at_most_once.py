@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.cache.ops import NOT_APPLIED, Export, Get, Idempotent, Query, Result, Status
+from raftcache.cache.ops import NOT_APPLIED, Atomic, Export, Get, Idempotent, Query, Result, Status
 
 
 class AtMostOnceChecker:
@@ -49,8 +49,10 @@ class AtMostOnceChecker:
             self._applied[op],
         )
         allowed = submitted - rejected
-        if type(op) in (Get, Query, Export) or (type(op) is Idempotent and allowed):
-            return  # nodes retry these on their own
+        parts = op.ops if type(op) is Atomic else (op,)
+        reads = all(type(each) in (Get, Query, Export) for each in parts)
+        if reads or (type(op) is Idempotent and allowed):
+            return  # nodes create or retry these on their own
         if submitted and applied_count > allowed:
             self._scheduler.violation(
                 "write applied too often",

@@ -244,7 +244,11 @@ class MembershipChecker:
         replication = min(topology.member_list.replication, len(staying))
         if plan.move is not None:
             return [f"the replica move {plan.move} has not finished"]
-        if cluster.lost_nodes.intersection(topology.listed):
+        if lost := cluster.lost_nodes.intersection(topology.listed):
+            # A member that may hold the newest ACL user table stays until an operator removes it.
+            kept = {*controller.controller.awaited_members()}.intersection(staying)
+            if lost <= kept.difference(*topology.placement):
+                return []
             blocked = len({*staying} - cluster.lost_nodes) < replication or "no capacity" in str(
                 plan.rebalance_blocked_reason
             )

@@ -185,6 +185,13 @@ class StateChecker:
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
         node.sequence = partial(self._sequence, node.sequence)  # type: ignore[method-assign]
         node.atomically = partial(self._atomically, node, node.atomically)  # type: ignore[method-assign]
+        node.waits.begin = partial(self._block, node.waits.begin)  # type: ignore[method-assign]
+
+    def _block(self, begin: Callable[..., Any], *args: Any) -> Any:
+        """Count a blocked client's pop as submitted, because a leader may execute it."""
+        _, _, _, ops, _ = args
+        self._at_most_once.on_submitted([*ops.values()])
+        return begin(*args)
 
     def _sequence(
         self,

@@ -302,8 +302,10 @@ class NearWorkload(SelfCheckingClient):
                 send(events.TextMessage(reply))
                 if self._random.random() < 0.4:  # a further revocation may be waiting
                     await asyncio.sleep(0.3 * self._lease_s)
-        send(events.TextMessage(holder.cache.release()))
-        await connection.reply()
+        release = events.TextMessage(holder.cache.release())
+        if protocol.state.name == "OPEN":
+            send(release)
+            await connection.reply()
 
     async def _use(self, holder: _Holder, steps: float = float("inf")) -> None:
         rng = self._random
