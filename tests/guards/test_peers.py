@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcache.raft import messages as wire
 from raftcache.raft.messages import Payload
 from raftcache.raft.transport.identity import MembershipState
@@ -127,3 +129,21 @@ def test_node_detects_restore_from_older_copy(guarded: bool) -> None:
     net.run(1.0)
     assert net.events["a"].lost_state == (1 if guarded else 0)
     assert net.peers["a"].connected("b") and net.peers["a"].connected("c")
+
+
+def test_node_stays_disconnected_until_lost_state_is_recorded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The peer reveals the loss only once, because it then knows the new incarnation."""
+    net = Net("ab").start_all()
+    copy = net.peers["a"].membership.state
+    for _ in range(2):  # the second start lacks the record of the first
+        net.runtimes["a"].process.crash()
+        net.run(LIVENESS_WINDOW_S)
+        net.start("a", copy)
+        monkeypatch.setattr(net.events["a"], "on_lost_state", lambda: False)
+        net.run(2.0)
+    assert not net.peers["a"].connected("b")
+    monkeypatch.undo()
+    net.run(2.0)
+    assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")

@@ -495,6 +495,11 @@ class Peers:
         """Message handler of each local group. All other messages go to ``events``."""
         self.batching = Batching(runtime)
         """Batch schedulers and peer latency rankings shared by the groups on this node."""
+        self._unrecorded_loss = 0
+        """An incarnation of this node whose state is lost, until the loss is recorded on disk.
+
+        The peer that revealed the loss does not do so again once it knows the current incarnation.
+        """
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
         self._queues: dict[str, list[Message]] = {}
@@ -951,14 +956,16 @@ class Peers:
                 incarnation and must reconnect.
         """
         membership = self.membership
-        if not membership.has_lost_incarnation(latest):
+        if membership.has_lost_incarnation(latest):
+            self._unrecorded_loss = max(self._unrecorded_loss, latest)
+        if not (latest := self._unrecorded_loss):
             return
         if not self.events.on_lost_state():
             raise WireError(
                 "this node has lost votes or log entries, and cannot connect to peers until it"
                 " has recorded the loss on disk"
             )
-        before = membership.incarnation
+        before, self._unrecorded_loss = membership.incarnation, 0
         membership.record_lost_incarnation(latest)
         for node in self._links:
             self._send_cluster_info(node)  # withdraws the confirmation of the membership list
