@@ -91,7 +91,7 @@ class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
     """A part of the data of the sender's next large ``Forward`` or ``ForwardReply``.
 
     Attributes:
-        index: Position among the fragments of that message.
+        index: Position among the fragments of that message, or -1 if the sender abandons it.
         reply_to: The ``id`` of the ``ForwardReply``, or 0 for a ``Forward``.
     """
 

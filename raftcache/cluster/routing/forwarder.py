@@ -186,6 +186,7 @@ class Forwarder:
         for fragment in _numbered(fragments, 0):
             yield fragment
             if batch.finished or message.id not in self._sent:
+                yield Fragment(-1, b"")
                 return
             batch.sent_at = now = self._runtime.now()
             batch.extend(now + self._timeout_s)
@@ -197,10 +198,11 @@ class Forwarder:
 
     def on_fragment(self, node: str, message: Fragment) -> None:
         """Buffer a part of a large message from ``node``."""
-        if not message.index:
-            self._fragments[node] = []
-        self._fragments.setdefault(node, []).append(message.data)
-        self.on_in_progress(node, InProgress([message.reply_to]))
+        if message.index <= 0:
+            self._fragments.pop(node, None)
+        if message.index >= 0:
+            self._fragments.setdefault(node, []).append(message.data)
+            self.on_in_progress(node, InProgress([message.reply_to]))
 
     def _reassemble(self, node: str, count: int) -> list[bytes]:
         """Return the data of the last ``count`` fragments from ``node``.

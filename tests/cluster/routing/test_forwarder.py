@@ -6,11 +6,13 @@ from functools import partial
 from typing import Any, cast
 
 import pytest
+from msgspec import msgpack
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind, Forward
+from raftcache.cluster.messages import BatchKind, Forward, Fragment
+from raftcache.cluster.routing import forwarder
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S, Forwarder
 from raftcache.config.limits import Limits
@@ -32,6 +34,9 @@ class StubPeers:
 
     def incarnation_of(self, node: str) -> int:
         return self.incarnations.get(node, 0)
+
+    def connected(self, node: str) -> bool:
+        return node in self.incarnations
 
     def send(self, node: str, message: wire.Message) -> bool:
         self.sent.append((node, message))
@@ -152,6 +157,20 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
     forward_batch(node, BatchKind.WRITE)
     node.peers.silence = REPLY_TIMEOUT_S / 2
     assert node.unresponsive_after(REPLY_TIMEOUT_S) == set()
+
+
+def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarder, "FRAGMENT_BYTES", 1)
+    monkeypatch.setattr(forwarder, "_MIN_FRAGMENTS", 1)
+    sender, receiver = StubNode(), StubNode()
+    forward_batch(sender).finished = True
+    while sender.runtime.calls:
+        sender.runtime.calls.pop(0)()
+    buffered = []
+    for _, message in sender.peers.sent:
+        receiver.forwarder.on_fragment("a", msgpack.decode(message.data, type=Fragment))
+        buffered.append(receiver.forwarder._fragment_bytes())
+    assert buffered == [1, 0]
 
 
 def test_finished_batch_does_not_mark_node_unresponsive() -> None:
