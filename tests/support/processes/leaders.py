@@ -27,11 +27,12 @@ def wait_for_spread_leaders(cluster: LocalCluster) -> None:
 
     The cluster must use ``leader_placement = "spread"``.
     """
-    status = cluster_status(cluster.urls[0])
-    assert status is not None
+    # A node reports only the groups of which it has a replica.
+    statuses = [cluster_status(url) for url in cluster.urls]
+    groups = {group["id"] for status in statuses if status for group in status["groups"]}
 
     def are_spread() -> bool:
         led = [_metric(url, b"is_leader") for url in cluster.urls]
-        return sum(led) == len(status["groups"]) and max(led) - min(led) <= 1
+        return sum(led) == len(groups) and max(led) - min(led) <= 1
 
     wait_until(are_spread, "the leaders are spread over the nodes")
