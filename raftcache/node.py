@@ -227,7 +227,7 @@ class Node:
         self.sequencer = Sequencer(self.transactions, evaluator)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
-        self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router.leaders)
+        self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router)
         self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
         self.balancer = LeaderBalancer(
             runtime, peers, topology, self.replicas, settings.leader_placement

@@ -49,6 +49,7 @@ from raftcache.cache.ops import (
     KEEP_TTL,
     MAX_RAISED_VERSION,
     MAX_TTL_MS,
+    VALUE_TOO_LONG,
     Append,
     Atomic,
     Call,
@@ -1164,7 +1165,7 @@ class ReferenceModel:
                     return condition_failed(old)
                 value = (b"" if old is None else old.value) + op.value
                 if len(value) > op.max_bytes:
-                    return Result(Status.TOO_LARGE)
+                    return VALUE_TOO_LONG
                 return replace(self._edit(op.key, value), number=len(value))
             case Move():
                 return self._move(op, old)

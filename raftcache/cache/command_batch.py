@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from raftcache.cache.memory_errors import MEMORY_ERRORS
 from raftcache.cache.ops import (
     Delete,
     Expire,
@@ -110,6 +111,11 @@ class PythonResults(list[Result]):
     def locked(self) -> int:
         """Number of results with status ``LOCKED`` or ``CROSS_GROUP``, which are not final."""
         return sum(result.status in (Status.LOCKED, Status.CROSS_GROUP) for result in self)
+
+    @property
+    def has_memory_error(self) -> bool:
+        """Whether any result has the status ``OUT_OF_MEMORY`` or ``TOO_LARGE``."""
+        return any(result.status in MEMORY_ERRORS for result in self)
 
     @property
     def size(self) -> int:

@@ -16,6 +16,10 @@ class LimitError(RedisError):
     """
 
 
+class TooLargeError(LimitError):
+    """The result of a write exceeds the memory budget of its group (``Status.TOO_LARGE``)."""
+
+
 class KeyLockedError(Exception):
     """An evaluation used a key that is not available yet, usually because a cross-group transaction
     has locked it. The operation must be evaluated again later.

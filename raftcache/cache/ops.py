@@ -990,6 +990,10 @@ budget.
 Earlier operations used up the budget. All later operations in the batch get this result too, and
 the router resubmits them.
 """
+VALUE_TOO_LONG: Final = Result(
+    Status.LIMIT_EXCEEDED, value=b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
+)
+"""Result of an ``Append`` that would make a value longer than its ``max_bytes``."""
 PIPELINE_FULL: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"

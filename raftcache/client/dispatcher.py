@@ -492,9 +492,11 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
     """
     status = response.status
     if status == 200:
-        codes = {result["code"] for result in response.json()["results"]}
+        results = response.json()["results"]
+        codes = {result["code"] for result in results}
         if doubted and 507 in codes:
-            raise _failure(request, "A retry was rejected: a group is out of memory.")
+            detail = next(x.get("detail", "") for x in results if x["code"] == 507)
+            raise _failure(request, f"A retry was rejected for lack of memory. {detail}")
         if codes.isdisjoint(_RETRY_STATUSES):
             return
         if codes <= {503, 424}:

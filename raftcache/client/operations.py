@@ -169,7 +169,9 @@ def error_of(result: Json) -> Error | None:
     if code < 300 or code == 404:
         return None
     problem = status.replace("_", "-").replace("stale-sequence", "idempotency-sequence-outdated")
-    message = f"An operation of the batch failed: {status.replace('_', ' ')}."
+    message = (
+        result.get("detail") or f"An operation of the batch failed: {status.replace('_', ' ')}."
+    )
     return error_for(code, problem, message, result.get("version", 0))
 
 

@@ -107,6 +107,7 @@ class GroupMetrics:
         "not_applied",
         "read_rounds",
         "read_seconds",
+        "rejected_writes",
         "replica_stops",
         "snapshots_received",
         "snapshots_sent",
@@ -128,6 +129,10 @@ class GroupMetrics:
         """Commands, scripts and transactions that this node evaluated as leader."""
         self.failed_validations = 0
         """Evaluations whose effects were outdated when they were applied."""
+        self.rejected_writes = 0
+        """Commands and transactions that the group rejected for lack of memory. Each is counted by
+        one node, which need not host a replica.
+        """
         self.forwarded = 0
         """Operations that this node forwarded to the group's leader."""
         self.follower_reads = 0

@@ -208,7 +208,7 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
             restore(one, path, replace=True)
         keys.config_set("maxmemory", 4_000_000)
         wait_until(lambda: budgets()[0] > 3_100_000, "the new memory budget")
-        with pytest.raises(BackupError, match="does not fit; use --evict") as error:
+        with pytest.raises(BackupError, match=r"does not fit: .*Group \d.* use --evict") as error:
             restore(one, path, merge=True)
         assert error.value.code == http_client.EXIT_UNKNOWN
         assert len(keys.keys("new-*")) == 15

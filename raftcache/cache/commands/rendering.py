@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftcache.cache.commands.context import WRONG_TYPE
-from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.ops import LIMITS, Result, Status
+from raftcache.cache.errors import LimitError, RedisError, TooLargeError
+from raftcache.cache.memory_errors import describe_memory_error
+from raftcache.cache.ops import LIMITS, VALUE_TOO_LONG, Result, Status
 
 OK: Final = b"+OK\r\n"
 NULL: Final = (b"$-1\r\n", b"_\r\n")
@@ -83,14 +84,9 @@ def array_of(parts: Iterable[Rendered]) -> Rendered:
 
 # -- error results
 
-TOO_LONG: Final = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
-_OOM: Final = "OOM command not allowed when used memory > 'maxmemory'."
-OUT_OF_MEMORY: Final = (
-    f"{_OOM} The remaining keys are protected by the eviction policy (cache-lru protects"
-    " sessions, locks and job queues) or by no_evict_prefixes. Delete keys, raise max_memory or"
-    " change the policy."
-)
-"""The out-of-memory error. It starts with Redis's exact text, which clients match."""
+TOO_LONG: Final = (VALUE_TOO_LONG.value or b"").decode()
+OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
+"""Redis's exact text for a write that lacks memory, which clients match. An explanation follows."""
 
 UNAVAILABLE: Final = "CLUSTERDOWN No leader accepted the command; it was not applied"
 
@@ -105,7 +101,7 @@ ERRORS: Final = {
     " command was not applied",
     Status.NOT_AN_INTEGER: "ERR value is not an integer or out of range",
     Status.OVERFLOW: "ERR increment or decrement would overflow",
-    Status.TOO_LARGE: _OOM,
+    Status.TOO_LARGE: OUT_OF_MEMORY,
     Status.OUT_OF_MEMORY: OUT_OF_MEMORY,
     Status.WRONG_TYPE: WRONG_TYPE,
     Status.INVALID: "ERR internal error: the operation was rejected as invalid",
@@ -126,12 +122,17 @@ def checked(result: Result, **texts: str) -> Result:
     """Return ``result``, or raise ``RedisError`` if its status is an error.
 
     Args:
-        **texts: Error texts that replace the defaults, by status name.
+        **texts: Error texts that replace the defaults, by status name. If a text ends with
+            ``OUT_OF_MEMORY``, the group, the cause and the remedy are appended.
     """
     status = result.status
     if status in ERRORS:
         text = texts.get(status.name, ERRORS[status])
         if status is Status.LIMIT_EXCEEDED and result.value:
             text = result.value.decode()
+        elif text.endswith(OUT_OF_MEMORY):
+            text = f"{text} {describe_memory_error(result)}"
+        if status is Status.TOO_LARGE:
+            raise TooLargeError(text)
         raise LimitError(text) if status in LIMITS else RedisError(text)
     return result

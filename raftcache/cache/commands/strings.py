@@ -364,7 +364,7 @@ def msetnx(caller: Caller, args: list[bytes]) -> OpsPlan:
 def append(caller: Caller, args: list[bytes]) -> OpsPlan:
     limit = caller.limits.max_value_bytes
     write = Append(args[1], args[2], limit)
-    return OpsPlan((write,), lambda r: integer(checked(r[0], TOO_LARGE=TOO_LONG).number))
+    return OpsPlan((write,), lambda r: integer(checked(r[0]).number))
 
 
 def _parse_offset(args: Args) -> int:

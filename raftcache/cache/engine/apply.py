@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
     MAX_TTL_MS,
+    VALUE_TOO_LONG,
     Append,
     Check,
     Delete,
@@ -202,7 +203,7 @@ def _append(cache: Cache, op: Append, entry: Entry | None, version: int) -> Eval
     start = 0 if entry is None else len(entry.value)
     size = op.size_after(start)
     if size > op.max_bytes:
-        return failed(Status.TOO_LARGE)
+        return VALUE_TOO_LONG, Effect.NONE
     return overwrite_value(cache, op.key, entry, Edit(((start, op.value),), size, version))
 
 

@@ -18,7 +18,7 @@ from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import checkpoint
 from raftcache.cache.engine.registry import copies, needs_memory, operation, spec_of
 from raftcache.cache.engine.reply_limit import ReplyLimit, charge_entry
-from raftcache.cache.errors import LimitError
+from raftcache.cache.errors import LimitError, TooLargeError
 from raftcache.cache.keyspace.notifications import Event, move_events, with_implicit_events
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Edit, Entry, overwrite, size_of
@@ -361,7 +361,9 @@ class Transaction:
 
 
 def limit_result(error: LimitError) -> Result:
-    """Convert ``error`` to a ``Result`` with the status ``LIMIT_EXCEEDED``."""
+    """Convert ``error`` to a ``Result`` with the status ``LIMIT_EXCEEDED`` or ``TOO_LARGE``."""
+    if isinstance(error, TooLargeError):
+        return Result(Status.TOO_LARGE)
     return Result(Status.LIMIT_EXCEEDED, value=str(error).encode())
 
 

@@ -25,7 +25,7 @@ from raftcache.cluster.blocking.wait_queues import MAX_SILENCE_S, WaitQueues
 from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S
-from raftcache.cluster.routing.leader_hints import LeaderHints
+from raftcache.cluster.routing.router import Router
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
@@ -82,13 +82,13 @@ class BlockedClients:
         peers: Peers,
         topology: Topology,
         replicas: Mapping[int, Replica],
-        leaders: LeaderHints,
+        router: Router,
     ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
-        self._leaders = leaders
+        self._leaders, self._rejections = router.leaders, router.rejections
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._recalled: dict[Waiter, float] = {}
@@ -248,7 +248,7 @@ class BlockedClients:
         woken = []
         for wait_id, result in wakeup.served:
             if waiter := self._take_back(node, wait_id):
-                waiter.result = waiter.result or result
+                waiter.result = waiter.result or self._rejections.record(result, wakeup.group)
                 woken.append(waiter)
         for wait_id in wakeup.woken:
             if waiter := self._take_back(node, wait_id):

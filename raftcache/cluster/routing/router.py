@@ -74,6 +74,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
+from raftcache.cluster.routing.rejections import MemoryRejections
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
@@ -132,6 +133,7 @@ class Router:
         self._metrics = metrics
         self.limits = limits
         self.leaders = LeaderHints(runtime, peers, topology, replicas)
+        self.rejections = MemoryRejections(metrics)
         self._linger = Linger(runtime, self._schedule)
         """A short delay before batches are forwarded to other nodes, so that more operations can
         join them.
@@ -453,6 +455,8 @@ class Router:
         if outcome is ProposalOutcome.APPLIED:
             if not self.memory.admit(batch, results, self._dispatch):
                 return
+            if results.has_memory_error:
+                results = Results(self.rejections.record_batch(batch, results))
             if results.locked:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:

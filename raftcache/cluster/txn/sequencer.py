@@ -186,7 +186,7 @@ class Sequencer:
         ):
             self._router.sequence((op,), deadline, finish)
         else:
-            self._transactions.begin(op, deadline, finish)
+            self._transactions.begin(op, deadline, partial(self._router.rejections.deliver, finish))
 
     def submit(self, batch: Batch) -> None:
         """Execute each operation of ``batch`` atomically, and each client's operations in order.

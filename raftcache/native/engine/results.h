@@ -437,6 +437,19 @@ static PyObject *decode_results(PyObject *module, PyObject *source)
     return NULL;
 }
 
+static PyObject *results_has_memory_error(Results *results, void *unused)
+{
+    for (uint32_t i = 0; i < results->all.count; i++)
+        if (results->all.items[i].status == OUT_OF_MEMORY || results->all.items[i].status == TOO_LARGE)
+            Py_RETURN_TRUE;
+    Py_RETURN_FALSE;
+}
+
+static PyGetSetDef results_properties[] = {
+    {"has_memory_error", (getter)results_has_memory_error, NULL, NULL, NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
 static PySequenceMethods results_as_sequence = {.sq_length = (lenfunc)results_length,
                                                 .sq_item = (ssizeargfunc)results_item};
 static PyMappingMethods results_as_mapping = {.mp_length = (lenfunc)results_length,
@@ -463,6 +476,7 @@ static PyTypeObject ResultsType = {
     .tp_dealloc = (destructor)results_dealloc,
     .tp_methods = results_methods,
     .tp_members = results_members,
+    .tp_getset = results_properties,
     .tp_as_sequence = &results_as_sequence,
     .tp_as_mapping = &results_as_mapping,
 };

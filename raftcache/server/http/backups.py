@@ -20,6 +20,7 @@ from msgspec import Meta
 from raftcache import __version__
 from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
+from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
     Count,
     Idempotent,
@@ -693,11 +694,11 @@ async def _submit_to_groups(
         futures.append(future)
     results = [result for future in futures for result in await asyncio.shield(future)]
     failed = [result for result in results if result.status is not Status.OK]
-    if any(result.status is Status.OUT_OF_MEMORY for result in failed):
+    if full := [result for result in failed if result.status is Status.OUT_OF_MEMORY]:
         raise ProblemError(
             ProblemType.OUT_OF_MEMORY,
-            "A group does not have enough free memory for the keys that it must restore from"
-            " this backup page.",
+            f"{group_name(full[0])} does not have enough free memory for its keys in this backup"
+            " page. Raise max_memory or add nodes.",
         )
     if failed:
         raise problem_for_result(failed[0])

@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -113,6 +114,13 @@ class BatchResult(msgspec.Struct, omit_defaults=True):
             " the value for `if_fencing_token`."
         ),
     ] = 0
+    detail: Annotated[
+        str,
+        Meta(
+            description="For `out_of_memory` and `too_large`, the group that rejected the write,"
+            " the cause and the remedy."
+        ),
+    ] = ""
 
 
 class BatchResponse(msgspec.Struct):
@@ -285,6 +293,8 @@ def _render(
                     _fill_entry(output, result, binary)
                 elif kind is ExpireOperation:
                     output.ttl_ms = result.ttl_ms
+        elif result.status in MEMORY_ERRORS:
+            output.detail = describe_memory_error(result)
         yield output
 
 

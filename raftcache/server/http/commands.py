@@ -38,6 +38,7 @@ from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.http.validation import describe_json_error
 from raftcache.server.resp.internal_client import InternalClient, is_supported
 from raftcache.server.resp.internal_client import encode_request as as_resp
+from raftcache.server.resp.replies import OUT_OF_MEMORY, exec_abort_error
 
 MAX_COMMAS: Final = 131_072
 """Maximum number of commas in a request body. This bounds the number of JSON elements, and thus the
@@ -55,6 +56,7 @@ _PROBLEMS: Final = {
     "WRONGTYPE": ProblemType.WRONG_TYPE,
 }
 """Problem types by Redis error code. Any other code maps to ``COMMAND_FAILED``."""
+_ABORTED_FOR_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
 _INTERRUPTED: Final = "Command execution was interrupted. Some commands may have been applied."
 
 
@@ -262,7 +264,8 @@ class ReplyConverter:
         if self._data.startswith(b"-", self._offset):
             text = self.read_line()[1].decode(errors="replace")
             full = text.startswith("ERR max number of clients")
-            kind = _PROBLEMS.get(text.partition(" ")[0], ProblemType.COMMAND_FAILED)
+            code = "OOM" if text.startswith(_ABORTED_FOR_MEMORY) else text.partition(" ")[0]
+            kind = _PROBLEMS.get(code, ProblemType.COMMAND_FAILED)
             raise ProblemError(ProblemType.TOO_MANY_CLIENTS if full else kind, text)
 
     def convert_next(self) -> Iterator[bytes]:

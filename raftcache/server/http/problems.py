@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import Result, Status
 
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
@@ -246,18 +247,9 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
         ProblemType.OVERFLOW,
         "The result would overflow a signed 64-bit integer. Nothing was applied.",
     ),
-    Status.TOO_LARGE: (
-        ProblemType.EXCEEDS_BUDGET,
-        "The key and value exceed the entire memory budget of their group. Nothing was stored or"
-        " evicted. Store a smaller value or raise max_memory.",
-    ),
-    Status.OUT_OF_MEMORY: (
-        ProblemType.OUT_OF_MEMORY,
-        "The operation was not applied, because this key's group is full of keys that are protected"
-        " by the eviction policy (cache-lru protects sessions, locks and job queues) or by"
-        " no_evict_prefixes. Reads and deletes still work. Delete keys, raise max_memory or change"
-        " the policy.",
-    ),
+    # The detail of a memory error names the group, and comes from ``describe_memory_error``.
+    Status.TOO_LARGE: (ProblemType.EXCEEDS_BUDGET, ""),
+    Status.OUT_OF_MEMORY: (ProblemType.OUT_OF_MEMORY, ""),
     Status.SESSION_MISMATCH: (
         ProblemType.IDEMPOTENCY_MISMATCH,
         "This Idempotency-Key was already used for a different operation with the same sequence"
@@ -310,6 +302,8 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
 def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> ProblemError:
     """Return the problem for a failed operation, with ``headers`` added to the response."""
     kind, detail = _FAILURES[result.status]
+    if result.status in MEMORY_ERRORS:
+        detail = describe_memory_error(result)
     if kind in (ProblemType.UNAVAILABLE, ProblemType.STORAGE_FULL):
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
     version = result.version if kind is ProblemType.PRECONDITION_FAILED else 0

@@ -106,8 +106,12 @@ def error_reply(frame: Frame, error: str) -> Reply:
     if error.startswith(FORBIDDEN):
         return reply(frame, error.partition(" ")[2].encode(), _UNAUTHENTICATED)
     default_status = _INTERNAL if error.startswith("SERVER_ERROR") else _INVALID
-    status = _STATUSES.get(UNAVAILABLE if error.startswith(UNAVAILABLE) else error, default_status)
-    return reply(frame, _TEXTS.get(status, error.encode()), status)
+    summary, _, explanation = error.partition(": ")
+    status = _STATUSES.get(summary, default_status)
+    text = _TEXTS.get(status, error.encode())
+    if explanation and summary in (OUT_OF_MEMORY, TOO_LARGE):
+        text = b"%b: %b" % (text.removesuffix(b"."), explanation.encode())
+    return reply(frame, text, status)
 
 
 def is_sasl(frame: Frame | None) -> bool:

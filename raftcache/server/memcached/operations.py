@@ -12,9 +12,11 @@ from typing import Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
 from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
+from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
+    VALUE_TOO_LONG,
     Append,
     Atomic,
     Condition,
@@ -55,10 +57,7 @@ NOT_A_NUMBER: Final = "CLIENT_ERROR cannot increment or decrement non-numeric va
 UNAVAILABLE: Final = "SERVER_ERROR cluster unavailable; the command was not applied"
 FORBIDDEN: Final = "CLIENT_ERROR NOPERM"
 """Prefix of permission errors."""
-OUT_OF_MEMORY: Final = (
-    "SERVER_ERROR out of memory storing object: the remaining keys are protected by the eviction"
-    " policy (cache-lru protects sessions, locks and job queues) or by no_evict_prefixes"
-)
+OUT_OF_MEMORY: Final = "SERVER_ERROR out of memory storing object"
 _MONTH_S: Final = 30 * 24 * 3600
 _INTERNAL_ERROR: Final = "SERVER_ERROR internal error: the node rejected the operation as invalid"
 _ERRORS: Final = {
@@ -121,7 +120,10 @@ class Expiry(NamedTuple):
 def checked(result: Result) -> Result:
     """Return ``result``, or raise ``MemcachedError`` if its status is an error."""
     if result.status in _ERRORS:
-        raise MemcachedError(_ERRORS[result.status])
+        error = TOO_LARGE if result == VALUE_TOO_LONG else _ERRORS[result.status]
+        if result.status in MEMORY_ERRORS:
+            error = f"{error}: {describe_memory_error(result)}"
+        raise MemcachedError(error)
     return result
 
 
@@ -359,7 +361,7 @@ def _read_modify_write(
             return Result(Status.PRECONDITION_FAILED, old.version)
         value = change(old.value or b"")
         if len(value) > max_bytes:
-            checked(Result(Status.TOO_LARGE))
+            raise MemcachedError(TOO_LARGE)
         version_matches = Condition(Match.VERSION_IN, (old.version,))
         ttl_ms, at_ms = expiration or Expiry()
         flags = change_flags(old.flags)

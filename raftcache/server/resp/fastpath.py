@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.registry import needs_evaluation
+from raftcache.cache.memory_errors import MEMORY_ERRORS
 from raftcache.cache.ops import Result, Status
 from raftcache.cache.types.collection import Collection
 from raftcache.native import core
@@ -58,9 +59,11 @@ class RedisFastPath(FastPath):
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend.context)
         self._backend = backend
-        # Leave ``UNAVAILABLE`` to Python, because ``Backend.record_error`` may append a reason.
+        # Leave ``UNAVAILABLE`` to Python, because ``Backend.record_error`` may append a reason, and
+        # memory errors, because they name a group.
         self.native.errors = tuple(
-            None if status == Status.UNAVAILABLE else reply for status, reply in enumerate(FAILURES)
+            None if status in (Status.UNAVAILABLE, *MEMORY_ERRORS) else reply
+            for status, reply in enumerate(FAILURES)
         )
         self.native.plan, self.native.render = Connection.plan, self._render
         self.native.needs_evaluation = needs_evaluation

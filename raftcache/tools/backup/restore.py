@@ -259,8 +259,8 @@ class Restorer:
             query += f"&timeout={min(60, 5 + len(page) // MIN_BYTES_PER_S)}"
         response = self._nodes.request("POST", f"/v1/restore?{query}", page, _PAGE_TYPE)
         if response.status == 507:
-            detail = " and no more keys can be evicted; " if self._evict else "; use --evict, "
-            raise BackupError(f"the backup does not fit{detail}{_CAPACITY_HINT}")
+            hint = "No more keys can be evicted." if self._evict else "Alternatively, use --evict."
+            raise BackupError(f"the backup does not fit: {response.detail} {hint}")
         if check_response(response).json["lost"] and not self._evict:
             raise BackupError("a large key was changed or evicted while it was being restored")
 

@@ -538,7 +538,7 @@ class Mirror:
         for name, error in rejected.items():
             if error_code(error) == "OOM":
                 raise self._capacity_error(
-                    f"out of memory while writing {format_key((database, name))}"
+                    f"writing {format_key((database, name))} failed ({error})"
                 )
             if error_code(error) == "NOPERM" and "command" in str(error):
                 raise MigrationError(f"{self.target.name}: {error}")

@@ -14,6 +14,7 @@ from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
     MAX_TTL_MS,
+    VALUE_TOO_LONG,
     Append,
     Atomic,
     Clear,
@@ -303,7 +304,7 @@ class Model:
         value, _, deadline, flags = entry or (b"", 0, 0, 0)
         content = value + op.value
         if len(content) > op.max_bytes:
-            return Result(Status.TOO_LARGE)
+            return VALUE_TOO_LONG
         result = self.put(op.key, content, deadline, flags)
         result.number = len(content)
         return result

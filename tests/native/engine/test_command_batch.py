@@ -74,6 +74,7 @@ def test_results_round_trip_between_c_and_python(expected: list[Result]) -> None
         received = second.decode_results(sent.encode())
         assert [*received] == expected == [*sent]
         assert (received.size, received.locked) == (sent.size, sent.locked)
+        assert received.has_memory_error == sent.has_memory_error
         assert received[1:] == expected[1:]
         assert [*first.decode_results(received.encode())] == expected
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -317,8 +318,8 @@ async def test_atomic_batch_with_idempotency_key_is_applied_once(http: RunningSe
         (Status.STORAGE_FULL, {"status": "storage_full", "code": 503}),
         (Status.UNKNOWN, {"status": "unknown", "code": 504}),
         (Status.ABORTED, {"status": "aborted", "code": 424}),
-        (Status.TOO_LARGE, {"status": "too_large", "code": 413}),
-        (Status.OUT_OF_MEMORY, {"status": "out_of_memory", "code": 507}),
+        (Status.TOO_LARGE, {"status": "too_large", "code": 413, "detail": ANY}),
+        (Status.OUT_OF_MEMORY, {"status": "out_of_memory", "code": 507, "detail": ANY}),
     ],
 )
 async def test_batch_reports_status_per_operation(

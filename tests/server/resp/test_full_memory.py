@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.cache.memory_errors import describe_memory_error, with_group
+from raftcache.cache.ops import Result, Status
 from raftcache.server.resp.replies import OUT_OF_MEMORY
 from tests.support.resp.server import Served
 
-OOM = OUT_OF_MEMORY.encode()
+EXPLANATION = describe_memory_error(with_group(Result(Status.OUT_OF_MEMORY), 0))
+OOM = f"{OUT_OF_MEMORY} {EXPLANATION}".encode()
 SMALL = {"groups": 1, "max_memory": 1024 * 1024}
 VALUE = bytes(50_000)
 

@@ -17,7 +17,7 @@ from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
-from raftcache.cache.errors import CrossGroupError, LimitError, RedisError
+from raftcache.cache.errors import CrossGroupError, LimitError, RedisError, TooLargeError
 from raftcache.cache.ops import Eval, Read, Result, Status
 from raftcache.cache.types.meter import charge
 from raftcache.cluster.messages import Publication
@@ -95,6 +95,8 @@ class ScriptExecutor:
             )
         except CompileError as exc:
             return commands.result(error(str(exc)))
+        except TooLargeError:
+            raise
         except LimitError as exc:
             text = str(exc)
         else:

@@ -1,0 +1,51 @@
+"""The results of writes that were rejected for lack of memory, and their text in all protocols.
+
+A state machine does not know the ID of its group, so the router adds it (see ``with_group``).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.ops import Result, Status
+
+MEMORY_ERRORS: Final = frozenset((Status.OUT_OF_MEMORY, Status.TOO_LARGE))
+"""Statuses of writes that were rejected for lack of memory."""
+
+
+def with_group(result: Result, group: int) -> Result:
+    """Return the memory error ``result`` with a record of the ``group`` that rejected the write.
+
+    The parts that caused a transaction to fail get the same record.
+    """
+    label = group + 1
+    parts = (replace(x, flags=label) if x.status is result.status else x for x in result.parts)
+    return replace(result, flags=label, parts=tuple(parts))
+
+
+def rejecting_group(result: Result) -> int | None:
+    """Return the group that is recorded in the memory error ``result``, or None."""
+    return result.flags - 1 if result.flags else None
+
+
+def group_name(result: Result) -> str:
+    """Return the subject for a sentence about the memory error ``result``, such as ``Group 3``."""
+    group = rejecting_group(result)
+    return "The key's group" if group is None else f"Group {group}"
+
+
+def describe_memory_error(result: Result) -> str:
+    """Return the group, the cause and the remedy of the memory error ``result``, in one line."""
+    if result.status is Status.TOO_LARGE:
+        return (
+            f"{group_name(result)} cannot hold the result of this write even if it evicts every"
+            " other key, so nothing was applied. Store less data in one key or transaction, or"
+            " raise max_memory."
+        )
+    return (
+        f"{group_name(result)} is full of keys that are protected by the eviction policy"
+        " (cache-lru protects sessions, locks and job queues) or by no_evict_prefixes, so nothing"
+        " was applied. Delete keys, raise max_memory, add nodes or change the policy."
+    )
