@@ -3,6 +3,7 @@
 - ``checkers``: check operation histories. They import nothing from raftcache, so they cannot share
   a bug with it.
 - ``clients``: clients, workloads and protocols for simulated and real clusters.
+- ``workloads``: feature workloads, such as queues and Pub/Sub, for simulated and real clusters.
 - ``faults``: fault schedules and partition topologies.
 - ``simulation``: deterministic simulation of whole clusters in one process, in simulated time.
 - ``reference``: a reference model of the state machine, used by the simulation.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from jepsen_like.clients.request_connection import RequestConnection
+from jepsen_like.clients.connection import RequestConnection
 
 
 class Response(NamedTuple):
@@ -33,7 +33,7 @@ class HttpConnection:
         line = f"{method} {target} HTTP/1.1\r\n".encode()
         size = b"Content-Length: %d\r\n" % len(body) if body or method in ("PUT", "POST") else b""
         message = line + self._host + size + headers + b"\r\n" + body
-        response: Response = await self._connection.exchange(message, timeout_s)
+        response: Response = (await self._connection.exchange(message, timeout_s))[0]
         if response.headers.get(b"connection", b"").lower() == b"close":
             self._connection.abort()
         return response
@@ -44,7 +44,7 @@ class HttpConnection:
 
 
 class ResponseParser:
-    """``Parser`` for HTTP responses with ``Content-Length`` or chunked transfer coding.
+    """``ReplyParser`` for HTTP responses with ``Content-Length`` or chunked transfer coding.
 
     Go servers use chunks for bodies of 2 kB or more.
 
@@ -55,18 +55,13 @@ class ResponseParser:
     def __init__(self, *, bodies: bool = True) -> None:
         self._bodies = bodies
         self._buffer = b""
-        self._responses: list[Response] = []
 
-    def feed(self, data: bytes, count: int) -> Any:
+    def feed(self, data: bytes) -> list[Response]:
         self._buffer += data
-        while len(self._responses) < count and (found := self._next_response()) is not None:
-            self._responses.append(found)
-        if len(self._responses) < count:
-            return None
-        if self._buffer:
-            raise ValueError("unexpected bytes after the response")
-        responses, self._responses = self._responses, []
-        return responses if count > 1 else responses[0]
+        responses = [*iter(self._next_response, None)]
+        if not b"HTTP/1.1 ".startswith(self._buffer[:9]):
+            raise ValueError(f"expected an HTTP status line, got {self._buffer[:80]!r}")
+        return responses
 
     def _next_response(self) -> Response | None:
         """Consume the next response from the buffer, or return None if it is incomplete."""

@@ -6,15 +6,14 @@ import itertools
 from collections.abc import Sequence
 from typing import Any, Final
 
+from jepsen_like.clients.connection import RequestConnection
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.memcached_protocol import (
     Lines,
-    Reply,
     ReplyReader,
     TextRequest,
     raise_failure,
 )
-from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 
 NOT_A_NUMBER: Final = b"CLIENT_ERROR cannot increment or decrement non-numeric value"
@@ -33,23 +32,6 @@ The outer key is the operation name, and the inner key is the reply line.
 """
 
 
-class ReplyParser:
-    """Parser for memcached replies, which implements ``request_connection.Parser``."""
-
-    def __init__(self) -> None:
-        self._reader = ReplyReader()
-        self._replies: list[Reply] = []
-
-    def feed(self, data: bytes, count: int) -> Any:
-        self._replies += self._reader.feed(data)
-        if len(self._replies) > count:
-            raise ValueError(f"more replies than commands: {self._replies}")
-        if len(self._replies) < count:
-            return None
-        replies, self._replies = self._replies, []
-        return replies
-
-
 class MemcachedClient:
     """Memcached implementation of ``target.Client``.
 
@@ -59,7 +41,7 @@ class MemcachedClient:
     """
 
     def __init__(self, address: tuple[str, int], versions: VersionCache) -> None:
-        self._connection = RequestConnection(address, ReplyParser)
+        self._connection = RequestConnection(address, ReplyReader)
         self._versions = versions
         self._meta = itertools.cycle((False, False, True))
 

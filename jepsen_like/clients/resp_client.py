@@ -1,24 +1,29 @@
-"""RESP client for raftcache and Redis."""
+"""RESP clients for raftcache and Redis."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-import hiredis
-
 from jepsen_like.checkers.collections import normalize_reply
-from jepsen_like.clients.request_connection import RequestConnection
+from jepsen_like.clients.connection import PipelinedConnection, RequestConnection
+from jepsen_like.clients.resp import (
+    NOT_APPLIED_CODES,
+    UNCERTAIN,
+    Args,
+    Error,
+    RespReader,
+    as_text,
+    encode_command,
+)
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
-STORAGE_FULL: Final = "MISCONF"
+STORAGE_FULL: Final = b"MISCONF"
 """Error code for a command that was not applied because the disk is not writable."""
-NOT_APPLIED: Final = ("CLUSTERDOWN", "OOM", "LOADING", "TRYAGAIN", "MOVED", "READONLY")
-"""Error codes for commands that were not applied and are safe to retry."""
-UNCERTAIN: Final = "UNCERTAIN"
-"""Error code for a command whose outcome is unknown."""
-MODELED_ERRORS: Final = ("ERR no such key", "NOGROUP", "BUSYGROUP")
+NOT_APPLIED: Final = (*NOT_APPLIED_CODES, b"LOADING", b"READONLY")
+"""Error codes of raftcache and Redis for commands that were not applied and are safe to retry."""
+MODELED_ERRORS: Final = (b"ERR no such key", b"NOGROUP", b"BUSYGROUP")
 """Prefixes of the error replies that result from a collection's contents, not from a fault.
 
 They are recorded in the history and checked like successful replies.
@@ -29,29 +34,48 @@ redis.call('SET', KEYS[1], ARGV[1])
 return 1
 """
 
-Command = tuple[str | int | float | bytes | memoryview, ...]
+PUSH_KINDS: Final = (b"message", b"pmessage", b"invalidate")
+"""The first elements of the push messages that do not reply to a command."""
+
+Command = tuple[str | int | float | bytes, ...]
 
 
-class ReplyParser:
-    """Implements ``request_connection.Parser`` for RESP2."""
+def _contains_error(reply: Any) -> bool:
+    return any(map(_contains_error, reply)) if isinstance(reply, list) else isinstance(reply, Error)
 
-    def __init__(self) -> None:
-        self._reader = hiredis.Reader(encoding="utf-8")
-        self._replies: list[Any] = []
 
-    def feed(self, data: bytes, count: int) -> Any:
-        """Parse ``count`` replies. Errors appear in the list as ``hiredis.ReplyError``."""
-        try:
-            self._reader.feed(data)
-            while (reply := self._reader.gets()) is not False:
-                self._replies.append(reply)
-        except (hiredis.ProtocolError, UnicodeDecodeError) as error:
-            raise ValueError(f"invalid RESP: {error}") from None
-        if len(self._replies) > count:
-            raise ValueError(f"more replies than commands: {self._replies}")
-        if len(self._replies) < count:
-            return None
-        replies, self._replies = self._replies, []
+class PushConnection(PipelinedConnection):
+    """A RESP2 or RESP3 connection that passes push messages to ``on_push`` as they arrive."""
+
+    def __init__(self, node: str, on_push: Callable[[list[Any]], None]) -> None:
+        super().__init__(node, RespReader())
+        self._on_push = on_push
+        self.on_reply: Callable[[Any], None] = lambda reply: None
+        """Callback invoked with each regular reply, in order with the push messages."""
+
+    def _enqueue(self, replies: list[Any]) -> None:
+        for reply in replies:
+            if isinstance(reply, list) and reply and reply[0] in PUSH_KINDS:
+                self._on_push(reply)
+            else:
+                self.on_reply(reply)
+                self.replies.append(reply)
+
+    def send(self, *commands: Args) -> None:
+        """Send a pipeline without waiting for replies."""
+        self.write(b"".join(map(encode_command, commands)))
+
+    async def execute(self, *commands: Args) -> list[Any]:
+        """Send a pipeline and return its replies.
+
+        Raises:
+            OutcomeUnknown: A reply does not arrive, or is or contains an error. The reply to
+                ``EXEC`` contains an error if a command of the transaction failed.
+        """
+        self.send(*commands)
+        replies = [await self.reply() for _ in commands]
+        if _contains_error(replies):
+            raise OutcomeUnknown("received an error reply")
         return replies
 
 
@@ -67,8 +91,8 @@ class RespClient:
     """
 
     def __init__(self, address: tuple[str, int], *, ifeq: bool) -> None:
-        self._connection = RequestConnection(address, ReplyParser)
-        self._replica = RequestConnection(address, ReplyParser)
+        self._connection = RequestConnection(address, RespReader)
+        self._replica = RequestConnection(address, RespReader)
         self._ifeq = ifeq
         self._cas_count = itertools.count()
 
@@ -102,7 +126,7 @@ class RespClient:
         self._replica.abort()
 
     async def send(self, commands: Sequence[Command], timeout_s: float) -> list[Any]:
-        """Send a pipeline and return all replies, with errors as ``hiredis.ReplyError``."""
+        """Send a pipeline and return all replies, converted by ``as_text``."""
         return await send_pipeline(self._connection, commands, timeout_s)
 
     async def _send_one(self, command: Command, timeout_s: float) -> Any:
@@ -111,10 +135,9 @@ class RespClient:
 
     def check_reply(self, reply: Any) -> Any:
         """Return ``reply``, or raise the matching exception if it is an error."""
-        if not isinstance(reply, hiredis.ReplyError):
+        if not isinstance(reply, Error):
             return reply
-        text = str(reply)
-        code = text.split(" ", 1)[0]
+        text, code = reply.text.decode(), reply.code
         if code == STORAGE_FULL:
             raise StorageFull(text)
         if code in NOT_APPLIED:
@@ -125,10 +148,9 @@ class RespClient:
 
     def _convert_reply(self, op: str, reply: Any) -> Any:
         """Convert the reply to a single command to the form that ``Client.invoke`` returns."""
-        if op == "incr" and isinstance(reply, hiredis.ReplyError):
-            text = str(reply)
-            if "not an integer" in text or "overflow" in text:
-                return None
+        text = reply.text if isinstance(reply, Error) else b""
+        if op == "incr" and (b"not an integer" in text or b"overflow" in text):
+            return None
         reply = self.check_reply(reply)
         if op in ("set", "ttl"):
             return self._expect_ok(reply)
@@ -199,8 +221,8 @@ class RespClient:
 
     async def _commands(self, commands: tuple[Any, ...], timeout_s: float) -> list[Any]:
         return [
-            {"error": str(reply).split()[0]}
-            if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(MODELED_ERRORS)
+            {"error": reply.code.decode()}
+            if isinstance(reply, Error) and reply.text.startswith(MODELED_ERRORS)
             else normalize_reply(command, self.check_reply(reply))
             for command, reply in zip(
                 commands, await self._send_atomic(commands, timeout_s), strict=True
@@ -213,8 +235,8 @@ class RespClient:
             return await self.send(commands, timeout_s)
         *queued, exec_reply = await self.send([("MULTI",), *commands, ("EXEC",)], timeout_s)
         for reply in queued:
-            if isinstance(reply, hiredis.ReplyError):
-                raise Rejected(str(reply))  # EXEC discards the transaction
+            if isinstance(reply, Error):
+                raise Rejected(reply.text.decode())  # EXEC discards the transaction
         return list(self.check_reply(exec_reply))
 
 
@@ -239,8 +261,7 @@ def _command(op: str, key: str, *args: Any) -> Command:
 async def send_pipeline(
     connection: RequestConnection, commands: Sequence[Command], timeout_s: float
 ) -> list[Any]:
-    """Send ``commands`` in one write and return the replies, errors as ``hiredis.ReplyError``."""
-    pack: Any = hiredis.pack_command  # the type stub allows only one-element tuples
-    packed = b"".join(map(pack, commands))
-    replies: list[Any] = await connection.exchange(packed, timeout_s, len(commands))
-    return replies
+    """Send ``commands`` in one write and return the replies, converted by ``as_text``."""
+    encoded = ([x if isinstance(x, bytes) else str(x).encode() for x in each] for each in commands)
+    packed = b"".join(map(encode_command, encoded))
+    return [*map(as_text, await connection.exchange(packed, timeout_s, len(commands)))]

@@ -19,8 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import hiredis
-
+from jepsen_like.clients.resp import Error
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.live.system import FaultKind, Network, StartError, SystemOptions
@@ -144,7 +143,7 @@ class RedisServers(ProcessSystem):
             return None
         finally:
             await client.close()
-        return None if isinstance(reply, hiredis.ReplyError) else reply
+        return None if isinstance(reply, Error) else reply
 
 
 class RedisReplicated(RedisServers):

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
-from jepsen_like.clients.request_connection import RequestConnection
+from jepsen_like.clients.connection import RequestConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.controls.stock_node import StockNodeConfig
 from jepsen_like.live.system import FaultKind, StartError, SystemOptions
@@ -28,20 +28,15 @@ STATUS_TIMEOUT_S: Final = 0.5
 
 
 class LineParser:
-    """A ``request_connection.Parser`` for JSON lines."""
+    """A ``connection.ReplyParser`` for JSON lines."""
 
     def __init__(self) -> None:
         self._buffer = b""
 
-    def feed(self, data: bytes, count: int) -> dict[str, Any] | None:
-        """Buffer ``data`` and return the decoded line, or None if the line is still incomplete."""
-        del count
-        self._buffer += data
-        if not self._buffer.endswith(b"\n"):
-            return None
-        response: dict[str, Any] = json.loads(self._buffer)
-        self._buffer = b""
-        return response
+    def feed(self, data: bytes) -> list[Any]:
+        """Buffer ``data`` and return the decoded lines that are now complete."""
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
+        return [*map(json.loads, lines)]
 
 
 class StockClient:
@@ -77,7 +72,7 @@ class StockClient:
         response.
         """
         line = json.dumps(request | {"timeout_s": timeout_s}).encode() + b"\n"
-        response: dict[str, Any] = await self._connection.exchange(line, timeout_s)
+        response: dict[str, Any] = (await self._connection.exchange(line, timeout_s))[0]
         if "rejected" in response:
             raise Rejected(response["rejected"])
         if "unknown" in response:

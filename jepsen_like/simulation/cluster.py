@@ -21,6 +21,7 @@ from unittest.mock import patch
 import msgspec
 import structlog
 
+from jepsen_like.clients import connection
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network
@@ -61,7 +62,7 @@ MEMCACHED_PORT: Final = 11211
 PORTS: Final = {"http": HTTP_PORT, "resp": RESP_PORT, "memcached": MEMCACHED_PORT}
 """Client ports by protocol."""
 _ALL_PORTS: Final = (PEER_PORT, *PORTS.values())
-REQUEST_TIMEOUT_S: Final = 1.0
+REQUEST_TIMEOUT_S: Final = connection.REQUEST_TIMEOUT_S
 """Default timeout for requests that specify none, such as RESP commands."""
 READONLY_STALENESS_S: Final = 0.1
 """Maximum staleness of reads on a ``READONLY`` connection."""

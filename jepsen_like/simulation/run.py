@@ -37,11 +37,8 @@ from jepsen_like.faults.schedule import Fault, applicable, schedule
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.commands.http_tester import HttpTester
-from jepsen_like.simulation.commands.ledgers import LedgerWorkload
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
-from jepsen_like.simulation.commands.pipelines import PipelineWorkload
 from jepsen_like.simulation.commands.redis_tester import RedisTester
-from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
@@ -53,14 +50,19 @@ from jepsen_like.simulation.knobs import randomized_knobs
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
 from jepsen_like.simulation.workloads import near, watch
-from jepsen_like.simulation.workloads.backups import BACKUP_TIMEOUT_S, BackupWorkload
+from jepsen_like.simulation.workloads.backups import SimBackupWorkload
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
-from jepsen_like.simulation.workloads.pubsub import PubSubWorkload, TrackingWorkload
-from jepsen_like.simulation.workloads.queues import QueueWorkload
-from jepsen_like.simulation.workloads.self_checking import Filler, ScanClient, TtlClient
+from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
+from jepsen_like.simulation.workloads.queues import SimQueueWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.simulation.workloads.users import LEASE_S, AclWorkload
+from jepsen_like.simulation.workloads.ttl import SimTtlClient
+from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
+from jepsen_like.workloads.ledgers import LedgerWorkload
+from jepsen_like.workloads.pubsub import PubSubWorkload, TrackingWorkload
+from jepsen_like.workloads.self_checking import Filler, ScanClient
+from jepsen_like.workloads.strict import StrictClient
+from jepsen_like.workloads.users import LEASE_S, AclWorkload
 from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.buggify import simulated
@@ -245,14 +247,14 @@ class SimRun:
         self.clients = WorkerPool(scheduler, self.target, options.clients, options.load, workloads)
         self._ready: set[str] = set()
         """Nodes that have been ready to serve clients at least once."""
-        self.strict: list[WorkerPool | Tester] = [self.clients]
+        self.strict: list[WorkerPool | StrictClient] = [self.clients]
         """Clients whose requests must all succeed once the cluster has recovered."""
         self.participants: list[SimWorkload] = [self.clients]
         self.fillers: list[Filler] = []
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits
         )
-        self.pipelines = PipelineWorkload(self.cluster, self.target, self.invariants.state_checker)
+        self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         if not options.clients and "near" in options.testers:
             self.strict, self.participants = [], [self._near_workload()]
             return
@@ -268,36 +270,34 @@ class SimRun:
             if kind in STRICT_TESTERS:
                 self.strict += [STRICT_TESTERS[kind](n, self.cluster, self.target) for n in numbers]
             elif kind == "scan":  # one scan starts while the other's index is being built
-                self.participants += [ScanClient(self.cluster, self.target, x) for x in "ab"]
+                self.participants += [ScanClient(self.target, x) for x in "ab"]
             elif kind == "ledgers":
-                self.participants.append(LedgerWorkload(self.cluster, self.target))
+                self.participants.append(LedgerWorkload(self.target))
             elif kind == "pipelines":
                 self.strict += self.pipelines.clients
             elif kind == "queues":
-                self.participants.append(QueueWorkload(self.cluster, self.target))
+                self.participants.append(SimQueueWorkload(self.cluster, self.target))
             elif kind == "pubsub":
-                self.participants.append(PubSubWorkload(self.cluster, self.target))
+                self.participants.append(PubSubWorkload(self.target))
             elif kind == "tracking":
-                self.participants.append(TrackingWorkload(self.cluster, self.target))
+                self.participants.append(TrackingWorkload(self.target))
             elif kind == "backups":
-                self.participants.append(BackupWorkload(self.cluster, self.target, self.marks))
+                self.participants.append(SimBackupWorkload(self.target, self.marks))
             elif kind == "users":
-                self.participants.append(
-                    AclWorkload(self.cluster, self.target, restrict_default=False)
-                )
+                self.participants.append(AclWorkload(self.target))
             elif kind == "watch":
                 checker = self.invariants.state_checker
-                workload = watch.WatchWorkload(self.cluster, self.target, checker, self.marks)
+                workload = watch.SimWatchWorkload(self.cluster, self.target, checker, self.marks)
                 self.participants.append(workload)
             elif kind == "near":
                 self.participants.append(self._near_workload())
             elif kind == "ttl":
-                self.participants.append(TtlClient(self.cluster, self.target))
+                self.participants.append(SimTtlClient(self.cluster, self.target))
             else:
                 self.participants.append(self.contention)
         self.participants += self.strict[1:]
         if small:
-            self.fillers = [Filler(self.cluster, self.target)]
+            self.fillers = [Filler(self.target)]
             self.participants += self.fillers
 
     def _near_workload(self) -> SimWorkload:

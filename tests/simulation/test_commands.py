@@ -12,6 +12,7 @@ import pytest
 
 from jepsen_like.clients.memcached_protocol import TextRequest
 from jepsen_like.clients.protocols import PROTOCOLS
+from jepsen_like.clients.resp import encode_command
 from jepsen_like.live.systems import raftcache_containers
 from jepsen_like.simulation.cluster import PORTS, Cluster
 from jepsen_like.simulation.commands import memcached_model, redis_tester, tester
@@ -22,7 +23,6 @@ from jepsen_like.simulation.commands.keyspace_state import ExecutionInterval, Ke
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_model import COMMANDS
 from jepsen_like.simulation.commands.redis_tester import RedisTester
-from jepsen_like.simulation.commands.resp import encode_command
 from jepsen_like.simulation.env.scheduler import Scheduler, Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import SimRun

@@ -122,9 +122,8 @@ def test_counted_log_events_occur_in_source() -> None:
 
 def test_coverage_counters_are_incremented() -> None:
     coverage = SIMULATION / "coverage.py"
-    cited = {
-        text for path in SIMULATION.rglob("*.py") if path != coverage for text in literals(path)
-    }
+    paths = [*SIMULATION.rglob("*.py"), *SIMULATION.with_name("workloads").rglob("*.py")]
+    cited = {text for path in paths if path != coverage for text in literals(path)}
     assert set(COUNTERS) - cited - all_marks().keys() == set()
 
 

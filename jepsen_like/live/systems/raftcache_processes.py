@@ -23,10 +23,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from jepsen_like.clients.connection import TlsAddress
 from jepsen_like.clients.http_client import HttpClient, VersionCache
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.protocols import PROTOCOLS
-from jepsen_like.clients.request_connection import TlsAddress
 from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejected
 from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.live.system import (

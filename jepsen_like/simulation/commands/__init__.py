@@ -7,8 +7,6 @@ declared, and a test fails until the model covers it.
 
 - ``keyspace_state``: one possible state of a tester's keys, shared by all protocols.
 - ``tester``: base class that tracks possible states, failures and violations.
-- ``wire``: pipelined client connections.
-- ``resp``: RESP encoding and decoding.
 - ``redis_model``: model of the Redis commands.
 - ``redis_generator``: generator of valid and invalid Redis commands.
 - ``collections``: generator of collection commands, whose replies are not modeled.
@@ -20,6 +18,4 @@ declared, and a test fails until the model covers it.
 - ``memcached_tester``: tester for the memcached API.
 - ``contention``: Redis clients that contend for a few shared keys.
 - ``shared_keys``: checker that validates the replies of those Redis clients against the log.
-- ``ledgers``: scripts that modify collections concurrently with other writers.
-- ``pipelines``: pipelines of scripts and transactions, checked for strict serializability.
 """

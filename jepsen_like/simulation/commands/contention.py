@@ -8,7 +8,6 @@ Critique of ANSI SQL Isolation Levels", 1995).
 
 from __future__ import annotations
 
-import asyncio
 import math
 import random
 from collections.abc import Iterator, Sequence
@@ -17,8 +16,17 @@ from functools import partial
 from itertools import accumulate, count
 from typing import Any, Final
 
+from jepsen_like.clients.connection import PipelinedConnection
+from jepsen_like.clients.resp import (
+    NOT_APPLIED_CODES,
+    UNCERTAIN,
+    Args,
+    Error,
+    RespReader,
+    encode_command,
+)
 from jepsen_like.clients.target import OutcomeUnknown
-from jepsen_like.simulation.cluster import RESP_PORT, Cluster
+from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.commands import redis_model
 from jepsen_like.simulation.commands.keyspace_state import (
     OK,
@@ -28,10 +36,8 @@ from jepsen_like.simulation.commands.keyspace_state import (
     reply_matches,
 )
 from jepsen_like.simulation.commands.redis_generator import CommandGenerator
-from jepsen_like.simulation.commands.redis_tester import KEYS, NOT_APPLIED_CODES, UNCERTAIN, Args
-from jepsen_like.simulation.commands.resp import Error, encode_command
+from jepsen_like.simulation.commands.redis_tester import KEYS
 from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
-from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
 from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.invariants.commits import Change, CommitTracker
 from jepsen_like.simulation.workloads.target import SimTarget
@@ -228,9 +234,7 @@ class _ContendingClient:
     async def _connect(self) -> None:
         self.disconnect()
         node = self._rng.choice(self._cluster.names)
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            connect = asyncio.get_running_loop().create_connection
-            _, self._connection = await connect(partial(PipelinedConnection, node), node, RESP_PORT)
+        self._connection = await self._target.open(PipelinedConnection(node, RespReader()), "resp")
 
     def _command(self) -> Args:
         roll = self._rng.random()

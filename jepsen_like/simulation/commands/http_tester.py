@@ -10,8 +10,8 @@ from itertools import count
 from typing import Any, Final
 from urllib.parse import quote
 
+from jepsen_like.clients.connection import RequestConnection
 from jepsen_like.clients.http_connection import Response, ResponseParser
-from jepsen_like.clients.request_connection import RequestConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, Cluster
 from jepsen_like.simulation.commands.http_model import (
@@ -388,7 +388,7 @@ class HttpTester(Tester):
             connection = self._connections[pool_key] = RequestConnection((node, HTTP_PORT), parser)
         message = self._serialize(node, method, target, body, lines)
         with self._target.detect_hang(node, f"{method} {target}"):
-            actual: Response = await connection.exchange(message, TIMEOUT_S)
+            actual: Response = (await connection.exchange(message, TIMEOUT_S))[0]
         if actual.headers.get(b"connection", b"").lower() == b"close":
             connection.abort()
         self._check_sessions()

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from jepsen_like.simulation.commands.resp import Map, Null, Simple, Verbatim
+from jepsen_like.clients.resp import Map, Null, Simple, Verbatim
 
 DRIFT: Final = 0.05
 """Tolerated relative error of a TTL due to clock drift.

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.memcached_protocol import (
     Frame,
     Reply,
@@ -27,7 +28,7 @@ from jepsen_like.simulation.commands.memcached_model import (
     check_reply,
     noreply,
 )
-from jepsen_like.simulation.commands.wire import PipelinedConnection, PipelinedTester
+from jepsen_like.simulation.commands.tester import PipelinedTester
 from jepsen_like.simulation.workloads.target import SimTarget
 
 KEYS: Final = (b"a", b"b", b"c")

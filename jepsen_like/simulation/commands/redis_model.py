@@ -16,6 +16,7 @@ from fractions import Fraction
 from functools import partial, reduce
 from typing import Any, Final, NamedTuple
 
+from jepsen_like.clients.resp import Error, Simple
 from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
 from jepsen_like.simulation.commands.keyspace_state import (
     NULL_ARRAY,
@@ -28,7 +29,6 @@ from jepsen_like.simulation.commands.keyspace_state import (
     UndecidedError,
     VerbatimText,
 )
-from jepsen_like.simulation.commands.resp import Error, Simple
 
 INT64: Final = range(-(2**63), 2**63)
 MAX_STRING_BYTES: Final = 512 * 1024 * 1024

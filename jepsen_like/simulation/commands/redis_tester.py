@@ -9,6 +9,15 @@ from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any, Final
 
+from jepsen_like.clients.connection import REPLY_TIMEOUT_S
+from jepsen_like.clients.resp import (
+    NOT_APPLIED_CODES,
+    UNCERTAIN,
+    Args,
+    Error,
+    RespReader,
+    encode_command,
+)
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import MAX_VALUE_BYTES, Cluster
 from jepsen_like.simulation.commands import redis_model
@@ -20,14 +29,10 @@ from jepsen_like.simulation.commands.keyspace_state import (
     reply_matches,
 )
 from jepsen_like.simulation.commands.redis_generator import CommandGenerator
-from jepsen_like.simulation.commands.resp import Error, RespReader, encode_command
-from jepsen_like.simulation.commands.wire import REPLY_TIMEOUT_S, PipelinedTester
+from jepsen_like.simulation.commands.tester import PipelinedTester
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache.commands.spec import TABLE
 
-NOT_APPLIED_CODES: Final = (b"CLUSTERDOWN", b"MISCONF", b"TRYAGAIN", b"OOM", b"MOVED")
-"""Error codes that guarantee that the command was not applied."""
-UNCERTAIN: Final = b"UNCERTAIN"
 KEYS: Final = (b"a", b"b", b"c", b"d")
 FLUSHES: Final = (b"flushall", b"flushdb")
 KEYSPACE_COMMANDS: Final = ("flushall", "flushdb", "dbsize", "randomkey")
@@ -45,8 +50,6 @@ ATTEMPT_TIMEOUT_S: Final = 0.02
 
 It is short enough that all ``ATTEMPTS`` writes are abandoned before the pause ends.
 """
-
-Args = tuple[bytes, ...]
 
 
 class RedisTester(PipelinedTester):

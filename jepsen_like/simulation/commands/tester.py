@@ -7,14 +7,12 @@ effect at any later time, so after such a request the tester switches to new key
 
 from __future__ import annotations
 
-import math
-from abc import ABC, abstractmethod
-from collections import deque
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import ClassVar, Final
+from typing import Final
 
-from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.clients.target import OutcomeUnknown
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.commands.keyspace_state import (
     ExecutionInterval,
@@ -23,9 +21,8 @@ from jepsen_like.simulation.commands.keyspace_state import (
 )
 from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.strict import PooledClient, StrictClient
 
-THINK_S: Final = (0.03, 0.1, 0.3)
-"""Possible mean delays between requests or pipelines."""
 WALL_JUMPS_S: Final = 100_000.0
 """Maximum wall-clock error, in seconds, that the model tolerates once a fault has made a wall clock
 jump.
@@ -37,23 +34,16 @@ WALL_DRIFT: Final = 0.025
 
 Simulated wall clocks start accurate and drift by up to 2%.
 """
-REPORTED_REQUESTS: Final = 12
-"""Number of recent requests included in a violation report."""
 
 
 class WrongReplyError(Exception):
     """A reply contradicted the model. The violation has already been reported."""
 
 
-class Tester(ABC):
+class Tester(StrictClient):
     """A test client (``SimWorkload``) that uses keys of its own and checks each reply against a
     model.
     """
-
-    protocol: ClassVar[str]
-    """Name of the protocol that this client uses, as a key of ``cluster.PORTS``."""
-    speedup: ClassVar[float] = 1.0
-    """Factor by which this client's default delay between requests is shorter than ``THINK_S``."""
 
     def __init__(
         self, name: str, cluster: Cluster, target: SimTarget, think_s: float | None
@@ -61,98 +51,35 @@ class Tester(ABC):
         """Create a test client. ``think_s`` is the mean delay between requests, randomized if
         None.
         """
-        self._name = name
-        self._cluster = cluster
-        self._target = target
-        self._scheduler = cluster.scheduler
-        self._rng = cluster.scheduler.make_rng(name)
-        self._think_s = think_s or self._rng.choice(THINK_S) / self.speedup
+        super().__init__(name, target, think_s)
+        self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
         self._states = [KeyspaceState()]
         self._tags = (f"{{{name}-{tag}}}" if tag % 2 else f"{name}-{tag}." for tag in count(1))
         """Generator of a new key prefix for each set of keys that this client uses.
 
         Every second prefix is a hash tag, which places all keys of the set in one group.
         """
-        self._recent: deque[str] = deque(maxlen=REPORTED_REQUESTS)
-        """Descriptions of the most recent requests and replies."""
-        self._sent_at = 0.0
-        """Simulated time, in seconds, at which the in-flight requests were sent."""
-        self._fault_free_since = math.inf
-        self._connections_fresh = True
-        self._stopped = False
-
-    def start(self) -> None:
-        """Start the client."""
-        self._target.spawn(self._run())
-
-    def expect_success(self) -> None:
-        """Require from now on that requests succeed and keys expire on time.
-
-        Call this once all faults have ended and the cluster has recovered.
-        """
-        self._fault_free_since = self._scheduler.now
-        self._connections_fresh = False
-
-    def stop(self) -> None:
-        """Stop issuing requests."""
-        self._stopped = True
-
-    @abstractmethod
-    async def _step(self) -> None:
-        """Send one randomly chosen request or sequence of requests, and check the replies."""
 
     @abstractmethod
     def _switch_keys(self) -> None:
         """Switch to fresh keys, which are known not to exist."""
 
-    @abstractmethod
-    def _disconnect(self) -> None:
-        """Close all connections."""
+    async def _attempt(self) -> None:
+        try:
+            await self._step()
+        except OutcomeUnknown as error:
+            self._record_failure(error)
+            await self._wait_out_unknown()
+            self._switch_keys()
+        except (WrongReplyError, UndecidedError):
+            self._switch_keys()
 
-    async def _run(self) -> None:
-        while not self._stopped:
-            await self._target.think(self._rng.expovariate(1.0 / self._think_s))
-            if not self._connections_fresh:  # faults may have silently broken the connections
-                self._connections_fresh = True
-                self._disconnect()
-            try:
-                await self._step()
-            except Rejected as error:
-                self._record_failure(error)
-            except OutcomeUnknown as error:
-                self._record_failure(error)
-                await self._wait_out_unknown()
-                self._switch_keys()
-            except (WrongReplyError, UndecidedError):
-                self._switch_keys()
-
-    async def _wait_out_unknown(self) -> None:  # noqa: B027  (most testers have nothing to wait for)
+    async def _wait_out_unknown(self) -> None:
         """Wait until a request with an unknown outcome can no longer affect the client's next keys.
 
         The client switches to new keys after such a request. Waiting is therefore needed only if
         the request affects all keys, as ``FLUSHALL`` does.
         """
-
-    @property
-    def _must_succeed(self) -> bool:
-        """Whether a failure of the in-flight requests would be a violation.
-
-        This is the case if the requests were sent, and their connections opened, after the last
-        fault.
-        """
-        return self._sent_at > self._fault_free_since and self._connections_fresh
-
-    def _record_failure(self, error: Rejected | OutcomeUnknown) -> None:
-        """Count a failed request, and report a violation if no fault can explain it."""
-        rejected = isinstance(error, Rejected)
-        self._cluster.counts[
-            "commands rejected" if rejected else "commands with unknown outcome"
-        ] += 1
-        if self._must_succeed:
-            self._report(
-                "command rejected without faults" if rejected else "command failed without faults",
-                str(error),
-            )
 
     def _unevictable_prefixes(self, names: tuple[bytes, ...]) -> Iterator[bytes]:
         """Yield unused key prefixes for which no key ``prefix + name`` can be evicted, for any name
@@ -197,7 +124,11 @@ class Tester(ABC):
             raise WrongReplyError
         self._states = possible
 
-    def _report(self, kind: str, details: str) -> None:
-        self._scheduler.violation(
-            kind, f"{self._name}: {details}; recent requests: {'; '.join(self._recent)}"
-        )
+
+class PipelinedTester(Tester, PooledClient):
+    """A model-based test client with a pool of pipelined connections."""
+
+    def _drop(self, connection_id: int) -> None:
+        super()._drop(connection_id)
+        for state in self._states:
+            state.sessions.pop(connection_id, None)

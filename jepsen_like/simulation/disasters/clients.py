@@ -14,11 +14,12 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.resp_client import Command
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
-from jepsen_like.simulation.workloads.target import HANG_S, SimTarget
+from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.slots import SlotMap
 
 THINK_S: Final = 0.1

@@ -11,7 +11,7 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.disasters.clients import DisasterWorkloads, LossWindow
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.simulation.workloads.users import AclWorkload
+from jepsen_like.workloads.users import AclWorkload
 
 POLL_S: Final = 0.1
 FORCE_AFTER_S: Final = 2.5
@@ -84,7 +84,9 @@ class Operator:
             cluster.wipe(name)
         self.bootstraps += not self._cluster_exists()
         for grant in self.users.grants if 0 in lost else ():
-            grant.enforced &= any(map(grant.revoked_in, cluster.nodes.values()))
+            grant.enforced &= any(
+                grant.revoked_in(node.users.table.value) for node in cluster.nodes.values()
+            )
 
     def _cluster_exists(self) -> bool:
         return any(node.peers.membership.cluster_id for node in self.cluster.nodes.values())

@@ -19,7 +19,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.simulation.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
+from jepsen_like.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
 from raftcache.cache.ops import Result
 from raftcache.cluster.replica.replica import Replica
 
@@ -93,7 +93,7 @@ class DisasterRun:
             scheduler.call_at(branch.at, cluster.network.random.seed, f"{seed}/{branch}")
         self._target = target = SimTarget(cluster)
         self._workloads = DisasterWorkloads(cluster, target)
-        self._users = AclWorkload(cluster, target, restrict_default=True)
+        self._users = AclWorkload(target, restrict_default=True)
         self._watcher = DisasterWatcher(cluster, target)
         self._operator = Operator(cluster, target, self._workloads, self._users, self.marks, rng)
         cluster.observer = SafetyObserver(scheduler, self._operator)

@@ -20,7 +20,7 @@ from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.simulation.cluster import CLIENTS
 from jepsen_like.simulation.disasters.clients import LossWindow
 from jepsen_like.simulation.disasters.operator import FORCE_AFTER_S, RECOVERY_TIMEOUT_S, Operator
-from jepsen_like.simulation.workloads.users import CLOCK_MARGIN, LEASE_S
+from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 
@@ -135,7 +135,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
     cluster.network.block_all(bidirectional_links(excluded, [name, CLIENTS]), CutMode.REFUSE)
     operator.workloads.losses.append(loss := LossWindow(range(cluster.groups), now, math.inf))
     for grant in operator.users.grants:
-        grant.enforced &= grant.revoked_in(survivor)
+        grant.enforced &= grant.revoked_in(survivor.users.table.value)
     await asyncio.sleep(REPORT_TTL_S + 1.0)
     survivor.process.call_soon(survivor.force_recovery, excluded)
     loss.end = cluster.scheduler.now

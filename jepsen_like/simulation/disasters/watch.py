@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from typing import Final
 
+from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.event_stream import EventStreamParser, StreamEvent
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import HTTP_PORT, Cluster
-from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
+from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.slots import SlotMap
 
@@ -59,11 +58,10 @@ class DisasterWatcher:
 
     async def _follow(self) -> None:
         while True:
-            node, loop = self._random.choice(self._cluster.names), asyncio.get_running_loop()
-            factory = partial(PipelinedConnection, node, EventStreamParser)
+            node = self._random.choice(self._cluster.names)
+            connection = PipelinedConnection(node, EventStreamParser())
             with suppress(OSError, TimeoutError, OutcomeUnknown):
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    _, connection = await loop.create_connection(factory, node, HTTP_PORT)
+                await self._target.open(connection, "http")
                 try:
                     async with asyncio.timeout(self._random.choice(CONNECTED_S)):
                         await self._receive(connection)

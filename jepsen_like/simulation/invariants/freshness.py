@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
-from jepsen_like.simulation.workloads.self_checking import DRIFT
+from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.ops import Get
 from raftcache.cluster.batches import AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind

@@ -1,197 +1,29 @@
-"""Workload that checks that backups taken under load are point-in-time snapshots.
-
-One client takes backups, sending each request to a random node. Two clients transfer amounts
-between accounts in different groups, and the balances must sum to 0 in every backup. A fourth
-client increments counters in different groups, one at a time.
-
-A backup must contain every write that was acknowledged before the backup started. If it contains a
-write, it must also contain every write that was acknowledged before that write started. It must not
-contain a write that started after the request that created the backup returned.
-"""
+"""The backup workload, with more frequent buggify points in the backup code."""
 
 from __future__ import annotations
 
-import json
 import random
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from itertools import count
-from typing import Final, NamedTuple
+from typing import Final
 
-from jepsen_like.clients.http_connection import Response
-from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.cache.engine.records import StringRecord, decode_page, is_first
-from raftcache.cluster.slots import SlotMap
+from jepsen_like.workloads.backups import BackupWorkload
 
-ROUND_S: Final = 0.4
-"""Interval between backups, in seconds. The writing clients start their writes on the same
-schedule, so that the writes race with the backup.
-"""
-WRITES: Final = 3
-"""Number of writes that each writing client sends in each interval of ``ROUND_S``."""
-PAGE_ATTEMPTS: Final = 3
-BACKUP_TIMEOUT_S: Final = 1.5
-"""Value of the nodes' ``backup_timeout`` setting in runs with this workload.
-
-The client never extends the timeout of a backup, so some backups expire while they are being read.
-"""
-ABANDON_PROBABILITY: Final = 0.15
-"""Fraction of backups that the client neither reads nor deletes, so that the nodes must release
-them after a timeout.
-"""
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
 """Minimum firing probabilities of the buggify points (rare code paths that the simulator takes at
 random) in the backup code.
 
 A run takes few backups, so these points would otherwise rarely fire.
 """
-_JSON: Final = b"Content-Type: application/json\r\n"
 
 
-class CounterIncrement(NamedTuple):
-    """An acknowledged increment that set the counter ``key`` to ``value``.
+class SimBackupWorkload(BackupWorkload):
+    """A ``BackupWorkload`` that boosts the buggify points of backups."""
 
-    ``began`` and ``ended`` are the simulated times of the request and the response, in nanoseconds.
-    """
-
-    key: str
-    value: int
-    began: int
-    ended: int
-
-
-class BackupWorkload:
-    """A ``SimWorkload`` that takes and verifies backups while other clients write."""
-
-    def __init__(self, cluster: Cluster, target: SimTarget, marks: Marks) -> None:
-        self._cluster, self._target, self._marks = cluster, target, marks
-        self._accounts, self._counters = self._keys("account"), self._keys("counter")
-        self._increments: list[CounterIncrement] = []
-        self._stopped = False
-
-    def _keys(self, name: str) -> list[str]:
-        """Return two keys from each group in which keys are never evicted. The key names include
-        ``name``.
-        """
-        slots, found = SlotMap(self._cluster.groups), list[str]()
-        for group in range(self._cluster.groups):
-            keys = (f"backup-{name}-{number}" for number in count())
-            group_keys = (key for key in keys if slots.group_of(key.encode()) == group)
-            found += [
-                key for key in (next(group_keys), next(group_keys)) if not self._target.evicts(key)
-            ]
-        return found
-
-    def start(self) -> None:
-        """Start the clients."""
-        writers = [self._transfer, self._transfer, self._increment] if self._accounts else []
-        for number, step in enumerate([self._back_up, *writers]):
-            rng = self._cluster.scheduler.make_rng(f"backups/{number}")
-            self._target.spawn(self._run(step, WRITES if number else 1, rng))
-
-    def stop(self) -> None:
-        """Stop issuing requests."""
-        self._stopped = True
-
-    async def _run(
-        self, step: Callable[[random.Random], Awaitable[None]], times: int, rng: random.Random
-    ) -> None:
-        scheduler = self._cluster.scheduler
-        while not self._stopped:
-            jitter_s = rng.uniform(0.0, 8 * self._cluster.network.latency)
-            await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
-            with suppress(Rejected, OutcomeUnknown):
-                for _ in range(times):
-                    if not self._stopped:
-                        await step(rng)
-
-    async def _request(
-        self, rng: random.Random, method: str, path: str, body: bytes = b""
-    ) -> Response:
-        node, headers = rng.choice(self._cluster.names), _JSON if body else b""
-        response = await self._target.http(node, method, path, body, headers=headers)
-        if response.status in (400, 404, 500):
-            self._cluster.scheduler.violation(
-                "unexpected reply", f"{method} {path} returned {response}"
-            )
-        return response
-
-    async def _transfer(self, rng: random.Random) -> None:
-        amount, (source, destination) = rng.randrange(1, 10**6), rng.sample(self._accounts, 2)
-        operations = [
-            {"op": "incr", "key": source, "by": -amount},
-            {"op": "incr", "key": destination, "by": amount},
-        ]
-        body = json.dumps({"atomic": True, "operations": operations}).encode()
-        await self._request(rng, "POST", "/v1/batch", body)
-
-    async def _increment(self, rng: random.Random) -> None:
-        key, began = rng.choice(self._counters), self._target.now()
-        response = await self._request(rng, "POST", f"/v1/keys/{key}/incr")
-        if response.status in (200, 201):
-            value = json.loads(response.body)["value"]
-            self._increments.append(CounterIncrement(key, value, began, self._target.now()))
+    def __init__(self, target: SimTarget, marks: Marks) -> None:
+        super().__init__(target)
+        self._marks = marks
 
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
-        began = self._target.now()
-        response = await self._request(rng, "POST", "/v1/backups")
-        ended = self._target.now()
-        if response.status != 200 or rng.random() < ABANDON_PROBABILITY:
-            return
-        backup = json.loads(response.body)
-        path, values = f"/v1/backups/{backup['id']}", dict[bytes, bytes]()
-        try:
-            for group, source in enumerate(backup["groups"]):
-                await self._read(rng, f"{path}?group={group}&node={source['node']}", values)
-            self._cluster.counts["backups checked"] += 1
-            self._check(values, began, ended)
-        finally:
-            await self._request(rng, "DELETE", path)
-
-    async def _read(self, rng: random.Random, path: str, values: dict[bytes, bytes]) -> None:
-        """Add the keys of one group to ``values``.
-
-        Raises:
-            Rejected: A page could not be read.
-        """
-        for number in count():
-            response = await self._page(rng, f"{path}&page={number}")
-            if response.status == 204:
-                return
-            for record in filter(is_first, decode_page(response.body)):
-                if record.key in values:
-                    self._cluster.scheduler.violation("duplicate key in backup", repr(record.key))
-                values[record.key] = record.value if isinstance(record, StringRecord) else b""
-
-    async def _page(self, rng: random.Random, path: str) -> Response:
-        for _ in range(PAGE_ATTEMPTS):
-            with suppress(Rejected, OutcomeUnknown):
-                if self._stopped:
-                    break
-                response = await self._request(rng, "GET", path)
-                # otherwise simulate a lost response
-                if response.status in (200, 204) and rng.random() < 0.9:
-                    return response
-        raise Rejected("could not read the backup page")
-
-    def _check(self, values: dict[bytes, bytes], began: int, ended: int) -> None:
-        """Verify a backup whose snapshot was taken between the times ``began`` and ``ended``."""
-        violation = self._cluster.scheduler.violation
-        numbers = {x: int(values.get(x.encode(), 0)) for x in (*self._accounts, *self._counters)}
-        if sum(numbers[key] for key in self._accounts):
-            violation("partial transaction in backup", repr(numbers))
-        included = [each for each in self._increments if each.value <= numbers[each.key]]
-        excluded = [each for each in self._increments if each.value > numbers[each.key]]
-        earliest = max([began, *(each.began for each in included)])
-        latest = min([ended, *(each.ended for each in excluded)])
-        if earliest > latest:
-            details = (
-                f"a backup taken between {began} and {ended} ns has the values {numbers}, which"
-                " existed at no instant of that interval: it includes the increment"
-                f" {included[-1:]} but not {excluded[:1]}"
-            )
-            violation("backup not point-in-time", details)
+        await super()._back_up(rng)

@@ -28,14 +28,14 @@ from msgspec.structs import replace
 from wsproto import ConnectionType, WSConnection, events
 
 from jepsen_like.checkers.history import Operation
+from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.reference import ReferenceModel
-from jepsen_like.simulation.cluster import HTTP_PORT, Cluster, SimNode
-from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
+from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.clients import WorkerPool
-from jepsen_like.simulation.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 from raftcache.cache.engine.written_keys import ALL_KEYS
 from raftcache.client.near import Copy, NearCache
 from raftcache.cluster.replica.replica import Replica
@@ -131,7 +131,8 @@ class NearWorkload(SelfCheckingClient):
         *,
         alone: bool,
     ) -> None:
-        super().__init__(cluster, target)
+        super().__init__(target)
+        self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
         self._checker, self._history, self._alone = checker, history, alone
         self._slots = SlotMap(cluster.groups)
         self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
@@ -267,12 +268,9 @@ class NearWorkload(SelfCheckingClient):
     async def _listen(self, holder: _Holder) -> None:
         while holder.alive and not self._stopped:
             node, frames = self._random.choice(self._target.nodes), _Frames()
-            factory = partial(PipelinedConnection, node, partial(_identity, frames))
+            connection = PipelinedConnection(node, frames)
             with suppress(OSError, TimeoutError, OutcomeUnknown):
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    loop = asyncio.get_running_loop()
-                    _, connection = await loop.create_connection(factory, node, HTTP_PORT)
-                holder.connection = connection
+                holder.connection = await self._target.open(connection, "http")
                 try:
                     await self._receive(holder, connection, frames.protocol)
                 finally:
@@ -440,10 +438,6 @@ class NearWorkload(SelfCheckingClient):
                     if waits and any(write.keys & x.keys for x in leases.sessions.values()):
                         details = f"{node.name} has granted one of {sorted(map(repr, write.keys))}"
                         self._scheduler.violation("near cache grant delays a write", details)
-
-
-def _identity(frames: _Frames) -> _Frames:
-    return frames
 
 
 def _text(value: bytes | None) -> str | None:

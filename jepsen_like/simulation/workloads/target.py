@@ -8,34 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import traceback
 from collections.abc import Coroutine, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
 from jepsen_like.checkers.history import Operation
+from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
-from jepsen_like.clients.http_connection import HttpConnection, Response
 from jepsen_like.clients.protocols import PROTOCOLS
-from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejected, RequestTimeout
 from jepsen_like.simulation.cluster import (
     CLIENTS,
-    HTTP_PORT,
     PORTS,
     READONLY_STALENESS_S,
-    REQUEST_TIMEOUT_S,
-    RESP_PORT,
     Cluster,
 )
 from jepsen_like.simulation.env.process import Process
 from raftcache.cluster.replica.evaluation import BUSY_S
 from raftcache.cluster.slots import SlotMap
 
-HANG_S: Final = REQUEST_TIMEOUT_S + 0.2
-"""Seconds within which a healthy node must reply to a request. A longer wait is reported as a
-hang.
-"""
 CRASH_GRACE_S: Final = 0.5
 """Seconds after a node restarts during which a client timeout is not reported as a hang.
 
@@ -55,7 +48,7 @@ The first such operation gets this ID, and later ones get successively lower IDs
 """
 
 
-class SimTarget:
+class SimTarget(ClientHost):
     """The simulated cluster as test clients see it (an implementation of ``Target``).
 
     It reports a violation if a healthy node does not reply within the request timeout.
@@ -72,6 +65,7 @@ class SimTarget:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
+        self.groups, self.counts = cluster.groups, cluster.counts
         self._slots = SlotMap(cluster.groups)
         self._versions = VersionCache()
         self._last_ns = 0
@@ -106,12 +100,6 @@ class SimTarget:
         return self._last_ns
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, sends_requests: bool = True) -> None:
-        """Run a coroutine on the client host, and report any exception as a violation.
-
-        Args:
-            sends_requests: Whether the coroutine sends requests. If so, the run waits for it to
-                finish before the final checks.
-        """
         self.running += sends_requests
 
         def on_done(task: asyncio.Task[None]) -> None:
@@ -197,31 +185,25 @@ class SimTarget:
             for number, each in enumerate(retried)
         ]
 
-    def resp(self, node: str) -> RespClient:
-        """Return a new RESP client for ``node``."""
-        return RespClient((node, RESP_PORT), ifeq=True)
+    @property
+    def time_s(self) -> float:
+        return self._scheduler.now
 
-    async def http(
-        self,
-        node: str,
-        method: str,
-        path: str,
-        body: bytes = b"",
-        *,
-        headers: bytes = b"",
-        timeout_s: float = HANG_S,
-    ) -> Response:
-        """Send one HTTP request on a new connection. ``headers`` are complete header lines.
+    @property
+    def latency_s(self) -> float:
+        return self._cluster.network.latency
 
-        Raises:
-            Rejected: The connection could not be established.
-            OutcomeUnknown: No response arrived.
-        """
-        connection = HttpConnection((node, HTTP_PORT))
-        try:
-            return await connection.request(method, path, body, timeout_s, headers)
-        finally:
-            connection.abort()
+    def make_rng(self, purpose: str) -> random.Random:
+        return self._scheduler.make_rng(purpose)
+
+    def violation(self, kind: str, details: str) -> None:
+        self._scheduler.violation(kind, details)
+
+    def address(self, node: str, protocol: str) -> tuple[str, int]:
+        return node, PORTS[protocol]
+
+    def duration_setting(self, node: str, name: str) -> float:
+        return float(getattr(self._cluster.settings(node), name))
 
     def log(self, message: str) -> None:
         """Write a line to the trace."""
@@ -235,7 +217,7 @@ class SimTarget:
 
     def connect(self, node: str, protocol: str) -> Client:
         """Return a client for ``node`` whose requests are traced and checked for hangs."""
-        client = PROTOCOLS[protocol].client((node, PORTS[protocol]), self._versions)
+        client = PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
         return _MonitoredClient(client, self, node)
 
     def evicts(self, key: str) -> bool:

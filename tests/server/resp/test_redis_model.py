@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from jepsen_like.clients.resp import RespReader
 from jepsen_like.simulation.commands import keyspace_state
 from jepsen_like.simulation.commands.keyspace_state import (
     ExecutionInterval,
@@ -22,7 +23,6 @@ from jepsen_like.simulation.commands.redis_model import (
     execute,
     sha_of,
 )
-from jepsen_like.simulation.commands.resp import RespReader
 from raftcache.cache.commands.spec import TABLE
 from tests.support.resp.wire import Wire
 

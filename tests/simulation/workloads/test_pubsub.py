@@ -9,14 +9,14 @@ import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.workloads.pubsub import (
+from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.pubsub import (
     CHANNEL,
     DELIVERY_TIMEOUT_S,
     PubSubWorkload,
     PushClient,
     TrackingWorkload,
 )
-from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.pubsub.changefeed import ChangeFeeds
 from raftcache.cluster.pubsub.channels import Channels
@@ -29,7 +29,7 @@ def violations(kind: type[PushClient], counter: str, end_s: float = 5.0) -> set[
     cluster = Cluster(scheduler, 4, 2, durable_mode=False, replication=3)
     cluster.start_all()
     scheduler.run(1.5)
-    clients = kind(cluster, SimTarget(cluster))
+    clients = kind(SimTarget(cluster))
     clients.start()
     scheduler.run(4.0)
     clients.stop()

@@ -16,11 +16,16 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from jepsen_like.clients.request_connection import RequestConnection
-from jepsen_like.clients.resp_client import Command, ReplyParser, send_pipeline
+from jepsen_like.clients.connection import (
+    RequestConnection,
+)
+from jepsen_like.clients.host import HANG_S, ClientHost
+from jepsen_like.clients.resp import (
+    Error,
+    RespReader,
+)
+from jepsen_like.clients.resp_client import Command, send_pipeline
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import RESP_PORT, Cluster, SimNode
-from jepsen_like.simulation.workloads.target import HANG_S, SimTarget
 from raftcache.server.acl.rules import unpack_all
 
 LEASE_S: Final = 2.0
@@ -31,7 +36,7 @@ CLOCK_MARGIN: Final = 1.05
 """Safety factor for ``acl_lease`` when the checker decides whether a node's ACL lease (the time for
 which it trusts its copy of the user table) has expired.
 
-A node's clock can run up to 2% slow, so its lease can last longer in simulated time.
+A node's clock can run up to 2% slow, so its lease can last longer by the client's clock.
 """
 PROBE_INTERVAL_S: Final = 0.15
 PROBE_TIMEOUT_S: Final = 4.0
@@ -52,7 +57,7 @@ class Grant:
     user: str
     revocation: Command
     revoked_at: float = math.inf
-    """Simulated time, in seconds, at which the revocation was acknowledged."""
+    """Time, in seconds, at which the revocation was acknowledged."""
     enforced: bool = True
     """Whether nodes must enforce the revocation of this permission.
 
@@ -63,11 +68,9 @@ class Grant:
     )
     """Idle connections that are authenticated as ``user``, by node."""
 
-    def revoked_in(self, node: SimNode) -> bool:
-        """Return whether the ACL user table of ``node`` includes the revocation of this
-        permission.
-        """
-        return _marker(self.user).encode() in unpack_all(node.users.table.value)
+    def revoked_in(self, table: bytes) -> bool:
+        """Return whether a node's encoded user table includes the revocation of this permission."""
+        return _marker(self.user).encode() in unpack_all(table)
 
 
 def _marker(user: str) -> str:
@@ -80,24 +83,24 @@ def _marker(user: str) -> str:
 
 
 class AclWorkload:
-    """A ``SimWorkload`` that grants, uses and revokes permissions.
+    """A workload that grants, uses and revokes permissions.
 
     Args:
         restrict_default: Also revoke ``GETRANGE`` from the default user. A cluster that loses its
             user table would permit that command again.
     """
 
-    def __init__(self, cluster: Cluster, target: SimTarget, *, restrict_default: bool) -> None:
-        self._cluster, self._target, self._scheduler = cluster, target, cluster.scheduler
-        self._rng = cluster.scheduler.make_rng("users")
+    def __init__(self, host: ClientHost, *, restrict_default: bool = False) -> None:
+        self._host = host
+        self._rng = host.make_rng("users")
         self._restrict_default = restrict_default
         self._stopped = False
         self.grants: list[Grant] = []
 
     def start(self) -> None:
         """Start the administrator and the clients."""
-        self._target.spawn(self._administer())
-        self._target.spawn(self._send_probes())
+        self._host.spawn(self._administer())
+        self._host.spawn(self._send_probes())
 
     def stop(self) -> None:
         """Stop issuing requests and close the idle connections."""
@@ -108,7 +111,7 @@ class AclWorkload:
             self.grants.append(Grant("default", ("ACL", "SETUSER", "default", "-getrange")))
             await self._revoke(self.grants[-1])
         for number in range(MAX_USERS):
-            user = f"user{number}"
+            user = f"user{self._host.namespace}{number}"
             revocation = self._rng.choice(
                 [
                     ("ACL", "DELUSER", user),
@@ -120,7 +123,7 @@ class AclWorkload:
             granted = await self._execute(("ACL", "SETUSER", user, *_RULES))
             if granted:
                 self.grants.append(Grant(user, revocation))
-            await self._target.think(self._rng.uniform(0.3, 2.0))
+            await self._host.think(self._rng.uniform(0.3, 2.0))
             if granted:
                 await self._revoke(self.grants[-1])
             if self._stopped:
@@ -128,32 +131,32 @@ class AclWorkload:
 
     async def _revoke(self, grant: Grant) -> None:
         while not (self._stopped or await self._execute(grant.revocation)):
-            await self._target.think(0.1)
+            await self._host.think(0.1)
         if not self._stopped:
-            grant.revoked_at = self._scheduler.now
-            self._cluster.counts["permissions revoked"] += 1
+            grant.revoked_at = self._host.time_s
+            self._host.counts["permissions revoked"] += 1
             await self._execute(("ACL", "SETUSER", _marker(grant.user), "off"))
 
     async def _execute(self, command: Command) -> bool:
         """Send a command to a random node, and return whether it was acknowledged."""
-        node = self._rng.choice(self._cluster.names)
-        client = self._target.resp(node)
+        node = self._rng.choice(self._host.nodes)
+        client = self._host.resp(node)
         try:
             (reply,) = await client.send([command], HANG_S + 1.0)
         except (Rejected, OutcomeUnknown) as failure:
             reply = failure
         finally:
             await client.close()
-        self._target.log(f"{node} {command[:3]}: {reply!r}")
-        return not isinstance(reply, Exception)
+        self._host.log(f"{node} {command[:3]}: {reply!r}")
+        return not isinstance(reply, Error | Exception)
 
     async def _send_probes(self) -> None:
         while not self._stopped:
             if grants := [grant for grant in self.grants if grant.enforced]:
                 # A node is most likely to have missed the latest grants.
                 grant = self._rng.choice(self._rng.choice((grants, grants[-2:])))
-                self.probe(grant, self._rng.choice(self._cluster.names))
-            await self._target.think(self._rng.uniform(0.0, 2 * PROBE_INTERVAL_S))
+                self.probe(grant, self._rng.choice(self._host.nodes))
+            await self._host.think(self._rng.uniform(0.0, 2 * PROBE_INTERVAL_S))
         for grant in self.grants:
             for connection in chain.from_iterable(grant.sessions.values()):
                 connection.abort()
@@ -164,22 +167,22 @@ class AclWorkload:
         A violation is reported if the node serves the request although the permission was revoked
         more than ``acl_lease`` seconds earlier.
         """
-        self._target.spawn(self._probe(grant, node))
+        self._host.spawn(self._probe(grant, node))
 
     async def _probe(self, grant: Grant, node: str) -> None:
-        sent_at, key = self._scheduler.now, self._rng.choice(KEYS)
+        sent_at, key = self._host.time_s, self._rng.choice(KEYS)
         use_http = grant.user != "default" and self._rng.random() < 0.3
         request = self._http_request if use_http else self._resp_request
         permitted = False
         with suppress(Rejected, OutcomeUnknown):
             permitted = await request(grant, node, key)
-        self._target.log(f"{node} {grant.user}, sent at {sent_at:.6f}: permitted {permitted}")
+        self._host.log(f"{node} {grant.user}, sent at {sent_at:.6f}: permitted {permitted}")
         if sent_at <= grant.revoked_at + LEASE_S * CLOCK_MARGIN or not grant.enforced:
-            self._cluster.counts["requests permitted by an ACL"] += permitted
+            self._host.counts["requests permitted by an ACL"] += permitted
             return
-        self._cluster.counts["requests after a revocation"] += 1
+        self._host.counts["requests after a revocation"] += 1
         if permitted:
-            self._scheduler.violation(
+            self._host.violation(
                 "revoked permission honored",
                 f"{node} served a request of {grant.user} that was sent at {sent_at:.3f} s;"
                 f" expected a rejection, because {' '.join(map(str, grant.revocation))} was"
@@ -193,12 +196,12 @@ class AclWorkload:
         idle = grant.sessions[node]
         connection = idle.pop() if idle and self._rng.random() < 0.7 else None
         if connection is None or not connection.connected:
-            connection = RequestConnection((node, RESP_PORT), ReplyParser)
+            connection = RequestConnection(self._host.address(node, "resp"), RespReader)
             if grant.user != "default":
                 commands.insert(0, ("AUTH", grant.user, PASSWORD))
         replies = await send_pipeline(connection, commands, PROBE_TIMEOUT_S)
         # After a failed AUTH, the command runs as the default user.
-        permitted = not any(isinstance(reply, Exception) for reply in replies)
+        permitted = not any(isinstance(reply, Error) for reply in replies)
         if permitted and not self._stopped:
             idle.append(connection)
         else:
@@ -207,7 +210,7 @@ class AclWorkload:
 
     async def _http_request(self, grant: Grant, node: str, key: str) -> bool:
         header = b"Authorization: Basic %b\r\n" % b64encode(f"{grant.user}:{PASSWORD}".encode())
-        response = await self._target.http(
+        response = await self._host.http(
             node, "GET", f"/v1/keys/{key}", headers=header, timeout_s=PROBE_TIMEOUT_S
         )
         return response.status in (200, 404)

@@ -13,20 +13,22 @@ applied script.
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from typing import Any, Final
 
+from jepsen_like.clients.connection import PipelinedConnection
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.resp import (
+    NOT_APPLIED_CODES,
+    UNCERTAIN,
+    Error,
+    RespReader,
+    encode_command,
+)
 from jepsen_like.clients.target import OutcomeUnknown
-from jepsen_like.simulation.cluster import RESP_PORT, Cluster
-from jepsen_like.simulation.commands.redis_tester import NOT_APPLIED_CODES, UNCERTAIN
-from jepsen_like.simulation.commands.resp import Error, encode_command
-from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
-from jepsen_like.simulation.workloads.target import SimTarget
 
 CLIENTS: Final = 4
 ROUND_S: Final = 0.2
@@ -131,15 +133,16 @@ class Ledger:
 
 
 class LedgerWorkload:
-    """A ``SimWorkload`` whose clients update several collections with one Lua script and check that
+    """A workload whose clients update several collections with one Lua script and check that
     the collections agree.
     """
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        self._cluster, self._target = cluster, target
-        tags = (f"ledger-{n}." if n % 3 == 0 else f"{{ledger-{n}}}" for n in count(1))
+    def __init__(self, host: ClientHost) -> None:
+        self._host = host
+        name = f"ledger{host.namespace}"
+        tags = (f"{name}-{n}." if n % 3 == 0 else f"{{{name}-{n}}}" for n in count(1))
         self._prefixes = (
-            tag.encode() for tag in tags if not any(target.evicts(tag + x.decode()) for x in NAMES)
+            tag.encode() for tag in tags if not any(host.evicts(tag + x.decode()) for x in NAMES)
         )
         """Generator of a new key prefix for each ``Ledger``.
 
@@ -151,17 +154,16 @@ class LedgerWorkload:
     def start(self) -> None:
         """Start the clients."""
         for number in range(CLIENTS):
-            self._target.spawn(self._run(self._cluster.scheduler.make_rng(f"ledger/{number}")))
+            self._host.spawn(self._run(self._host.make_rng(f"ledger/{number}")))
 
     def stop(self) -> None:
         """Stop issuing requests."""
         self._stopped = True
 
     async def _run(self, rng: random.Random) -> None:
-        scheduler = self._cluster.scheduler
         while not self._stopped:
-            jitter_s = rng.uniform(0.0, 4 * self._cluster.network.latency)
-            await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
+            jitter_s = rng.uniform(0.0, 4 * self._host.latency_s)
+            await self._host.think(ROUND_S - self._host.time_s % ROUND_S + jitter_s)
             if self._ledger is None or self._ledger.tokens >= MAX_TOKENS:
                 self._ledger = Ledger(next(self._prefixes))
             with suppress(OutcomeUnknown, OSError):
@@ -171,16 +173,14 @@ class LedgerWorkload:
         """Send one write through a random node, then sometimes read and check all keys of
         ``ledger``.
         """
-        node = rng.choice(self._cluster.names)
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            connect = asyncio.get_running_loop().create_connection
-            _, wire = await connect(partial(PipelinedConnection, node), node, RESP_PORT)
+        node = rng.choice(self._host.nodes)
+        wire = await self._host.open(PipelinedConnection(node, RespReader()), "resp")
         try:
             await self._write(wire, ledger, rng)
             if rng.random() < 0.4:
                 await self._read(wire, ledger, rng)
         finally:
-            wire.transport.abort()
+            wire.abort()
 
     async def _write(self, wire: PipelinedConnection, ledger: Ledger, rng: random.Random) -> None:
         ledger.tokens += 1
@@ -200,9 +200,7 @@ class LedgerWorkload:
         elif isinstance(reply, Error) and (reply.code in NOT_APPLIED_CODES or endless):
             ledger.rejected.add(token)
         elif not isinstance(reply, Error) or reply.code != UNCERTAIN:
-            self._cluster.scheduler.violation(
-                "unexpected reply", f"a script on {log!r} returned {reply}"
-            )
+            self._host.violation("unexpected reply", f"a script on {log!r} returned {reply}")
 
     async def _read(self, wire: PipelinedConnection, ledger: Ledger, rng: random.Random) -> None:
         acknowledged, commands = len(ledger.acknowledged), [[b"MULTI"], *ledger.reads, [b"EXEC"]]
@@ -210,12 +208,12 @@ class LedgerWorkload:
             commands = [[b"EVAL", READ_ALL_SCRIPT, b"1", ledger.prefix + b"log", ledger.prefix]]
         replies = await self._execute(wire, commands)
         if isinstance(replies, list) and not any(isinstance(each, Error) for each in replies):
-            self._cluster.counts["script ledgers checked"] += 1
+            self._host.counts["script ledgers checked"] += 1
             if (problem := ledger.check(replies, acknowledged)) is not None:
-                self._cluster.scheduler.violation(*problem)
+                self._host.violation(*problem)
 
     async def _execute(self, wire: PipelinedConnection, commands: Sequence[Sequence[bytes]]) -> Any:
         """Send a pipeline and return its last reply."""
-        wire.transport.write(b"".join(map(encode_command, commands)))
-        with self._target.detect_hang(wire.node, repr(commands[-1][0])):
+        wire.write(b"".join(map(encode_command, commands)))
+        with self._host.detect_hang(wire.node, repr(commands[-1][0])):
             return [await wire.reply() for _ in commands][-1]

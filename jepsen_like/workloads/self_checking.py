@@ -13,17 +13,17 @@ which can slightly set back the clock by which the group expires its keys.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from contextlib import suppress
 from itertools import count, islice
 from typing import Any, Final
 
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
+from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import REQUEST_TIMEOUT_S, Cluster
-from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.cluster.slots import SlotMap
 
 TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
@@ -64,20 +64,18 @@ class SelfCheckingClient:
     prefix = ""
     evictable = False
 
-    def __init__(self, cluster: Cluster, target: SimTarget, name: str = "") -> None:
+    def __init__(self, host: ClientHost, name: str = "") -> None:
         """Create a client. ``name`` distinguishes multiple clients of the same class."""
-        self._cluster = cluster
-        self._scheduler = cluster.scheduler
-        self._target = target
-        self._random: random.Random = cluster.scheduler.make_rng(self.prefix + name)
+        self._host = host
+        self._random: random.Random = host.make_rng(self.prefix + name)
         self._clients: dict[str, RespClient] = {}
         self._stopped = False
-        names = (f"{self.prefix}{name}{number}" for number in count())
-        self._names = (name for name in names if target.evicts(name) is self.evictable)
+        names = (f"{self.prefix}{host.namespace}{name}{number}" for number in count())
+        self._names = (name for name in names if host.evicts(name) is self.evictable)
 
     def start(self) -> None:
         """Start the client."""
-        self._target.spawn(self._run())
+        self._host.spawn(self._run())
 
     def stop(self) -> None:
         """Stop issuing requests after the current one."""
@@ -94,7 +92,7 @@ class SelfCheckingClient:
         raise NotImplementedError
 
     async def _pause(self) -> None:
-        await self._target.think(self._random.uniform(*THINK_RANGE_S))
+        await self._host.think(self._random.uniform(*THINK_RANGE_S))
 
     async def _execute(self, *command: str) -> Any:
         """Send a command to a random node and return the reply.
@@ -103,11 +101,11 @@ class SelfCheckingClient:
             Rejected: The command was not applied.
             OutcomeUnknown: The outcome is unknown.
         """
-        node = self._random.choice(self._target.nodes)
+        node = self._random.choice(self._host.nodes)
         if node not in self._clients:
-            self._clients[node] = self._target.resp(node)
+            self._clients[node] = self._host.resp(node)
         client = self._clients[node]
-        with self._target.detect_hang(node, command[0]):
+        with self._host.detect_hang(node, command[0]):
             (reply,) = await client.send([command], TIMEOUT_S)
         return client.check_reply(reply)
 
@@ -117,8 +115,8 @@ class ScanClient(SelfCheckingClient):
 
     prefix = "iterations"
 
-    def __init__(self, cluster: Cluster, target: SimTarget, name: str) -> None:
-        super().__init__(cluster, target, name)
+    def __init__(self, host: ClientHost, name: str) -> None:
+        super().__init__(host, name)
         self._known: set[str] = set()
 
     async def _step(self) -> None:
@@ -140,9 +138,9 @@ class ScanClient(SelfCheckingClient):
                 return
 
     def _check_scan(self, known: set[str], missing: set[str]) -> None:
-        self._cluster.counts["scans"] += 1
+        self._host.counts["scans"] += 1
         if missing:
-            self._scheduler.violation(
+            self._host.violation(
                 "scan missed keys",
                 f"{len(missing)} of {len(known)}: {sorted(missing)[:3]}",
             )
@@ -155,48 +153,47 @@ class TtlClient(SelfCheckingClient):
 
     prefix = "times-left"
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        super().__init__(cluster, target)
-        self._slots = SlotMap(cluster.groups)
-
-    def _term(self, key: str) -> int:
-        """Return the latest term of the key's group."""
-        replicas = self._cluster.replicas(self._slots.group_of(key.encode()))
-        return max((replica.raft.log.term for _, replica in replicas), default=0)
+    def _term(self, key: str) -> int | None:
+        """Return the latest term of the key's group, or None if clients cannot observe it."""
+        del key
+        return None
 
     async def _step(self) -> None:
         key, ttl_ms = next(self._names), self._random.randint(*TTL_MS)
-        began, term = self._scheduler.now, self._term(key)
+        began, term = self._host.time_s, self._term(key)
         with suppress(Rejected, OutcomeUnknown):
             await self._execute("SET", key, "v", "PX", str(ttl_ms))
-            set_at = self._scheduler.now
+            set_at = self._host.time_s
             for _ in range(MAX_TTL_READS):
                 await self._pause()
                 if not await self._read(key, ttl_ms, began, set_at, term) or self._stopped:
                     return
                 await asyncio.sleep(self._random.choice((0.1, 1.0, 3.0)))
 
-    async def _read(self, key: str, ttl_ms: int, earliest: float, latest: float, term: int) -> bool:
+    async def _read(
+        self, key: str, ttl_ms: int, earliest: float, latest: float, term: int | None
+    ) -> bool:
         """Read the remaining TTL of ``key``, check it against the elapsed time, and return whether
         the key still exists.
 
         Args:
             ttl_ms: TTL with which the key was set.
-            earliest: Simulated time at which the ``SET`` was sent.
-            latest: Simulated time at which the ``SET`` was acknowledged.
-            term: Raft term of the key's group when the ``SET`` was sent.
+            earliest: Time at which the ``SET`` was sent.
+            latest: Time at which the ``SET`` was acknowledged.
+            term: Raft term of the key's group when the ``SET`` was sent, if known.
         """
-        began = self._scheduler.now
+        began = self._host.time_s
         remaining_ms = max(
             0, await self._execute("PTTL", key)
         )  # -2 means that the key does not exist
-        now = self._scheduler.now
+        now = self._host.time_s
         min_ms = ttl_ms - (now - earliest) * 1000 * (1 + DRIFT) - SLACK_MS
         max_ms = ttl_ms - (began - latest) * 1000 * (1 - DRIFT) + MAX_CLOCK_LAG_MS
-        stable = self._term(key) == term and now - began < PROMPT_REPLY_S
-        self._cluster.counts["TTL checks"] += 1
-        if remaining_ms < min_ms or (stable and remaining_ms > max(max_ms, MAX_CLOCK_LAG_MS)):
-            self._scheduler.violation(
+        stable = term is not None and self._term(key) == term and now - began < PROMPT_REPLY_S
+        max_ms = max(max_ms, MAX_CLOCK_LAG_MS) if stable else math.inf
+        self._host.counts["TTL checks"] += 1
+        if not min_ms <= remaining_ms <= max_ms:
+            self._host.violation(
                 "wrong TTL",
                 f"{key} has a TTL of {remaining_ms} ms, expected {min_ms:.0f} to {max_ms:.0f}"
                 f" (initially {ttl_ms})",
@@ -210,8 +207,8 @@ class Filler(SelfCheckingClient):
     prefix = "filler"
     evictable = True
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        super().__init__(cluster, target)
+    def __init__(self, host: ClientHost) -> None:
+        super().__init__(host)
         self._keys = list(islice(self._names, FILLER_KEYS))
         self._last_key = self._keys[0]
 

@@ -20,12 +20,15 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.resp import (
+    Args,
+    Error,
+    Null,
+)
+from jepsen_like.clients.resp_client import PushConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import RESP_PORT, Cluster
-from jepsen_like.simulation.commands.resp import Error, Null, encode_command
-from jepsen_like.simulation.commands.wire import CONNECT_TIMEOUT_S, PipelinedConnection
-from jepsen_like.simulation.workloads.self_checking import DRIFT, SelfCheckingClient
-from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
 
 CHANNEL: Final = b"numbers"
 DELIVERY_TIMEOUT_S: Final = 6.0
@@ -34,48 +37,6 @@ DELIVERY_TIMEOUT_S: Final = 6.0
 Messages that are still missing then are a violation, unless the subscriber was disconnected.
 """
 POLL_INTERVAL_S: Final = 0.1
-
-Args = tuple[bytes, ...]
-
-
-def _contains_error(reply: Any) -> bool:
-    return any(map(_contains_error, reply)) if isinstance(reply, list) else isinstance(reply, Error)
-
-
-class PushConnection(PipelinedConnection):
-    """A connection that passes push messages to ``on_push`` as they arrive."""
-
-    def __init__(self, node: str, on_push: Callable[[list[Any]], None]) -> None:
-        super().__init__(node)
-        self._on_push = on_push
-        self.on_reply: Callable[[Any], None] = lambda reply: None
-        """Callback invoked with each regular reply, in order with the push messages."""
-
-    def data_received(self, data: bytes) -> None:
-        for reply in self._reader.feed(data):
-            if isinstance(reply, list) and reply[0] in (b"message", b"pmessage", b"invalidate"):
-                self._on_push(reply)
-            else:
-                self.on_reply(reply)
-                self._replies.append(reply)
-        self._wake()
-
-    def send(self, *commands: Args) -> None:
-        """Send a pipeline without waiting for replies."""
-        self.transport.write(b"".join(map(encode_command, commands)))
-
-    async def execute(self, *commands: Args) -> list[Any]:
-        """Send a pipeline and return its replies.
-
-        Raises:
-            OutcomeUnknown: A reply does not arrive, or is or contains an error. The reply to
-                ``EXEC`` contains an error if a command of the transaction failed.
-        """
-        self.send(*commands)
-        replies = [await self.reply() for _ in commands]
-        if _contains_error(replies):
-            raise OutcomeUnknown("received an error reply")
-        return replies
 
 
 class PushClient(SelfCheckingClient):
@@ -94,20 +55,18 @@ class PushClient(SelfCheckingClient):
                     try:
                         await use(connection)
                     finally:
-                        connection.transport.abort()
+                        connection.abort()
             for client in self._clients.values():
                 await client.close()
 
-        self._target.spawn(run())
+        self._host.spawn(run())
 
     async def _connect(
         self, on_push: Callable[[PushConnection, list[Any]], None]
     ) -> PushConnection:
-        node = self._random.choice(self._target.nodes)
+        node = self._random.choice(self._host.nodes)
         connection = PushConnection(node, lambda push: on_push(connection, push))
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            await asyncio.get_running_loop().create_connection(lambda: connection, node, RESP_PORT)
-        return connection
+        return await self._host.open(connection, "resp")
 
 
 class Publication(NamedTuple):
@@ -118,7 +77,7 @@ class Publication(NamedTuple):
     key: bytes
     number: int
     sent_at: float
-    """Simulated time, in seconds, at which the publisher sent its ``SET`` and ``PUBLISH``
+    """Time, in seconds, at which the publisher sent its ``SET`` and ``PUBLISH``
     commands.
     """
 
@@ -139,8 +98,9 @@ class PubSubWorkload(PushClient):
 
     prefix = "published"
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        super().__init__(cluster, target)
+    def __init__(self, host: ClientHost) -> None:
+        super().__init__(host)
+        self._channel = CHANNEL + host.namespace.encode()
         self._sent: list[Publication] = []
         self._written: Counter[bytes] = Counter()
         """Number of writes sent, by key."""
@@ -170,7 +130,7 @@ class PubSubWorkload(PushClient):
         for _ in range(self._random.randint(1, 30)):
             if self._stopped:
                 return
-            first, sent_at = self._written[key] + 1, self._scheduler.now
+            first, sent_at = self._written[key] + 1, self._host.time_s
             numbers = range(first, first + self._random.choice((1, 1, 4)))
             self._written[key] += len(numbers)
             await connection.execute(
@@ -182,38 +142,38 @@ class PubSubWorkload(PushClient):
 
     def _commands(self, key: bytes, number: int) -> list[Args]:
         write, roll = (b"set", key, b"%d" % number), self._random.random()
-        publish = b"publish", CHANNEL, b"%b %d" % (key, number)
+        publish = b"publish", self._channel, b"%b %d" % (key, number)
         if roll < 0.5:
             return [write, publish]
         if roll < 0.8:
             return [(b"multi",), publish, write, (b"exec",)]
-        aborted_publish = b"publish", CHANNEL, key + b" 0"
+        aborted_publish = b"publish", self._channel, key + b" 0"
         if roll < 0.9:
             return [(b"watch", key), write, (b"multi",), aborted_publish, (b"exec",), publish]
         return [write, (b"multi",), aborted_publish, (b"discard",), publish]
 
     def _on_message(self, connection: PushConnection, push: list[Any]) -> None:
         received, (channel, data) = self._received[connection], push[-2:]
-        if channel != CHANNEL:
+        if channel != self._channel:
             key = channel.partition(b":")[2]
             received.events[key] += 1
             if received.events[key] > self._written[key]:
-                self._scheduler.violation(
+                self._host.violation(
                     "duplicate keyspace notification", f"{key!r} on {connection.node}"
                 )
             return
         key, text = data.split()
         numbers = received.numbers.setdefault(key, [])
         if int(text) and numbers and int(text) <= numbers[-1]:
-            self._scheduler.violation(
+            self._host.violation(
                 "Pub/Sub message delivered out of order",
                 f"received {data!r} after message {numbers[-1]}; expected a higher number",
             )
-        self._cluster.counts["messages received"] += 1
+        self._host.counts["messages received"] += 1
         if int(text):
             numbers.append(int(text))
         if self._random.random() < 0.3 or not int(text):
-            self._target.spawn(self._read_back(key, int(text)))
+            self._host.spawn(self._read_back(key, int(text)))
 
     async def _read_back(self, key: bytes, number: int) -> None:
         """Check that the write of ``number`` to ``key`` is visible once a subscriber has received
@@ -231,7 +191,7 @@ class PubSubWorkload(PushClient):
             try:
                 (value,) = await connection.execute((b"get", key))
             finally:
-                connection.transport.abort()
+                connection.abort()
             if (found := 0 if isinstance(value, Null) else int(value)) < number:
                 self._stale_reads[key, number] = found
         self._check_reads()
@@ -242,34 +202,36 @@ class PubSubWorkload(PushClient):
                 problem = (
                     "from an aborted transaction" if found < 0 else "before its write was visible"
                 )
-                self._scheduler.violation(f"message delivered {problem}", f"{number} of {key!r}")
+                self._host.violation(f"message delivered {problem}", f"{number} of {key!r}")
 
     async def _subscribe(self, connection: PushConnection) -> None:
         received = self._received[connection] = ReceivedMessages()
         events = self._notifications_enabled and self._random.random() < 0.6
-        commands = [self._random.choice(((b"subscribe", CHANNEL), (b"psubscribe", b"num*")))]
+        namespace = self._host.namespace.encode()
+        subscriptions = (b"subscribe", self._channel), (b"psubscribe", b"num*" + namespace)
+        commands = [self._random.choice(subscriptions)]
         await connection.execute(
-            *commands, *[(b"psubscribe", b"__keyspace@0__:published*")] * events
+            *commands, *[(b"psubscribe", b"__keyspace@0__:published%b*" % namespace)] * events
         )
-        since = self._scheduler.now
+        since = self._host.time_s
         missing = partial(self._missing, received, since, events)
         try:
             while not self._stopped:
                 await asyncio.sleep(5 * POLL_INTERVAL_S)
                 await connection.execute((b"ping",))
-            deadline = self._scheduler.now + DELIVERY_TIMEOUT_S
-            while missing() and self._scheduler.now < deadline and not connection.lost:
-                await self._target.think(POLL_INTERVAL_S)
+            deadline = self._host.time_s + DELIVERY_TIMEOUT_S
+            while missing() and self._host.time_s < deadline and not connection.lost:
+                await self._host.think(POLL_INTERVAL_S)
             await connection.execute((b"ping",))
-            if self._scheduler.now >= deadline and (problem := missing()):
-                self._scheduler.violation(
+            if self._host.time_s >= deadline and (problem := missing()):
+                self._host.violation(
                     "message or notification not delivered", f"{problem} on {connection.node}"
                 )
         finally:
             for key, number, sent_at in self._sent:
                 numbers = received.numbers.get(key)
                 if sent_at > since and numbers and number < numbers[-1] and number not in numbers:
-                    self._scheduler.violation(
+                    self._host.violation(
                         "subscriber missed a Pub/Sub message", f"{number} of {key!r}"
                     )
 
@@ -290,8 +252,8 @@ class TrackingWorkload(PushClient):
 
     prefix = "tracked"
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        super().__init__(cluster, target)
+    def __init__(self, host: ClientHost) -> None:
+        super().__init__(host)
         self._keys = [name.encode() for name in islice(self._names, 4)]
         self._acknowledged: list[tuple[float, bytes, int]] = []
         self._caches: dict[PushConnection, dict[bytes, int]] = {}
@@ -308,7 +270,7 @@ class TrackingWorkload(PushClient):
         while not self._stopped:
             key = self._random.choice(self._keys)
             (value,) = await connection.execute((b"incr", key))
-            self._acknowledged.append((self._scheduler.now, key, value))
+            self._acknowledged.append((self._host.time_s, key, value))
             await self._pause()
 
     def _invalidate(self, connection: PushConnection, push: list[Any]) -> None:
@@ -325,20 +287,18 @@ class TrackingWorkload(PushClient):
             commands = [(b"get", each) for each in self._keys if each not in cache]
             commands += [(b"incr", key)] * (self._random.random() < 0.3)
             connection.on_reply = partial(self._store_reply, cache, [*commands])
-            began = self._scheduler.now
+            began = self._host.time_s
             replies = await connection.execute(*commands, (b"ping",))
             if commands and commands[-1][0] == b"incr":
-                self._acknowledged.append((self._scheduler.now, key, written := replies[-2]))
+                self._acknowledged.append((self._host.time_s, key, written := replies[-2]))
                 await connection.execute((b"ping",))
                 if not options and cache.get(key, written) < written:
-                    self._scheduler.violation(
-                        "client cache misses own write", f"{key!r} < {written}"
-                    )
+                    self._host.violation("client cache misses own write", f"{key!r} < {written}")
             # The node was running when it replied. By its next reply, it has checked its clock.
-            settings = self._cluster.settings(connection.node)
-            await self._target.think(POLL_INTERVAL_S + settings.heartbeat_interval)
+            setting = partial(self._host.duration_setting, connection.node)
+            await self._host.think(POLL_INTERVAL_S + setting("heartbeat_interval"))
             await connection.execute((b"ping",))
-            bound_s = max(settings.readonly_staleness, 4 * settings.heartbeat_interval)
+            bound_s = max(setting("readonly_staleness"), 4 * setting("heartbeat_interval"))
             self._check_cache(connection, began - bound_s * (1 + DRIFT))
 
     def _store_reply(self, cache: dict[bytes, int], commands: list[Args], reply: Any) -> None:
@@ -347,10 +307,10 @@ class TrackingWorkload(PushClient):
 
     def _check_cache(self, connection: PushConnection, before: float) -> None:
         cache = self._caches[connection]
-        self._cluster.counts["client cache entries checked"] += len(cache)
+        self._host.counts["client cache entries checked"] += len(cache)
         for acknowledged_at, key, value in self._acknowledged:
             if acknowledged_at < before and cache.get(key, value) < value:
-                self._scheduler.violation(
+                self._host.violation(
                     "client cache too stale",
                     f"a client still caches the value {cache.pop(key)} for {key!r}; expected an"
                     f" invalidation from {connection.node}, because a write of {value} was"

@@ -13,9 +13,8 @@ key in the order in which they were sent.
 Random units rarely form such a cycle across groups, even if the server allows it. In some rounds,
 the clients therefore send the units of a known anomaly (see ``_race``).
 
-A script that appends to a string also derives the string's expiration time from the token. After
-each log entry, that time must correspond to the last token that a script has appended, and no
-token may occur twice.
+A script that appends to a string also derives the string's expiration time from the token, which
+the simulator verifies after each log entry.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ from __future__ import annotations
 import hashlib
 import math
 import random
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, groupby, islice
@@ -32,15 +30,18 @@ from typing import Any, Final
 from jepsen_like.checkers import cycles
 from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.transactions import MicroOp
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.resp import (
+    NOT_APPLIED_CODES,
+    UNCERTAIN,
+    Args,
+    Error,
+    Null,
+    RespReader,
+    encode_command,
+)
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.reference import ReferenceModel
-from jepsen_like.simulation.cluster import Cluster
-from jepsen_like.simulation.commands import resp
-from jepsen_like.simulation.commands.redis_tester import NOT_APPLIED_CODES, UNCERTAIN, Args
-from jepsen_like.simulation.commands.resp import Error, Null, encode_command
-from jepsen_like.simulation.commands.wire import PipelinedTester
-from jepsen_like.simulation.invariants.state_checker import StateChecker
-from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.strict import PooledClient
 from raftcache.cluster.slots import SlotMap
 
 CLIENTS: Final = 3
@@ -154,84 +155,70 @@ def _positions(unit: Operation, longest: dict[str, str]) -> Iterator[tuple[str, 
 class PipelineWorkload:
     """The clients of the workload, and the keys that they share."""
 
-    def __init__(self, cluster: Cluster, target: SimTarget, checker: StateChecker) -> None:
-        self._cluster = cluster
+    def __init__(self, host: ClientHost) -> None:
+        self._host = host
         self.scripted: set[bytes] = set()
         """The arguments of all script calls, which include their tokens."""
-        checker.entry_listeners.append(self._check_strings)
-        tags = (f"{{pipeline-{number}}}" for number in count(1))
-        self._tags = (tag.encode() for tag in tags if not target.evicts(tag))
+        tags = (f"{{pipeline{host.namespace}-{number}}}" for number in count(1))
+        self._tags = (tag.encode() for tag in tags if not host.evicts(tag))
         self._key_sets: list[KeySet] = []
         candidates = (f"{{unwritten-{number}}}string" for number in range(64))
-        self.unwritten = [*islice(filter(target.evicts, candidates), 1)]
+        self.unwritten = [*islice(filter(host.evicts, candidates), 1)]
         """A key that is never written, if a group evicts and therefore has no other keys of this
         workload. Reading it involves that group in a transaction.
         """
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
-        self.salt = cluster.scheduler.make_rng("pipelines").random()
+        self.salt = host.make_rng("pipelines").random()
         """Seed for the choices that all clients make alike."""
-        self.clients = [PipelineClient(number, self, cluster, target) for number in range(CLIENTS)]
+        self.clients = [PipelineClient(number, self, host) for number in range(CLIENTS)]
+
+    def start(self) -> None:
+        """Start the clients."""
+        for client in self.clients:
+            client.start()
+
+    def stop(self) -> None:
+        """Stop issuing requests."""
+        for client in self.clients:
+            client.stop()
 
     def current_keys(self) -> KeySet:
         """Return the keys for the next pipeline."""
         if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
-            first, group_of = next(self._tags), SlotMap(self._cluster.groups).group_of
+            first, group_of = next(self._tags), SlotMap(self._host.groups).group_of
             candidates = [*islice(self._tags, 4)]
             second = max(candidates, key=lambda tag: group_of(tag) != group_of(first))
             self._key_sets.append(KeySet([first, second]))
         return self._key_sets[-1]
 
-    def _check_strings(self, group: int, index: int, model: ReferenceModel) -> None:
-        """Check the tokens and expiration times of the strings that a log entry has changed."""
-        for key in model.changed if self._key_sets else ():
-            if key.startswith(b"{pipeline-") and key.endswith(b"string") and key in model.entries:
-                entry = model.entries[key]
-                tokens = re.findall(rb"<\d+>", entry.value)
-                if len({*tokens}) < len(tokens):
-                    details = f"group {group}, entry {index}: {key!r} is {entry.value!r}"
-                    self._cluster.scheduler.violation("write applied twice", details)
-                tokens = [x for x in tokens if x in self.scripted]
-                expected = EXPIRES_MS + int(tokens[-1][1:-1]) if tokens else 0
-                if entry.unix_ms != expected:
-                    self._cluster.scheduler.violation(
-                        "wrong expiration time",
-                        f"group {group}, entry {index}: {key!r} with the value {entry.value!r}"
-                        f" expires at {entry.unix_ms}, expected {expected}",
-                    )
-
     def check(self) -> None:
         """Check the history. Call this after the clients have stopped."""
         for keys in self._key_sets:
-            self._cluster.counts["pipelined units"] += sum(bool(x.ok) for x in keys.history)
+            self._host.counts["pipelined units"] += sum(bool(x.ok) for x in keys.history)
             if (problem := keys.find_violation()) is not None:
-                self._cluster.scheduler.violation(*problem)
+                self._host.violation(*problem)
         self._key_sets.clear()
 
 
-class PipelineClient(PipelinedTester):
+class PipelineClient(PooledClient):
     """A client that sends one pipeline per round."""
 
     protocol = "resp"
-    reader = resp.RespReader
+    reader = RespReader
 
-    def __init__(
-        self, number: int, workload: PipelineWorkload, cluster: Cluster, target: SimTarget
-    ) -> None:
-        super().__init__(f"pipelines-{number}", cluster, target, ROUND_S / 100)
+    def __init__(self, number: int, workload: PipelineWorkload, host: ClientHost) -> None:
+        super().__init__(f"pipelines-{number}", host, ROUND_S / 100)
         self._number, self._workload = number, workload
         self._loads_library = True
 
-    def _switch_keys(self) -> None:
-        """Keep the keys, because the checker allows for unknown outcomes."""
-
     async def _step(self) -> None:
-        rng, scheduler = self._rng, self._scheduler
+        rng = self._rng
         connection = await self._pick_connection()
-        jitter_s = rng.uniform(0.0, 4 * self._cluster.network.latency)
-        await self._target.think(ROUND_S - scheduler.now % ROUND_S + jitter_s)
+        jitter_s = rng.uniform(0.0, 4 * self._host.latency_s)
+        await self._host.think(ROUND_S - self._host.time_s % ROUND_S + jitter_s)
         keys, wire = self._workload.current_keys(), self._pool[connection]
-        shared = random.Random(f"{self._workload.salt} {scheduler.now // ROUND_S}")
+        shared = random.Random(f"{self._workload.salt} {self._host.time_s // ROUND_S}")
         tags = keys.tags
         if shared.random() < RACE_PROBABILITY:
             drawn = await self._race(keys, shared)
@@ -258,14 +245,14 @@ class PipelineClient(PipelinedTester):
         scripts = (args for args in commands if args[0].startswith((b"EVAL", b"FCALL")))
         self._workload.scripted.update(*scripts)
         # Record the units with unknown outcomes first, because the replies may never arrive.
-        start, pipeline, first = self._target.now(), next(self._workload.numbers), len(keys.history)
+        start, pipeline, first = self._host.now(), next(self._workload.numbers), len(keys.history)
         keys.history += [
             Operation(self._number, "txn", "", (*unit,), None, start, None, None, -1, pipeline)
             for unit in units
         ]
         await self._send(wire, b"".join(map(encode_command, commands)))
         try:
-            with self._target.detect_hang(wire.node, "pipeline"):
+            with self._host.detect_hang(wire.node, "pipeline"):
                 for _ in setup:
                     await wire.reply()
                 for index, (sent, sizes) in enumerate(requests, first):
@@ -286,7 +273,7 @@ class PipelineClient(PipelinedTester):
             if isinstance(error, OutcomeUnknown):
                 return unit
             results = None
-        return replace(unit, result=results, end=self._target.now(), ok=results is not None)
+        return replace(unit, result=results, end=self._host.now(), ok=results is not None)
 
     def _append(self, key: str) -> MicroOp:
         return "append", key, f"<{next(self._workload.numbers)}>"
@@ -333,7 +320,7 @@ class PipelineClient(PipelinedTester):
         # A fractured read of undeclared keys, which the sequencer does not order with the writes.
         # The reads of the remaining keys leave time for a write between those of its two keys.
         if self._number:
-            await self._target.think((self._number - 1) * 6 * self._cluster.network.latency)
+            await self._host.think((self._number - 1) * 6 * self._host.latency_s)
             return [([append(two), append(other)], b"MULTI")]
         rest = sorted({*keys.names} - {one, two, other})
         return [([("get", key) for key in (one, two, *rest, other)], b"undeclared")]

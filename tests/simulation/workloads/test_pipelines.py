@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from jepsen_like.checkers.history import Operation
-from jepsen_like.simulation.commands.pipelines import KeySet
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+from jepsen_like.workloads.pipelines import KeySet
 
 
 def unit(pipeline: int, *accesses: tuple[str, str, str]) -> Operation:

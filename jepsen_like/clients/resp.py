@@ -11,6 +11,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+NOT_APPLIED_CODES: Final = (b"CLUSTERDOWN", b"MISCONF", b"TRYAGAIN", b"OOM", b"MOVED")
+"""Error codes that guarantee that the command was not applied."""
+UNCERTAIN: Final = b"UNCERTAIN"
+"""Error code for a command whose outcome is unknown."""
+
+Args = tuple[bytes, ...]
+
 
 @dataclass(frozen=True, slots=True)
 class Simple:
@@ -61,6 +68,22 @@ class Null(enum.Enum):
 def encode_command(args: Sequence[bytes]) -> bytes:
     """Encode a command as a RESP array of bulk strings."""
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
+
+
+def as_text(reply: Any) -> Any:
+    """Convert a RESP2 reply to plain values: strings to ``str`` and nulls to None.
+
+    Errors remain instances of ``Error``.
+
+    Raises:
+        ValueError: A string is not valid UTF-8.
+    """
+    match reply:
+        case bytes(text) | Simple(text):
+            return text.decode()
+        case list():
+            return [*map(as_text, reply)]
+    return None if isinstance(reply, Null) else reply
 
 
 class _IncompleteError(Exception):

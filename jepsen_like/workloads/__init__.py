@@ -1,0 +1,16 @@
+"""Feature workloads, which run both in the simulator and against real clusters.
+
+Each workload uses one feature through a ``clients.host.ClientHost``, and checks what clients can
+observe. Subclasses in ``simulation.workloads`` add the checks that need the reference model or the
+internals of a node.
+
+- ``self_checking``: clients that verify ``SCAN`` and TTLs on their own keys.
+- ``strict``: base classes of the clients whose requests must succeed after recovery.
+- ``queues``: lists used as queues, with blocking consumers.
+- ``ledgers``: scripts that modify collections concurrently with other writers.
+- ``pipelines``: list-append across groups with scripts and transactions, checked for cycles.
+- ``pubsub``: Pub/Sub subscribers and client-side caching.
+- ``watch``: watch streams and blocking reads.
+- ``backups``: verifies that a backup taken under load is a point-in-time snapshot.
+- ``users``: ACL users whose permissions are granted and revoked.
+"""

@@ -1,0 +1,290 @@
+"""Workload for watch streams and blocking reads.
+
+Each stream moves from node to node with its last cursor. Cursors and the versions of a key never go
+back, and a stream that reports a write has reported the earlier writes to the same group. Only a
+``resync`` may skip changes, and it must not be the only way to reconnect.
+
+A blocking read races with one write to its key. It must return the change, and must not report an
+unchanged key before its wait has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import urlsafe_b64decode
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from jepsen_like.clients.connection import PipelinedConnection
+from jepsen_like.clients.event_stream import EventStreamParser, StreamEvent
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.http_connection import Response
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
+from raftcache.cache.databases import database_of
+from raftcache.cluster.slots import SlotMap
+
+CONNECTED_S: Final = (0.1, 0.3, 0.3, 1.5, 4.0)
+"""Possible times for which a stream stays on one node."""
+RECENT_CURSOR_S: Final = 0.5
+MIN_ATTEMPTS: Final = 5
+"""With a large history and no injected gaps, one of this many attempts must succeed in resuming
+from a cursor that is at most ``RECENT_CURSOR_S`` old.
+"""
+CREATION_PROBABILITY: Final = 0.3
+"""Fraction of the writer's requests that create a new key."""
+SHORT_WAIT_S: Final = 0.2
+WAKEUP_TIMEOUT_S: Final = 3.0
+"""Time after the end of the workload by which a blocking read must have returned a change."""
+POLL_INTERVAL_S: Final = 0.5
+_CURSOR_DIGEST_BYTES: Final = 16
+
+
+class _Creation(NamedTuple):
+    """An acknowledged write that created ``key``, which is never changed again."""
+
+    key: bytes
+    version: int
+    sent_at: float
+
+
+class WatchStream:
+    """What one watcher watches, and its progress across connections."""
+
+    def __init__(self, parameter: str, name: bytes, groups: range) -> None:
+        self.target = f"/v1/watch?{parameter}={name.decode()}"
+        self.groups = groups
+        self._name, self._is_prefix = name, parameter == "prefix"
+        self.cursor = ""
+        self.received_at = self.resynced_at = 0.0
+        self.reported: dict[bytes, int] = {}
+        """The latest version of each key that an event has listed since the last ``resync``."""
+
+    def select(self, versions: dict[bytes, int]) -> dict[bytes, int]:
+        """Return the items of ``versions`` whose keys are watched."""
+        if not self._is_prefix:
+            return {key: version for key, version in versions.items() if key == self._name}
+        return {
+            key: version
+            for key, version in versions.items()
+            if key.startswith(self._name) and not database_of(key)
+        }
+
+    def indexes(self, cursor: str) -> dict[int, int]:
+        """Return the log index in ``cursor`` for each watched group."""
+        data = urlsafe_b64decode(cursor + "==")[_CURSOR_DIGEST_BYTES:]
+        return dict(zip(self.groups, msgspec.msgpack.decode(data), strict=True))
+
+
+class WatchWorkload(SelfCheckingClient):
+    """A writer, two watch streams and a blocking reader. The streams may also watch the keys of all
+    other clients.
+    """
+
+    prefix = "watched"
+
+    def __init__(self, host: ClientHost) -> None:
+        super().__init__(host)
+        self._slots = SlotMap(host.groups)
+        self._keys = list(islice(self._names, 4))
+        self._list = next(self._names)
+        self._creations: list[_Creation] = []
+        self._created_before: dict[bytes, int] = {}
+        """For each key that the writer creates, the length of ``_creations`` at that time."""
+        self._attempts = self._resumed = 0
+
+    # -- what clients can know about the nodes; the simulator overrides these methods
+
+    def _committed(self, group: int) -> int:
+        """Return an index that the log of ``group`` is known to have committed."""
+        del group
+        return 0
+
+    def _retains_history(self) -> bool:
+        """Return whether the nodes are expected to have retained all recent changes."""
+        return True
+
+    def _track_node(self, node: str) -> Callable[[], bool]:
+        """Return a predicate for whether ``node`` has kept serving since this call."""
+        return partial(self._host.is_healthy, node, self._host.time_s)
+
+    def _holds_read(self, node: str, since: float) -> bool:
+        """Return whether ``node`` is known to hold a blocking read that was sent at ``since``."""
+        return self._host.is_healthy(node, since)
+
+    def start(self) -> None:
+        """Start the clients."""
+        super().start()
+        key, groups = self._keys[0].encode(), range(self._host.groups)
+        group = self._slots.group_of(key)
+        streams = (
+            WatchStream("prefix", b"", groups),
+            WatchStream("prefix", self.prefix.encode(), groups),
+            WatchStream("key", key, range(group, group + 1)),
+        )
+        for stream in self._random.sample(streams, 2):
+            self._host.spawn(self._follow(stream))
+        self._host.spawn(self._read_blocking())
+
+    def stop(self) -> None:
+        """Stop the clients, and check that streams were able to resume."""
+        super().stop()
+        if self._retains_history() and self._attempts >= MIN_ATTEMPTS and not self._resumed:
+            self._host.violation(
+                "watch never resumed", f"all {self._attempts} recent cursors caused a resync"
+            )
+
+    async def _step(self) -> None:
+        one, other = self._random.sample(self._keys, 2)
+        commands = (
+            ("SET", one, "v"),
+            ("SET", one, "v", "PX", "150"),
+            ("DEL", one),
+            ("MSET", one, "v", other, "v"),
+            ("RPUSH", self._list, "v"),
+        )
+        with suppress(Rejected, OutcomeUnknown):
+            if self._random.random() < CREATION_PROBABILITY:
+                await self._create(next(self._names))
+            else:
+                await self._execute(*self._random.choice(commands))
+
+    async def _create(self, key: str) -> None:
+        self._created_before[key.encode()], sent_at = len(self._creations), self._host.time_s
+        node = self._random.choice(self._host.nodes)
+        response = await self._host.http(node, "PUT", f"/v1/keys/{key}", b"v")
+        if response.status == 201:
+            version = int(response.headers[b"etag"].strip(b'"'))
+            self._creations.append(_Creation(key.encode(), version, sent_at))
+
+    # -- streams
+
+    async def _follow(self, stream: WatchStream) -> None:
+        while not self._stopped:
+            await self._pause()
+            connection = PipelinedConnection(
+                self._random.choice(self._host.nodes), EventStreamParser()
+            )
+            with suppress(OSError, TimeoutError, OutcomeUnknown):
+                await self._host.open(connection, "http")
+                try:
+                    async with asyncio.timeout(self._random.choice(CONNECTED_S)):
+                        await self._receive(stream, connection)
+                finally:
+                    connection.abort()
+
+    async def _receive(self, stream: WatchStream, connection: PipelinedConnection) -> None:
+        if self._random.random() < 0.05:
+            stream.cursor = ""
+        committed = [*map(self._committed, stream.groups)]
+        recent = stream.cursor and self._host.time_s - stream.received_at < RECENT_CURSOR_S
+        header = f"Last-Event-ID: {stream.cursor}\r\n" if stream.cursor else ""
+        request = f"GET {stream.target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{header}\r\n"
+        connection.write(request.encode())
+        event: StreamEvent = await connection.reply()
+        if not stream.cursor:
+            indexes = stream.indexes(event.cursor).values()
+            if event.kind != "resync" or any(map(int.__lt__, indexes, committed)):
+                details = f"{event} at {[*indexes]}, expected a resync at {committed} or later"
+                self._host.violation("watch started in the past", details)
+        elif event.kind != "resync":
+            self._host.counts["watch streams resumed"] += 1
+            self._resumed += 1
+        self._attempts += bool(recent) and event.reason not in ("flush", "slow")
+        while not self._stopped:
+            self._check(stream, event, connection.node)
+            event = await connection.reply()
+
+    def _check(self, stream: WatchStream, event: StreamEvent, node: str) -> None:
+        self._host.counts["watch resyncs" if event.kind == "resync" else "watch events"] += 1
+        if event.kind != "resync" and stream.cursor and (problem := self._mismatch(stream, event)):
+            details = f"{stream.target} on {node}: {event}: {problem}"
+            self._host.violation("watch events differ from the log", details)
+        stream.cursor, stream.received_at = event.cursor, self._host.time_s
+        stream.reported |= event.changes
+        if event.kind == "resync":
+            stream.reported, stream.resynced_at = {}, stream.received_at
+
+    def _mismatch(self, stream: WatchStream, event: StreamEvent) -> str:
+        """Describe how ``event`` contradicts the earlier events or the writes, if at all."""
+        before = stream.indexes(stream.cursor)
+        for group, last in stream.indexes(event.cursor).items():
+            if last < before[group]:
+                return f"group {group} went back from entry {before[group]} to {last}"
+        for key, version in event.changes.items():
+            if 0 < version <= stream.reported.get(key, 0):
+                return f"version {stream.reported[key]} of {key!r} was reported before"
+        for later in event.changes.keys() & self._created_before.keys():
+            for key, version, sent_at in self._creations[: self._created_before[later]]:
+                same_group = self._slots.group_of(key) == self._slots.group_of(later)
+                if (
+                    same_group
+                    and sent_at > stream.resynced_at
+                    and stream.reported.get(key) != version
+                ):
+                    return f"version {version} of {key!r} was written earlier but not reported"
+        return ""
+
+    # -- blocking reads
+
+    async def _read_blocking(self) -> None:
+        while not self._stopped:
+            await self._pause()
+            key, node = next(self._names), self._random.choice(self._host.nodes)
+            with suppress(Rejected, OutcomeUnknown):
+                await self._race(key, node)
+
+    async def _race(self, key: str, node: str) -> None:
+        """Send a blocking read of the new ``key`` to ``node``, and usually change the key."""
+        action = self._random.choice(("create", "create", "replace", "delete", "expire", "none"))
+        path, headers = f"/v1/keys/{key}", b""
+        if action not in ("create", "none"):
+            ttl = "?ttl=100ms" * (action == "expire")
+            created = await self._host.http(node, "PUT", path + ttl, b"old")
+            if created.status != 201:
+                return
+            headers = b"If-None-Match: %b\r\n" % created.headers[b"etag"]
+        wait_s, began = SHORT_WAIT_S if action == "none" else 600, self._host.time_s
+        kept_serving, target = self._track_node(node), f"{path}?wait={wait_s}s"
+
+        async def read() -> Response | None:
+            with suppress(Rejected, OutcomeUnknown):
+                return await self._host.http(node, "GET", target, headers=headers, timeout_s=600)
+            return None
+
+        reading = asyncio.get_running_loop().create_task(read())
+        try:
+            if action in ("create", "replace", "delete"):
+                await asyncio.sleep(self._random.choice((0.002, 0.01, 0.2)) * self._random.random())
+                method, body = ("DELETE", b"") if action == "delete" else ("PUT", b"new")
+                writer = self._random.choice(self._host.nodes)
+                if (await self._host.http(writer, method, path, body)).status >= 300:
+                    return
+            await self._await_response(reading, node, target, began)
+        finally:
+            reading.cancel()
+        if reading.done() and not reading.cancelled() and (response := reading.result()):
+            self._host.counts["blocking reads"] += 1
+            early = self._host.time_s - began < wait_s * (1 - DRIFT)
+            unchanged = response.status == (304 if headers else 404)
+            if unchanged and early and kept_serving():
+                details = f"{target} on {node}: {response.status}"
+                self._host.violation("blocking read returned early", details)
+
+    async def _await_response(
+        self, reading: asyncio.Task[Response | None], node: str, target: str, began: float
+    ) -> None:
+        """Wait for the response to a read whose key has changed, while the node may send one."""
+        timeout_s = WAKEUP_TIMEOUT_S
+        while not (await asyncio.wait([reading], timeout=POLL_INTERVAL_S))[0]:
+            if not self._holds_read(node, began):
+                return  # the connection may be dead without the client knowing
+            timeout_s -= POLL_INTERVAL_S * self._stopped
+            if timeout_s <= 0:
+                self._host.violation("blocking read missed a change", f"{target} on {node}")
+                return
