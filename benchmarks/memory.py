@@ -1,21 +1,37 @@
-"""Compare the resident memory of a state machine with its own memory accounting.
+"""Compare the resident memory of a state machine with its own memory accounting, and with Redis.
 
-This benchmark calibrates ``ENTRY_BYTES`` in ``cache.keyspace.store``. For each policy and entry
-shape, a fresh process fills a state machine through encoded batches, as a replica does. It then
-churns the keyspace with inserts, reads and overwrites. Linux only.
+By default, a new process stores values of each type and size, and the result is a Markdown table of
+bytes per key. It includes the ``used_memory`` of ``redis-server`` if that is installed.
 
-    python benchmarks/memory.py [--entries 1000000] [--policy lru] [--value 100] [--ttl]
+With ``--churn``, a new process fills a state machine with strings under each eviction policy, and
+then churns the keyspace with inserts, reads and overwrites.
+
+This benchmark calibrates ``ENTRY_BYTES`` and ``Collection.size``. Linux only.
+
+    python benchmarks/memory.py [--megabytes 16] [--shape hash]
+    python benchmarks/memory.py --churn [--entries 1000000] [--policy lru] [--value 100] [--ttl]
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import multiprocessing
 import os
 import random
+import shutil
 import subprocess
-import sys
+import tempfile
+import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
+
+import redis
+from measuring.shapes import SHAPES, Commands, charged_bytes, commands_for_keys, fill
+
+from raftcache.cache import Machine
+from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
 
 CASES = [
     ("allkeys-lru", 100, False),
@@ -33,13 +49,71 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def measure(policy: str, entries: int, value: int, ttl: bool) -> None:
+def in_new_process(function: Callable[..., Any], *args: object) -> Any:
+    """Call ``function`` in a forked process, and return its result."""
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply(function, args)
+
+
+def measure_shape(shape: str, megabytes: int) -> tuple[int, float, float]:
+    """Return the number of keys stored, and the resident and the charged bytes per key."""
+    commands = SHAPES[shape]()
+    keys = max(1, megabytes * 2**20 // charged_bytes(commands))
+    first, machine = Machine(), Machine()
+    fill(first, commands, keys // 4 + 1)  # uses up the free memory that the process has inherited
+    base = resident_bytes()
+    fill(machine, commands, keys)
+    return keys, (resident_bytes() - base) / keys, machine.stats.bytes / keys
+
+
+def measure_redis(shape: str, keys: int) -> float | None:
+    """Return the bytes per key that Redis allocates, or None if Redis cannot store the shape."""
+    if shutil.which("redis-server") is None:
+        return None
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "socket")
+        options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", directory]
+        with subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL) as server:
+            try:
+                while not path.exists() and server.poll() is None:
+                    time.sleep(0.01)
+                return redis_growth(path, SHAPES[shape](), keys)
+            finally:
+                server.kill()
+
+
+def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
+    """Return by how many bytes per key the ``used_memory`` of an empty Redis server grows."""
+    with redis.Redis(unix_socket_path=str(socket)) as client:
+        before = client.info("memory")["used_memory"]
+        data = b"".join(
+            b"*%d\r\n%b"
+            % (len(command), b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in command]))
+            for command in commands_for_keys(commands, keys)
+        )
+        pipe = ["redis-cli", "-s", str(socket), "--pipe"]
+        if subprocess.run(pipe, input=data, capture_output=True, check=False).returncode:
+            return None
+        time.sleep(0.3)  # for incremental rehashing
+        return float(client.info("memory")["used_memory"] - before) / keys
+
+
+def compare_shapes(selection: str, megabytes: int) -> None:
+    """Print a table row for each shape whose description contains ``selection``."""
+    print("| Value | Resident | Charged | Charged / resident | Redis | Resident / Redis |")
+    print("|---|---:|---:|---:|---:|---:|")
+    for shape in [name for name in SHAPES if selection in name]:
+        keys, resident, charged = in_new_process(measure_shape, shape, megabytes)
+        other = in_new_process(measure_redis, shape, keys)
+        versus = "n/a | n/a" if other is None else f"{other:,.0f} | {resident / other:.2f}"
+        own = f"{resident:,.0f} | {charged:,.0f} | {charged / resident:.2f}"
+        print(f"| {shape} | {own} | {versus} |", flush=True)
+
+
+def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
     """Measure the memory usage for one eviction policy, value size and TTL option, and print a
     table row per phase.
     """
-    from raftcache.cache import Machine
-    from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
-
     gc.freeze()
     gc.set_threshold(100_000, 50, 100)
     rng = random.Random(1)
@@ -80,36 +154,24 @@ def measure(policy: str, entries: int, value: int, ttl: bool) -> None:
 
 
 def main() -> None:
-    """Measure each combination of eviction policy, value size and TTL option in its own process."""
+    """Run each measurement in its own process."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--megabytes", type=int, default=16, help="data to store per shape")
+    parser.add_argument("--shape", default="", help="part of the descriptions to select")
+    parser.add_argument("--churn", action="store_true", help="measure strings under eviction")
     parser.add_argument("--entries", type=int, default=1_000_000)
     parser.add_argument("--policy")
     parser.add_argument("--value", type=int, default=100)
     parser.add_argument("--ttl", action="store_true")
-    parser.add_argument(
-        "--in-process",
-        action="store_true",
-        help="measure one combination of policy, value size and TTL in this process",
-    )
     options = parser.parse_args()
-    if options.in_process:
-        measure(options.policy, options.entries, options.value, options.ttl)
+    if not options.churn:
+        compare_shapes(options.shape, options.megabytes)
         return
     print("policy   value ttl  phase       entries  RSS/ent cost/ent RSS vs. cost")
     cases = [(options.policy, options.value, options.ttl)] if options.policy else CASES
     for policy, value, ttl in cases:
         entries = min(options.entries, 2_000_000_000 // (value + 300))
-        command = [
-            sys.executable,
-            __file__,
-            "--in-process",
-            "--policy",
-            policy,
-            "--value",
-            str(value),
-        ]
-        command += ["--entries", str(entries // 400 * 400)] + ["--ttl"] * ttl
-        subprocess.run(command, check=True)
+        in_new_process(measure_churn, policy, entries // 400 * 400, value, ttl)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,8 @@ from raftcache.cache.engine.sessions import record_cost
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Result
-from raftcache.cache.types.collection import ELEMENT_BYTES, Collection
+from raftcache.cache.types import collection
+from raftcache.cache.types.collection import Collection
 
 
 def entry_bytes(key: bytes, value: bytes | Collection) -> int:
@@ -25,8 +26,14 @@ def value_bytes(value: bytes | Collection) -> int:
     """Return the number of bytes that a value counts toward the memory budget."""
     if isinstance(value, bytes):
         return len(value)
-    elements = [element for part in value.parts for element in part.items()]
-    return sum([ELEMENT_BYTES + len(key) + len(data) for key, data in elements])
+    size = collection.EXPIRY_INDEX_BYTES if value.has_member_ttls else 0
+    for elements in filter(None, [part.items() for part in value.parts]):
+        stored = sum([collection.ELEMENT_BYTES + len(key) + len(data) for key, data in elements])
+        size += collection.PART_BYTES + stored
+        if stored > collection.LEAF_PART_BYTES:
+            tree_bytes = stored * collection.LEAF_BYTES // collection.LEAF_PART_BYTES
+            size += min(tree_bytes, collection.LEAF_BYTES * len(elements))
+    return size
 
 
 def session_bytes(name: bytes, result: Result) -> int:

@@ -23,6 +23,7 @@ from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.types.btree": {"FANOUT": 4},
+    "cache.types.packed": {"INLINE_PART_BYTES": 24},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
     "cache.engine.execute": {"IMMEDIATE_STEPS": 10},
@@ -119,6 +120,7 @@ RARELY_REACHED_MODULES: Final = (
     "cache.engine.staging",
     "cache.engine.state_machine",
     "cache.keyspace.scan",
+    "cache.types.packed",
     "cluster.metadata.script_cache",
     "cluster.packing",
     "cluster.prefix_deletion",
@@ -159,6 +161,7 @@ would time out much earlier than the client's request, and could fail even witho
 NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "chunk_slots": (2, 5, 12),
     "inline_bytes": (0, 3, 8),
+    "inline_part_bytes": (0, 24, 60),
     "min_index_slots": (4,),
     "rehash_step": (4,),
     "snapshot_free_step": (1,),
@@ -180,6 +183,11 @@ REMOVAL_CELLS: Final = 64
 
 Unlike the other limits that a run may reduce, this size must be the same in the Python code, the C
 extension and the reference model.
+"""
+UNINDEXED_MEMBERS: Final = 2
+"""Reduced number of members up to which a sorted set has no index by name.
+
+It determines the memory that a sorted set is charged, so it must also be the same in Python and C.
 """
 FREQUENT_PROBABILITY: Final = 0.5
 """Probability that a run lowers each limit in ``NATIVE_KNOBS`` and ``RARELY_REACHED_MODULES``, and
@@ -231,5 +239,9 @@ def randomized_knobs(seed: int, fraction: float) -> Iterator[None]:
         if knob_rng("removals").random() < fraction:
             set_knob("cache.keyspace.table", "REMOVAL_BUCKETS", REMOVAL_CELLS)
             set_native_knob("removal_cells", REMOVAL_CELLS)
+        if knob_rng("sorted sets").random() < FREQUENT_PROBABILITY:
+            module = "cache.commands.sorted_sets.sorted_set"
+            set_knob(module, "MAX_UNINDEXED_MEMBERS", UNINDEXED_MEMBERS)
+            set_native_knob("max_unindexed_members", UNINDEXED_MEMBERS)
         set_native_knob("random_hash_seed", 0)
         yield

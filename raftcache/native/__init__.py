@@ -19,6 +19,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
   ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them;
   ``overlay.h`` evaluates them at the leader; ``effects.h`` installs the outcome;
+  ``packed.h`` stores collections in entries;
   ``table_type.h`` exposes the table to Python. See ``cache.engine``.
 - ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
   and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python

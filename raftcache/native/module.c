@@ -234,6 +234,7 @@ static PyMethodDef functions[] = {
     {"evaluate", FAST(evaluate_on_overlay), NULL},
     {"change_of", FAST(change_of), NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},
+    {"inline_form", inline_form, METH_O, NULL},
     {"set_limit_error", set_limit_error, METH_O, NULL},
     {"charge", FAST(charge_function), NULL},
     {"set_knob", set_knob, METH_VARARGS, NULL},

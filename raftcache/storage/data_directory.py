@@ -37,8 +37,8 @@ MAGIC: Final = "raftcache-data"
 DATA_FORMAT: Final = 1
 """Version of the data directory format.
 
-It must also change whenever ``cache.keyspace.store.ENTRY_BYTES`` does, because replicas with
-different per-entry costs would evict different entries.
+It must also change whenever ``cache.keyspace.store.ENTRY_BYTES`` or ``Collection.size`` does,
+because replicas with different per-entry costs would evict different entries.
 """
 
 _IDENTITY: Final = "identity.json"

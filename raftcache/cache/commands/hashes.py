@@ -128,6 +128,10 @@ class Hash(MemberMap, Collection, name="hash", number=1):
         if at_ms:
             self.schedule.put(time + field)
 
+    @property
+    def has_member_ttls(self) -> bool:
+        return len(self.deadlines) > 0
+
     def next_expiry_ms(self) -> int:
         if not self.schedule:
             return 0

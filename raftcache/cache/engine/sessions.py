@@ -29,6 +29,8 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES, Cache
 from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
 from raftcache.cache.ops import INT64_MAX, Atomic, Configure, Result, SessionUse, Status
 
+SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
+"""Memory overhead of a stored session. It exceeds that of a key, because sessions have TTLs."""
 BYTES_PER_SESSION: Final = 1024
 BUDGET_DIVISOR: Final = 8
 """Idempotency sessions (stored results of retryable writes) may use at most ``1 / BUDGET_DIVISOR``
@@ -87,7 +89,7 @@ def _encode_record(seq: int, digest: bytes, result: Result) -> bytes:
 
 def record_cost(session: bytes, result: Result) -> int:
     """Return the memory used by an idempotency session that stores ``result``, in bytes."""
-    return ENTRY_BYTES + len(session) + len(_encode_record(0, b"", result))
+    return SESSION_ENTRY_BYTES + len(session) + len(_encode_record(0, b"", result))
 
 
 class Sessions:
@@ -101,7 +103,7 @@ class Sessions:
     def __init__(self, table_type: type[AnyTable]) -> None:
         """Create an empty table of sessions. Call ``configure`` before using any other method."""
         self.table = table_type("lru", Ghosts())
-        self.table.entry_bytes = ENTRY_BYTES
+        self.table.entry_bytes = SESSION_ENTRY_BYTES
 
     def configure(self, settings: Configure) -> None:
         """Take the limits on the number, size and lifetime of idempotency sessions from

@@ -64,11 +64,12 @@ _BYTES_PER_MEMBER: Final = 16 * 1024
 
 Large members therefore count as several members toward the ``PURGED_MEMBERS`` limit.
 """
-ENTRY_BYTES: Final = 112
+ENTRY_BYTES: Final = 88
 """Memory overhead of an entry beyond its key and value, in bytes.
 
-It was measured in the C table, for entries with a TTL and half-full eviction queues. All replicas
-must use the same value, or they would evict different entries.
+In the C table, the header takes 46 bytes, the allocator's rounding 8 on average, the index 11 to 32
+and the eviction queue 8 to 16. A TTL adds 16. All replicas must use the same value, or they would
+evict different entries.
 """
 RENAME_SLACK_DIVISOR: Final = 64
 COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expirations")

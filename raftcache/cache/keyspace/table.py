@@ -19,6 +19,7 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.eviction import ORDERS, Ghosts, Queue
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.hashing import hash_of
+from raftcache.cache.types.packed import Packed
 from raftcache.native import ENABLED, core
 
 MAX_KEY_BYTES: Final = 65_535
@@ -112,15 +113,19 @@ def size_of(new: Entry | Edit) -> int:
     return new.size if isinstance(new, Edit) else length_of(new.value)
 
 
-def _to_python(entry: Entry) -> Entry:
-    """Convert the entry's collection, if it has one, to pure Python containers.
+def _packed(entry: Entry) -> Entry:
+    """Return the entry as the table stores it, with a ``Packed`` in place of a collection.
 
-    A replica that uses the Python table then runs no C code. Comparing its state with that of other
-    replicas is thus an independent check of the C extension.
+    The collection then has pure Python containers, so a replica that uses the Python table runs no
+    C code. Comparing its state with that of other replicas is an independent check of the C
+    extension.
     """
-    if type(entry.value) is not bytes:
-        entry.value.convert_to_python()
-    return entry
+    return entry if type(entry[0]) is bytes else new_entry((Packed.of(entry[0]), *entry[1:]))
+
+
+def _unpacked(entry: Entry) -> Entry:
+    """Reverse ``_packed``."""
+    return entry if type(entry[0]) is bytes else new_entry((entry[0].unpack(), *entry[1:]))
 
 
 def overwrite(entries: dict[bytes, Entry], key: bytes, chunks: Chunks, version: int) -> None:
@@ -193,7 +198,7 @@ class Frozen:
         keys, values, versions, deadlines, marks, flags, dates, tokens = columns
         for index, (key, entry, mark) in enumerate(islice(self._rows[pinned], entries)):
             keys.append(key)
-            values.append(entry.value)
+            values.append(_unpacked(entry).value)
             versions.append(entry.version)
             deadlines.append(entry.deadline)
             if self._marked and not pinned:
@@ -227,6 +232,7 @@ class Table:
     def __init__(self, policy: str, ghosts: Ghosts) -> None:
         self.policy, self.ghosts = policy, ghosts
         self.entries: dict[bytes, Entry] = {}
+        """The entries by key, with their collections packed."""
         self.pinned_keys = Queue()
         """Keys of non-evictable (pinned) entries, in insertion order."""
         self.older = Queue()
@@ -376,12 +382,16 @@ class Table:
 
     def find(self, key: bytes) -> Entry | None:
         """Return the entry of ``key`` even if it has expired, or None if it is not in memory."""
-        return self.entries.get(key)
+        entry = self.entries.get(key)
+        return None if entry is None else _unpacked(entry)
 
     def get(self, key: bytes) -> Entry | None:
         """Return the entry of ``key``, or None if it is missing or expired."""
         entry = self.entries.get(key)
-        return None if entry is None or 0 < entry.deadline <= self.time_ms else entry
+        return None if entry is None or 0 < entry.deadline <= self.time_ms else _unpacked(entry)
+
+    def _is_live(self, key: bytes) -> bool:
+        return key in self.entries and not 0 < self.deadline(key) <= self.time_ms
 
     def random_key(self, draw: int) -> bytes | None:
         """Return an unexpired key selected by the random number ``draw``.
@@ -392,7 +402,7 @@ class Table:
         start = draw % max(1, len(self))
         keys = chain(islice(self.entries, start, None), islice(self.entries, start))
         for key in islice(keys, RANDOM_PROBES):
-            if self.get(key) is not None:
+            if self._is_live(key):
                 return key
         return None
 
@@ -502,7 +512,7 @@ class Table:
             self._count(key, -1)
         self.used += delta
         self.pinned_bytes += delta if pinned else 0
-        self.entries[key] = _to_python(entry)
+        self.entries[key] = _packed(entry)
         self._count(key, 1)
         if self.changed is not None:
             self.changed.append(key)
@@ -589,7 +599,7 @@ class Table:
     def touch(self, keys: tuple[bytes, ...]) -> None:
         """Update the eviction order for a read of ``keys``. Missing keys are ignored."""
         for key in keys:
-            if self.get(key) is not None and self._classify_on_access(key):
+            if self._is_live(key) and self._classify_on_access(key):
                 self.order.use(key)
 
     def record_access(self, key: bytes, generation: int) -> bool:
@@ -675,9 +685,8 @@ class Table:
         """
         for _ in range(min(limit, self.unclassified)):
             key = next(chain(*self.unclassified_keys))
-            self._assign_queue(
-                key, is_pinned is not None and is_pinned(key, self.entries[key]), used=False
-            )
+            pinned = is_pinned is not None and is_pinned(key, _unpacked(self.entries[key]))
+            self._assign_queue(key, pinned, used=False)
 
     def _classify_on_access(self, key: bytes) -> bool:
         """Move an accessed key into the new eviction policy's queues, if it predates the policy
@@ -765,7 +774,7 @@ class Table:
         """
         if key in self.entries:
             raise ValueError("duplicate key")
-        self.entries[key] = _to_python(entry)
+        self.entries[key] = _packed(entry)
         self._count(key, 1)
         cost = self.cost(key)
         self.used += cost

@@ -56,7 +56,7 @@ _SPLICE_BYTES: Final = 6
 """Approximate encoded size of a splice, beyond its key and value."""
 
 
-class _Node:
+class Node:
     """An immutable tree node. Its ``parts`` are elements in a leaf, and child nodes in a branch."""
 
     __slots__ = ("count", "first", "leaf", "parts", "size")
@@ -70,19 +70,19 @@ class _Node:
 
 _COUNT, _SIZE, _FIRST = attrgetter("count"), attrgetter("size"), attrgetter("first")
 _KEY: Final = itemgetter(0)
-_EMPTY: Final = _Node([], leaf=True)
+_EMPTY: Final = Node([], leaf=True)
 
 
-def _nodes(parts: list[Any], leaf: bool) -> list[_Node]:
+def _nodes(parts: list[Any], leaf: bool) -> list[Node]:
     """Distribute ``parts`` (elements if ``leaf``, otherwise child nodes) evenly over as few B-tree
     nodes as possible.
     """
     total = len(parts)
     count = -(-total // FANOUT)
-    return [_Node(parts[n * total // count : (n + 1) * total // count], leaf) for n in range(count)]
+    return [Node(parts[n * total // count : (n + 1) * total // count], leaf) for n in range(count)]
 
 
-def _spliced(node: _Node, start: int, stop: int, new: list[Element]) -> list[_Node]:
+def _spliced(node: Node, start: int, stop: int, new: list[Element]) -> list[Node]:
     """Return the nodes that replace ``node`` when its elements ``start:stop`` are replaced with
     ``new``.
     """
@@ -100,7 +100,7 @@ def _spliced(node: _Node, start: int, stop: int, new: list[Element]) -> list[_No
     return _nodes(result + children[index:], leaf=False)
 
 
-def _collect(node: _Node, start: int, stop: int, into: list[Element]) -> None:
+def _collect(node: Node, start: int, stop: int, into: list[Element]) -> None:
     """Append the elements ``start:stop`` of the subtree ``node`` to ``into``."""
     if node.leaf:
         into += node.parts[start:stop]
@@ -145,10 +145,10 @@ class PythonElements:
     range of ranks is clamped to the end.
     """
 
-    __slots__ = ("_journal", "_root", "changed", "origin")
+    __slots__ = ("_journal", "changed", "origin", "root")
 
     def __init__(self) -> None:
-        self._root = _EMPTY
+        self.root = _EMPTY
         self.changed = False
         """Whether this object has been modified since it was created."""
         self.origin: bytes | None = None
@@ -160,17 +160,17 @@ class PythonElements:
         """A linked list that copies share: the earlier splices, the last one and the size."""
 
     def __len__(self) -> int:
-        return self._root.count
+        return self.root.count
 
     @property
     def size(self) -> int:
         """Total size of all keys and values in bytes."""
-        return self._root.size
+        return self.root.size
 
     def copy(self) -> PythonElements:
         """Return an independent copy in constant time."""
         copy = type(self)()
-        copy._root, copy.origin, copy._journal = self._root, self.origin, self._journal
+        copy.root, copy.origin, copy._journal = self.root, self.origin, self._journal
         return copy
 
     # -- journal
@@ -187,7 +187,7 @@ class PythonElements:
         If there is no such journal, the splices replace all elements of any container.
         """
         if origin is None or origin != self.origin:
-            elements = enumerate(self._between(0, maxsize))
+            elements = enumerate(self.between(0, maxsize))
             inserts = [_encode_splice(rank, 0, element) for rank, element in elements]
             return b"".join((_encode_splice(0, ALL_ELEMENTS, None), *inserts))
         latest_first, journal = [], self._journal
@@ -291,7 +291,7 @@ class PythonElements:
 
     def replace(self, rank: int, key: bytes, value: bytes = b"", /) -> None:
         """Replace the element at ``rank``."""
-        old = self._between(rank, rank + 1)[0]
+        old = self.between(rank, rank + 1)[0]
         charge(1, len(key) + len(value))
         if old != (key, value):
             self._splice(rank, rank + 1, [(key, value)])
@@ -317,46 +317,50 @@ class PythonElements:
         Unlike other methods, this one is not charged to the running command's CPU budget (see
         ``meter``).
         """
-        return _size_of(self._between(start, stop))
+        return _size_of(self.between(start, stop))
 
     def items(self, start: int = 0, stop: int = maxsize, /) -> list[Element]:
         """Return the elements ``start:stop``."""
-        found = self._between(start, stop)
+        found = self.between(start, stop)
         charge(len(found), _size_of(found))
         return found
 
     def keys(self, start: int = 0, stop: int = maxsize, /) -> list[bytes]:
         """Return the keys of the elements ``start:stop``."""
-        found = [key for key, _ in self._between(start, stop)]
+        found = [key for key, _ in self.between(start, stop)]
         charge(len(found), sum(map(len, found)))
         return found
 
     def values(self, start: int = 0, stop: int = maxsize, /) -> list[bytes]:
         """Return the values of the elements ``start:stop``."""
-        found = [value for _, value in self._between(start, stop)]
+        found = [value for _, value in self.between(start, stop)]
         charge(len(found), sum(map(len, found)))
         return found
 
-    def find(self, key: bytes, start: int = 0, stop: int = maxsize, reverse: bool = False) -> int:
+    def find(
+        self, key: bytes, start: int = 0, stop: int = maxsize, reverse: bool = False, skip: int = 0
+    ) -> int:
         """Return the first position in ``start:stop`` (the last, if ``reverse``) with ``key``, or
         -1.
 
-        This is a linear search.
+        This is a linear search. The first ``skip`` bytes of each stored key are ignored.
         """
         ranks = range(start, self._clamped(start, stop))
-        elements = self._between(start, stop)
-        found, compared = -1, 0
+        elements = self.between(start, stop)
+        found, compared, length = -1, 0, skip + len(key)
         for rank in ranks[::-1] if reverse else ranks:
             compared += 1
-            if elements[rank - start][0] == key:
+            stored = elements[rank - start][0]
+            if len(stored) == length and stored.endswith(key):
                 found = rank
                 break
         charge(1 + compared // 128, min(compared * len(key), self.size) // 16)
         return found
 
-    def _between(self, start: int, stop: int) -> list[Element]:
+    def between(self, start: int, stop: int) -> list[Element]:
+        """Return the elements ``start:stop``. The work is not metered."""
         found: list[Element] = []
-        _collect(self._root, start, self._clamped(start, stop), found)
+        _collect(self.root, start, self._clamped(start, stop), found)
         return found
 
     def _clamped(self, start: int, stop: int) -> int:
@@ -368,7 +372,7 @@ class PythonElements:
         """Return the number of keys less than ``key``, and the value of ``key`` (None if it is
         absent).
         """
-        node, rank = self._root, 0
+        node, rank = self.root, 0
         while not node.leaf:
             index = bisect_right(node.parts, key, 1, key=_FIRST) - 1
             rank += sum(map(_COUNT, node.parts[:index]))
@@ -378,13 +382,13 @@ class PythonElements:
         return rank + index, node.parts[index][1] if found else None
 
     def _splice(self, start: int, stop: int, new: list[Element]) -> None:
-        nodes = _spliced(self._root, start, stop, new)
+        nodes = _spliced(self.root, start, stop, new)
         while len(nodes) > 1:
             nodes = _nodes(nodes, leaf=False)
         root = nodes[0] if nodes else _EMPTY
         while not root.leaf and len(root.parts) == 1:
             root = root.parts[0]
-        self._root, self.changed = root, True
+        self.root, self.changed = root, True
         count, size = root.count - len(new), root.size - _size_of(new)
         for index, element in enumerate(new or (None,)):
             if self.origin is None:

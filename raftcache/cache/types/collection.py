@@ -2,7 +2,8 @@
 
 A collection keeps all its state in a few ``Elements`` containers, its *parts*. Copying, size
 accounting, snapshots and transfer to other groups therefore work the same way for every type. A
-stored collection is immutable: a write modifies a copy that shares almost all its memory.
+stored collection is immutable: a write modifies a copy that shares almost all its memory. Tables
+store collections in a more compact form (see ``packed``).
 The C extension overrides the most frequently called methods in each subclass.
 """
 
@@ -17,10 +18,20 @@ from raftcache.cache.types.btree import Elements, PythonElements, walk
 from raftcache.cache.types.meter import charge
 from raftcache.native import core
 
-ELEMENT_BYTES: Final = 8
-"""Memory overhead of an element beyond its key and value. All replicas must use the same value, or
-they would evict different entries.
+ELEMENT_BYTES: Final = 4
+"""Memory overhead of an element beyond its key and value."""
+PART_BYTES: Final = 4
+"""Memory overhead of a part that is not empty."""
+LEAF_PART_BYTES: Final = 512
+"""Size up to which a part is charged as stored inline, including ``ELEMENT_BYTES`` per element."""
+LEAF_BYTES: Final = 64
+"""Memory overhead of a B-tree leaf: its header, its share of a branch, and that of the allocator.
+
+Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A tree is charged one
+leaf per ``LEAF_PART_BYTES``, but at most one per element.
 """
+EXPIRY_INDEX_BYTES: Final = 48
+"""Memory charged for a collection's item in the index of expiring members."""
 _PATCHED_SPLICES: Final = 1024
 """Number of splices that ``Collection.patch`` applies without a chance to suspend."""
 
@@ -88,6 +99,11 @@ class Collection:
         """Return the encoding that Redis would use (``OBJECT ENCODING``)."""
         raise NotImplementedError
 
+    @property
+    def has_member_ttls(self) -> bool:
+        """Whether any member has a TTL."""
+        return False
+
     def next_expiry_ms(self) -> int:
         """Return the earliest Unix time at which a member expires, or 0 if none does."""
         return 0
@@ -106,11 +122,19 @@ class Collection:
 
     @property
     def size(self) -> int:
-        """Size in bytes, as counted toward the memory budget."""
-        size = 0
+        """Size in bytes, as counted toward the memory budget.
+
+        It approximates the memory that the C table allocates, but depends only on the elements of
+        the parts. All replicas must compute the same size, or they would evict different entries.
+        """
+        size = EXPIRY_INDEX_BYTES if self.has_member_ttls else 0
         for slot in self.__slots__:
             part = getattr(self, slot)
-            size += part.size + ELEMENT_BYTES * len(part)
+            if count := len(part):
+                stored = part.size + ELEMENT_BYTES * count
+                size += PART_BYTES + stored
+                if stored > LEAF_PART_BYTES:
+                    size += min(LEAF_BYTES * stored // LEAF_PART_BYTES, LEAF_BYTES * count)
         return size
 
     @property

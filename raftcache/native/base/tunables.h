@@ -16,6 +16,7 @@
 
 #define CHUNK_SLOTS 500
 #define INLINE_BYTES 4096
+#define INLINE_PART_BYTES 512
 #define REMOVAL_CELLS 4096
 #define MAX_OPERATIONS 1024
 #define FANOUT 32
@@ -27,6 +28,10 @@
     KNOB(chunk_slots, CHUNK_SLOTS, 2, 0) \
     /* Longer values are stored as Python objects (``keyspace/entry.h``). */ \
     KNOB(inline_bytes, INLINE_BYTES, 0, 0) \
+    /* Larger parts of a collection are stored as trees (``engine/packed.h``). */ \
+    KNOB(inline_part_bytes, INLINE_PART_BYTES, 0, 0) \
+    /* Larger sorted sets have an index by name, as in ``sorted_set.py``. */ \
+    KNOB(max_unindexed_members, 128, 0, 0) \
     /* Minimum index size, and slots rehashed per insertion (``keyspace/hashtable.h``). */ \
     KNOB(min_index_slots, 64, 4, 1) \
     KNOB(rehash_step, 16, 4, 0) \

@@ -3,9 +3,9 @@
 
 #pragma once
 
-#include "collections.h"
 #include "command_batch.h"
 #include "locks.h"
+#include "packed.h"
 
 /* Maximum number of entries evicted after an operation if memory usage already exceeded the group's memory budget. Must
  * match ``state_machine.py``. */
@@ -175,8 +175,10 @@ static int apply_expire(Table *table, const ApplyContext *ctx, Span key, Entry *
     uint8_t copy[INLINE_BYTES];
     Content content = {.value = {copy, entry->value_bytes}, .flags = entry->flags, .deadline = deadline};
     content.token = token_of(entry) ? token_of(entry) : entry->version;
-    if (entry->is_object) {
-        content.object = Py_NewRef(object_of(entry)), content.is_collection = entry->is_collection;
+    if (entry->is_object || entry->is_collection) {
+        if ((content.object = value_of(entry)) == NULL)
+            return 0;
+        content.is_collection = entry->is_collection;
         content.value.data = entry->is_collection ? NULL : (const uint8_t *)PyBytes_AS_STRING(content.object);
     } else /* copy, since the old entry may be freed before the new one is stored */
         memcpy(copy, value_storage(entry), entry->value_bytes);
@@ -258,21 +260,19 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
 /* Initialize ``call``, the execution state of a collection command.
  *
  * The command will run on the value of ``entry``, or on an empty collection if ``entry`` is
- * NULL. Returns false if the command must fall back to Python. */
-static int begin_call(Call *call, const CommandBatch *batch, const Record *record, Entry *entry)
+ * NULL. ``view`` must remain valid until the command ends. Returns false if the command must fall back to Python. */
+static int begin_call(Call *call, const CommandBatch *batch, const Record *record, Entry *entry, PartsView *view)
 {
-    static Tree empty;
     int type = CALLS[record->call].type;
     const CollectionType *kind = &collection_types[type];
     Span encoded_args = span_in(batch, record->value_offset, record->value_bytes);
     unpack_args(&(Input){encoded_args.data, encoded_args.data + encoded_args.length}, call);
     call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0};
     call->resp2 = record->resp2, call->reply = call->scratch = (Buffer){0};
-    for (size_t i = 0; i < MAX_SLOTS; i++)
-        call->parts[i] = &empty;
-    return kind->type != NULL
-        && (entry == NULL
-            || (entry->is_collection && bind_parts(call, kind, object_of(entry)) && is_supported_value(call, type)))
+    if (kind->type == NULL || (entry != NULL && !has_packed(entry, kind)))
+        return 0;
+    view_parts(call, kind, entry, view);
+    return is_supported_value(call, type)
         && (CALLS[record->call].is_short == NULL || CALLS[record->call].is_short(call));
 }
 
@@ -307,7 +307,8 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
         return 0;
     Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
     return entry != NULL && entry->is_collection
-        && !(standalone && record->code == EXPIRE && record->number && has_no_member_ttls(object_of(entry)));
+        && !(standalone && record->code == EXPIRE && record->number && is_packed(entry)
+             && !has_member_ttls(value_storage(entry)));
 }
 
 /* Return whether ``leases``, which is ``RefreshLeases.table``, has a lease for ``key``. An error counts as a lease. */
@@ -482,8 +483,9 @@ static PyObject *table_read(Table *table, PyObject *args)
         Entry *entry = find_entry(table, key);
         if (record->code == QUERY) {
             Call call;
+            PartsView view;
             if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms) || exceeds_copy_limit(results)
-                || !begin_call(&call, batch, record, entry))
+                || !begin_call(&call, batch, record, entry, &view))
                 break;
             table->hits += entry != NULL, table->misses += entry == NULL;
             ok = end_call(&call, CALLS[record->call].execute(&call), results, entry == NULL ? 0 : entry->version)

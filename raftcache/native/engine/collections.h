@@ -15,8 +15,12 @@ typedef struct {
 
 static CollectionType collection_types[TYPE_COUNT];
 
-/* Overhead per element. Must match ``collection.py``. */
-#define ELEMENT_BYTES 8
+/* Memory overheads. Must match ``collection.py``. */
+#define ELEMENT_BYTES 4
+#define PART_BYTES 4
+#define LEAF_PART_BYTES 512
+#define LEAF_BYTES 64
+#define EXPIRY_INDEX_BYTES 48
 
 static inline PyObject **slot_in(PyObject *collection, const CollectionType *kind, size_t index)
 {
@@ -62,7 +66,7 @@ static int has_members(PyObject *collection, const CollectionType *kind)
     if (type == HASH_TYPE || type == SET_TYPE)
         return first + part_of(collection, kind, LARGE_PART)->tree.count > 0
             || (type == SET_TYPE && part_of(collection, kind, NUMBERS_PART)->tree.count > 0);
-    return first > 0 && (type != ZSET_TYPE || part_of(collection, kind, SCORES_PART)->tree.count > 0);
+    return first > 0;
 }
 
 /* -- C versions of the methods of ``Collection``. Each calls the Python method if a part is implemented in Python. */
@@ -114,9 +118,15 @@ static PyObject *collection_splices(PyObject *self, PyObject *origin)
 
 static size_t size_of_collection(PyObject *collection, const CollectionType *kind)
 {
-    size_t size = 0;
-    for (size_t i = 0; i < kind->slots; i++)
-        size += part_of(collection, kind, i)->tree.bytes + ELEMENT_BYTES * part_of(collection, kind, i)->tree.count;
+    int expiring = kind == &collection_types[HASH_TYPE] && part_of(collection, kind, DEADLINES_PART)->tree.count > 0;
+    size_t size = expiring ? EXPIRY_INDEX_BYTES : 0;
+    for (size_t i = 0; i < kind->slots; i++) {
+        const Tree *tree = &part_of(collection, kind, i)->tree;
+        size_t stored = tree->bytes + ELEMENT_BYTES * tree->count;
+        size += tree->count > 0 ? PART_BYTES + stored : 0;
+        if (stored > LEAF_PART_BYTES)
+            size += Py_MIN(LEAF_BYTES * stored / LEAF_PART_BYTES, LEAF_BYTES * tree->count);
+    }
     return size;
 }
 

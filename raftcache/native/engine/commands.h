@@ -178,15 +178,22 @@ enum { SMALL_PART, LARGE_PART, DEADLINES_PART, NUMBERS_PART = DEADLINES_PART };
 #define MAX_SMALL_MEMBERS 128
 #define MAX_INTSET_MEMBERS 512
 
+/* Return the rank of ``member`` in ``part``, or -1, like ``Elements.find``. */
+static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t skip)
+{
+    Py_ssize_t found = find_in_tree(part, member, 0, part->count, 0, skip);
+    Cost cost = cost_of_find(found < 0 ? part->count : (size_t)found + 1, member.length, part->bytes);
+    add_cost(&call->cost, cost.steps, cost.bytes);
+    return found;
+}
+
 /* Find a member by linear search in a hash or set that uses the small, insertion-ordered
  * encoding. Returns the member's value and sets ``rank`` to its position. If the member is
  * absent, the result's ``data`` is NULL and ``rank`` is the number of members. */
 static Span search_small(Call *call, Span member, size_t *rank)
 {
     const Tree *small = call->parts[SMALL_PART];
-    Py_ssize_t found = find_in_tree(small, member, 0, small->count, 0);
-    Cost cost = cost_of_find(found < 0 ? small->count : (size_t)found + 1, member.length, small->bytes);
-    add_cost(&call->cost, cost.steps, cost.bytes);
+    Py_ssize_t found = find_key(call, small, member, 0);
     *rank = found < 0 ? small->count : (size_t)found;
     return found < 0 ? (Span){NULL, 0} : element_at(small, *rank).value;
 }
@@ -505,7 +512,7 @@ static int call_lrem(Call *call)
     size_t start = 0, stop = items->count, removed = 0;
     add_cost(&call->cost, 1 + items->count / 32, 0);
     for (; limit == 0 || removed < (size_t)llabs(limit); removed++) {
-        Py_ssize_t rank = find_in_tree(items, call->args[1], start, stop, limit < 0);
+        Py_ssize_t rank = find_in_tree(items, call->args[1], start, stop, limit < 0, 0);
         if (rank < 0)
             break;
         add_cost(&call->cost, ELEMENT_STEPS + 2, call->args[1].length);
@@ -610,11 +617,50 @@ static int is_prevented(int option, Span old, Span new)
         || (option == ZADD_LT && compare_spans(new, old) >= 0);
 }
 
+/* Add all members of a sorted set to its empty index by name, like ``SortedSet._build_index``. */
+static int build_index(Call *call)
+{
+    const Tree *order = call->parts[ORDER_PART];
+    add_cost(&call->cost, order->count, order->bytes);
+    for (size_t rank = 0; rank < order->count; rank++) {
+        Span key = element_at(order, rank).key, score = {key.data, Py_MIN(key.length, SCORE_BYTES)};
+        if (put_key(call, call->parts[SCORES_PART], hashed_key(call, without_prefix(key, SCORE_BYTES)), score)
+            == FAILED)
+            return 0;
+    }
+    return 1;
+}
+
+/* Like ``set_score``, for a sorted set without an index by name. ``rank`` is the member's rank, or -1. */
+static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, int option)
+{
+    Tree *order = call->parts[ORDER_PART];
+    int existed = rank >= 0;
+    Span old = {existed ? element_at(order, (size_t)rank).key.data : NULL, SCORE_BYTES}, new = {packed, SCORE_BYTES};
+    if (existed && packed != NULL)
+        add_cost(&call->cost, 1, SCORE_BYTES + member.length);
+    if (packed == NULL ? !existed : (existed && same_spans(old, new)) || is_prevented(option, old, new))
+        return 0;
+    if ((existed && !splice_part(order, (size_t)rank, (size_t)rank + 1, NULL))
+        || (packed != NULL
+            && put_key(call, order, prefixed_key(call, packed, SCORE_BYTES, member), NO_BYTES) == FAILED))
+        return FAILED;
+    return packed == NULL || !existed;
+}
+
 /* Set the score of a sorted set member, or remove the member if ``packed`` (the encoded score)
  * is NULL. Returns whether the member was added or removed. */
 static int set_score(Call *call, Span member, const uint8_t *packed, int option)
 {
     Tree *order = call->parts[ORDER_PART], *scores = call->parts[SCORES_PART];
+    if (scores->count == 0) {
+        Py_ssize_t found = find_key(call, order, member, SCORE_BYTES);
+        if (found >= 0 || packed == NULL || option == ZADD_XX
+            || (order->count < knobs.max_unindexed_members && member.length <= SMALL_BYTES))
+            return set_unindexed_score(call, member, found, packed, option);
+        if (!build_index(call))
+            return FAILED;
+    }
     uint8_t old_score[SCORE_BYTES];
     size_t rank;
     Element new = {hashed_key(call, member), {packed, SCORE_BYTES}};
@@ -778,7 +824,7 @@ static int call_zrangebyscore(Call *call)
 static int remove_span(Call *call, size_t start, size_t stop)
 {
     Tree *order = call->parts[ORDER_PART];
-    for (size_t rank = start; rank < stop; rank++) {
+    for (size_t rank = start; rank < stop && call->parts[SCORES_PART]->count > 0; rank++) {
         Span member = without_prefix(element_at(order, rank).key, SCORE_BYTES);
         if (remove_key(call, call->parts[SCORES_PART], hashed_key(call, member)) == FAILED)
             return 0;

@@ -57,15 +57,15 @@ static int has_version(Table *table, PyObject *key, int64_t expected)
     return (entry == NULL ? 0 : entry->version) == (uint64_t)expected;
 }
 
-/* Return the collection that results from applying ``splices`` to ``old``, or to an empty collection if ``old`` is
- * NULL. Adds the size of the splices to ``bytes``. Returns NULL if Python must handle the change, and on a Python
- * error. */
-static PyObject *patch_collection(const CollectionType *kind, PyObject *old, PyObject *splices, size_t *bytes)
+/* Return the collection that results from applying ``splices`` to the value of ``old``, or to an empty collection if
+ * ``old`` is NULL. Adds the size of the splices to ``bytes``. Returns NULL if Python must handle the change, and on a
+ * Python error. */
+static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObject *splices, size_t *bytes)
 {
-    if (kind->type == NULL || (old != NULL && kind_of(old) != kind) || !PyTuple_Check(splices)
+    if (kind->type == NULL || (old != NULL && !has_packed(old, kind)) || !PyTuple_Check(splices)
         || (size_t)PyTuple_GET_SIZE(splices) != kind->slots)
         return NULL;
-    PyObject *value = copy_parts(kind, old, NULL);
+    PyObject *value = old == NULL ? copy_parts(kind, NULL, NULL) : value_of(old);
     for (size_t i = 0; value != NULL && i < kind->slots; i++) {
         PyObject *data = PyTuple_GET_ITEM(splices, i), *result = NULL;
         if (PyBytes_Check(data) && PyBytes_GET_SIZE(data) == 0)
@@ -93,7 +93,8 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
             return NULL;
     PyObject *key = field_at(change, change_offsets[CHANGE_KEY]),
              *edits = field_at(change, change_offsets[CHANGE_EDITS]);
-    PyObject *source = field_at(change, change_offsets[CHANGE_SOURCE]), *old = NULL, *value;
+    PyObject *source = field_at(change, change_offsets[CHANGE_SOURCE]), *value;
+    Entry *old = NULL;
     int64_t ttl_ms = numbers[CHANGE_TTL], kind = numbers[CHANGE_KIND];
     if (!has_version(table, key, numbers[CHANGE_BEFORE]))
         return NULL;
@@ -105,18 +106,18 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
         return NULL;
     if (source != Py_None) {
         Span name;
-        Entry *entry = PyBytes_Check(source) && as_key(source, &name) ? find_live(table, name) : NULL;
-        if (entry == NULL || (old = value_of(entry)) == NULL)
+        if (!PyBytes_Check(source) || !as_key(source, &name) || (old = find_live(table, name)) == NULL)
             return NULL;
     }
     if (kind) {
         PyObject *splices = field_at(change, change_offsets[CHANGE_SPLICES]);
         value = patch_collection(&collection_types[kind], old, splices, splice_bytes);
-    } else {
-        value = old != NULL ? old : field_at(change, change_offsets[CHANGE_VALUE]);
+    } else if (old != NULL)
+        value = old->is_collection ? NULL : value_of(old);
+    else {
+        value = field_at(change, change_offsets[CHANGE_VALUE]);
         value = PyBytes_Check(value) ? Py_NewRef(value) : NULL;
     }
-    Py_XDECREF(old);
     return value == NULL
         ? NULL
         : Py_BuildValue("NKLLLL", value, (unsigned long long)table->version + (uint64_t)numbers[CHANGE_STEP],

@@ -280,7 +280,9 @@ static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
     if (stored != NULL && !(stored->deadline > 0 && stored->deadline <= step->time_ms)) {
         fields = (Fields){NULL,          (int64_t)stored->version, stored->deadline,
                           stored->flags, date_of(stored),          (int64_t)token_of(stored)};
-        if ((value = value_of(stored)) != NULL && !PyBytes_Check(value))
+        if (is_packed(stored))
+            value = unpack_collection(value_storage(stored), key);
+        else if ((value = value_of(stored)) != NULL && !PyBytes_Check(value))
             Py_SETREF(value, collection_tracked(value, key));
         if ((fields.value = value) == NULL)
             return NULL;

@@ -55,7 +55,8 @@ typedef struct {
     /* Whether ``data`` holds a pointer to a Python object instead of the value. Values longer than
      * ``knobs.inline_bytes`` are stored like this, so that they are never copied. */
     uint8_t is_object : 1;
-    /* Whether the object is a ``cache.types.collection.Collection``. If so, ``value_bytes`` is its size. */
+    /* Whether the value is a ``cache.types.collection.Collection``. If so, ``value_bytes`` is its ``size``. It is
+     * packed into ``data`` (``engine/packed.h``), unless it has pure Python parts and is therefore an object. */
     uint8_t is_collection : 1;
     /* Eviction policy epoch that the entry belongs to (``keyspace/table.h``). */
     uint8_t policy_epoch : 1;
@@ -69,6 +70,21 @@ typedef struct {
     const uint8_t *data;
     size_t length;
 } Span;
+
+/* The following four functions are defined in ``engine/packed.h``. */
+
+/* Return the length of a collection's packed form, or 0 if it cannot be packed. */
+static size_t packed_bytes(PyObject *collection);
+/* Write the ``packed_bytes`` bytes of a collection's packed form, which the caller must pass to ``release_packed``. */
+static void pack_collection(PyObject *collection, uint8_t *packed);
+static void release_packed(const uint8_t *packed);
+/* Return a new collection, or NULL on a Python error. Unless ``origin`` is NULL, it records its changes. */
+static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
+
+static inline int is_packed(const Entry *entry)
+{
+    return entry->is_collection && !entry->is_object;
+}
 
 static inline uint8_t *key_of(Entry *entry)
 {
@@ -128,6 +144,8 @@ static inline PyObject *value_of(Entry *entry)
 {
     if (entry->is_object)
         return Py_NewRef(object_of(entry));
+    if (entry->is_collection)
+        return unpack_collection(value_storage(entry), NULL);
     return PyBytes_FromStringAndSize((const char *)value_storage(entry), entry->value_bytes);
 }
 
@@ -151,7 +169,8 @@ static inline int expires_before(Entry *entry, Entry *other)
 static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date, uint64_t token)
 {
     size_t stored_bytes = is_object ? sizeof(PyObject *) : value_bytes;
-    Entry *entry = small_malloc(sizeof(Entry) + (date ? 8 : 0) + (token ? 8 : 0) + key.length + stored_bytes);
+    size_t bytes = offsetof(Entry, data) + (date ? 8 : 0) + (token ? 8 : 0) + key.length + stored_bytes;
+    Entry *entry = small_malloc(Py_MAX(bytes, sizeof(Entry)));
     if (entry == NULL)
         return NULL;
     memset(entry, 0, sizeof(Entry));
@@ -173,5 +192,7 @@ static void free_block(Entry *entry)
 {
     if (entry->is_object)
         Py_DECREF(object_of(entry));
+    else if (entry->is_collection)
+        release_packed(value_storage(entry));
     small_free(entry);
 }

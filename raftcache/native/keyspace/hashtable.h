@@ -87,10 +87,10 @@ static inline Slot *index_find(const Index *index, uint64_t hash, Span key)
 static inline void insert_slot(Slots *slots, Slot slot, uint32_t low)
 {
     size_t i = low & slots->mask;
-    while (slots->slots[i] != EMPTY)
+    while (slots->slots[i] > REMOVED)
         i = (i + 1) & slots->mask;
+    slots->occupied += slots->slots[i] == EMPTY;
     slots->slots[i] = slot;
-    slots->occupied++;
 }
 
 /* Move the next few slots from the old table to the current one. */
@@ -120,14 +120,19 @@ static int index_reserve(Index *index)
 {
     if (index->old.slots != NULL)
         rehash_some(index);
-    /* Resize at a load factor of 75%, which is never reached during rehashing. */
-    if (index->current.occupied * 4 < (index->current.mask + 1) * 3)
+    /* Resize at a load factor of 75%, which is never reached during rehashing. Also resize a table that is mostly
+     * unused, because only the entries are charged for its memory. */
+    size_t capacity = index->current.mask + 1;
+    int full = index->current.occupied * 4 >= capacity * 3;
+    if (!full && (index->count * 8 >= capacity || index->old.slots != NULL))
         return 1;
-    /* Existing entries fill at most 1/3 of the new table, and insertions during rehashing at most 1/4, so rehashing
+    /* Existing entries fill at most 1/2 of the new table, and insertions during rehashing at most 1/4, so rehashing
      * finishes before the next resize. */
     size_t size = knobs.min_index_slots;
-    while (size < index->count * 3 || size * index->rehash_step < (index->current.mask + 1) * 4)
+    while (size < index->count * 2 || size * index->rehash_step < capacity * 4)
         size *= 2;
+    if (!full && size >= capacity)
+        return 1;
     Slot *slots = raw_calloc(size, sizeof(Slot));
     if (slots == NULL)
         return 0;

@@ -591,16 +591,16 @@ typedef struct {
 
 static Entry *new_entry_block(Table *table, Span key, const Content *content)
 {
-    size_t length = content->value.length;
+    size_t length = content->value.length, packed = content->is_collection ? packed_bytes(content->object) : 0;
     PyObject *object = NULL;
-    if (length > knobs.inline_bytes || content->is_collection) {
+    if (content->is_collection ? packed == 0 : length > knobs.inline_bytes) {
         object = content->object != NULL
             ? Py_NewRef(content->object)
             : PyBytes_FromStringAndSize((const char *)content->value.data, (Py_ssize_t)length);
         if (object == NULL)
             return NULL;
     }
-    Entry *entry = new_block(key, length, object != NULL, content->date, content->token);
+    Entry *entry = new_block(key, packed ? packed : length, object != NULL, content->date, content->token);
     if (entry == NULL) {
         Py_XDECREF(object);
         PyErr_NoMemory();
@@ -608,11 +608,11 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
     }
     if (object != NULL)
         memcpy(value_storage(entry), &object, sizeof object);
+    else if (packed)
+        pack_collection(content->object, value_storage(entry)), entry->value_bytes = (uint32_t)length;
     else
         memcpy(value_storage(entry), content->value.data, length);
     entry->is_collection = content->is_collection != 0;
-    if (entry->is_collection && PyObject_IS_GC(object))
-        PyObject_GC_UnTrack(object); /* it cannot be in a cycle, and tracking millions would slow down the GC */
     entry->version = content->version;
     entry->deadline = content->deadline;
     entry->flags = content->flags;
@@ -687,7 +687,7 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
 /* Return whether the new content can overwrite the entry in place. */
 static inline int can_overwrite(const Table *table, const Entry *entry, const Content *content)
 {
-    if (entry->has_token != (content->token != 0))
+    if (entry->has_token != (content->token != 0) || entry->is_collection)
         return 0;
     return entry->value_bytes == content->value.length && !entry->is_object && !entry->has_date && content->date == 0
         && !content->is_collection && snapshot_needing(table->snapshots, entry) == NULL;

@@ -232,15 +232,21 @@ static Span search_tree(const Tree *tree, Span key, size_t *rank)
     return (Span){NULL, 0};
 }
 
-/* Return the first position in [start, stop) whose element has this key (the last if ``reverse``), or -1. */
-static Py_ssize_t find_in_tree(const Tree *tree, Span key, size_t start, size_t stop, int reverse)
+/* Return the first position in [start, stop) whose element has this key (the last if ``reverse``), or -1. The first
+ * ``skip`` bytes of each stored key are ignored. */
+static Py_ssize_t find_in_tree(const Tree *tree, Span key, size_t start, size_t stop, int reverse, size_t skip)
 {
     while (start < stop) {
         size_t i = reverse ? stop - 1 : start;
         const Leaf *leaf = leaf_containing(tree, &i);
         for (; i < leaf->node.count && start < stop; i += reverse ? SIZE_MAX : 1) {
             size_t rank = reverse ? --stop : start++;
-            if (same_spans(element_in(leaf, i).key, key))
+            Span stored = element_in(leaf, i).key;
+            /* The last byte rejects most keys without a function call. */
+            if (stored.length == skip + key.length
+                && (key.length == 0
+                    || (stored.data[stored.length - 1] == key.data[key.length - 1]
+                        && memcmp(stored.data + skip, key.data, key.length) == 0)))
                 return (Py_ssize_t)rank;
         }
     }

@@ -399,15 +399,16 @@ static PyObject *elements_values(Elements *self, PyObject *const *args, Py_ssize
 
 static PyObject *elements_find(Elements *self, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"key", "start", "stop", "reverse", NULL};
+    static char *names[] = {"key", "start", "stop", "reverse", "skip", NULL};
     PyObject *object, *range[2] = {NULL, NULL};
     Span key;
     size_t start, stop;
     int reverse = 0;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O|OOp", names, &object, &range[0], &range[1], &reverse)
+    unsigned char skip = 0;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O|OOpb", names, &object, &range[0], &range[1], &reverse, &skip)
         || !as_key(object, &key) || !as_range(self, range, 2, &start, &stop))
         return NULL;
-    Py_ssize_t found = find_in_tree(&self->tree, key, start, stop, reverse);
+    Py_ssize_t found = find_in_tree(&self->tree, key, start, stop, reverse, skip);
     size_t compared = found < 0 ? stop - start : reverse ? stop - (size_t)found : (size_t)found + 1 - start;
     Cost cost = cost_of_find(compared, key.length, self->tree.bytes);
     return charge(cost.steps, cost.bytes) ? PyLong_FromSsize_t(found) : NULL;

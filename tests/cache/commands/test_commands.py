@@ -101,7 +101,7 @@ def test_idempotent_retry_returns_first_reply(machine: Machine) -> None:
 
 
 def test_denyoom_command_is_rejected_when_memory_is_full(machine: Machine) -> None:
-    apply_ops(machine, Configure(400, "noeviction", 1000, 10), Set(b"full", bytes(200)))
+    apply_ops(machine, Configure(400, "noeviction", 1000, 10), Set(b"full", bytes(250)))
     rejected, deleted, counted = apply_ops(
         machine,
         Execute("increx", b"k"),

@@ -100,7 +100,7 @@ def test_oversized_value_is_rejected_and_evicts_nothing(policy: str) -> None:
     before = snapshot_of(machine)
     results = machine.apply(
         LogCommand(
-            0, (), (Set(b"b", bytes(3000)), Set(b"a", bytes(3000)), Set(b"n", bytes(2900), 5))
+            0, (), (Set(b"b", bytes(3000)), Set(b"a", bytes(3000)), Set(b"n", bytes(2950), 5))
         )
     )
     assert [result.status for result in results] == [Status.TOO_LARGE] * 3

@@ -63,7 +63,7 @@ def test_backup_format_matches_documentation(tmp_path: Path) -> None:
     by_key = itemgetter(1)
     assert sorted(records, key=by_key) == sorted(names["records"](GOLDEN), key=by_key)
     assert ["string", b"string", 1_800_000_050_000, b"\xff\0", 7] in records
-    assert ["list", b"list", 0, 45, 0, [b"1", b"2", b"3", b"1", b"1"]] in records
+    assert ["list", b"list", 0, 29, 0, [b"1", b"2", b"3", b"1", b"1"]] in records
 
 
 def test_reader_detects_any_flipped_bit_or_truncation() -> None:

@@ -26,6 +26,8 @@ Scored = tuple[bytes, float]
 SCORE_BYTES: Final = 8
 SMALL_MEMBERS: Final = 128
 """Maximum number of members for the listpack encoding (Redis's ``zset-max-listpack-entries``)."""
+MAX_UNINDEXED_MEMBERS = SMALL_MEMBERS
+"""Maximum number of members that are searched linearly, without an index by name."""
 
 _DOUBLE: Final = Struct(">d")
 _unpack: Final[Callable[[bytes], tuple[float, ...]]] = _DOUBLE.unpack_from
@@ -57,6 +59,9 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
     scores: Elements
     """Index by name. Each key is the member's hash followed by the member (see ``scan_key``), and
     each value is the packed score.
+
+    This index would more than double the size of a small sorted set. It is empty until there are
+    more than ``MAX_UNINDEXED_MEMBERS`` members, or one is longer than ``SMALL_BYTES``.
     """
 
     @classmethod
@@ -66,9 +71,13 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         charge(0, 2 * sum(len(member) for member, _ in paced(scored)))  # for the temporary keys
         order = sort_in_runs([pack_score(score) + member for member, score in paced(scored)])
         release(scored)
-        scores = {scan_key(key[SCORE_BYTES:]): key[:SCORE_BYTES] for key in paced(order)}
         zset = cls()
         append_in_runs(zset.order, order, repeat(b""))
+        if len(order) <= MAX_UNINDEXED_MEMBERS and all(
+            len(key) <= SCORE_BYTES + SMALL_BYTES for key in order
+        ):
+            return zset
+        scores = {scan_key(key[SCORE_BYTES:]): key[:SCORE_BYTES] for key in paced(order)}
         release(order)
         names = sort_in_runs([*scores])
         append_in_runs(zset.scores, names, map(scores.pop, names))
@@ -91,12 +100,26 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
 
     def score(self, member: bytes) -> float | None:
         """Return a member's score, or None if the member is missing."""
+        if not self.scores:
+            rank = self.order.find(member, skip=SCORE_BYTES)
+            return None if rank < 0 else unpack_score(self.order.at(rank)[0])
         packed = self.scores.get(scan_key(member))
         return None if packed is None else unpack_score(packed)
 
     def put(self, member: bytes, score: float) -> None:
         """Add a member or update its score."""
         packed = pack_score(score)
+        if not self.scores:
+            rank = self.order.find(member, skip=SCORE_BYTES)
+            if rank >= 0:
+                if self.order.at(rank)[0] != packed + member:
+                    self.order.delete(rank, rank + 1)
+                    self.order.put(packed + member)
+                return
+            if len(self) < MAX_UNINDEXED_MEMBERS and len(member) <= SMALL_BYTES:
+                self.order.put(packed + member)
+                return
+            self._build_index()
         old = self.scores.put(scan_key(member), packed)
         if old != packed:
             if old is not None:
@@ -105,6 +128,11 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
 
     def remove(self, member: bytes) -> bool:
         """Remove a member and return whether it existed."""
+        if not self.scores:
+            rank = self.order.find(member, skip=SCORE_BYTES)
+            if rank >= 0:
+                self.order.delete(rank, rank + 1)
+            return rank >= 0
         packed = self.scores.remove(scan_key(member))
         if packed is not None:
             self.order.remove(packed + member)
@@ -117,6 +145,9 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         are removed from it one by one, or it is rebuilt from the remaining members if those are
         fewer.
         """
+        if not self.scores:
+            self.order.delete(ranks.start, ranks.stop)
+            return
         if 2 * len(ranks) <= len(self):
             for key in walk_keys(self.order, ranks.start, ranks.stop):
                 self.scores.remove(scan_key(key[SCORE_BYTES:]))
@@ -124,6 +155,10 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
             return
         self.order.delete(ranks.start, ranks.stop)
         self.scores.delete(0, len(self.scores))
+        self._build_index()
+
+    def _build_index(self) -> None:
+        """Add all members to ``scores``, which must be empty."""
         for key in walk_keys(self.order):
             self.scores.put(scan_key(key[SCORE_BYTES:]), key[:SCORE_BYTES])
 

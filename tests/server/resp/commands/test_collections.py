@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.types.btree import Elements
 from raftcache.server.memcached.operations import Expiry, MemcachedError, read_entry, read_operation
 from tests.support.cache.data_types import ADD, each_type
@@ -50,7 +51,7 @@ async def test_generic_commands_accept_any_type(served: Served, kind: str) -> No
         ("SELECT 0", b"+OK\r\n"),
     ]:
         assert await wire.call(*line.split()) == reply, line
-    assert int((await wire.call("MEMORY", "USAGE", other))[1:]) > 112
+    assert int((await wire.call("MEMORY", "USAGE", other))[1:]) > ENTRY_BYTES
     assert (await wire.call("OBJECT", "ENCODING", other)).split()[1] in (b"listpack", b"stream")
 
 

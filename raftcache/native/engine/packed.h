@@ -1,0 +1,189 @@
+/* The form in which an entry stores a collection. ``cache/types/packed.py`` describes the layout.
+ *
+ * A small part is copied into the entry, in nearly the format of a leaf. For a larger part, the entry holds a ``Tree``
+ * with a reference to the root. These precede the inline parts. Nothing in an entry is aligned. */
+
+#pragma once
+
+#include "collections.h"
+
+enum { PACKED_TYPE, PACKED_INLINE_PARTS, PACKED_TREE_PARTS, PACKED_HEADER_BYTES };
+
+typedef struct {
+    uint16_t count, bytes;
+} InlineHeader;
+
+/* The parts of a packed collection. The trees are borrowed from the entry, and must only be read. */
+typedef struct {
+    Tree trees[MAX_SLOTS];
+    uint32_t leaves[MAX_SLOTS][(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
+} PartsView;
+
+static inline int fits_inline(const Tree *tree)
+{
+    return leaf_bytes_for(tree->count, tree->bytes) <= knobs.inline_part_bytes;
+}
+
+/* Return the offset of the first inline part. */
+static inline size_t inline_offset(const uint8_t *packed)
+{
+    size_t offset = PACKED_HEADER_BYTES;
+    for (unsigned parts = packed[PACKED_TREE_PARTS]; parts != 0; parts &= parts - 1)
+        offset += sizeof(Tree);
+    return offset;
+}
+
+/* -- packing */
+
+static size_t packed_bytes(PyObject *collection)
+{
+    const CollectionType *kind = kind_of(collection);
+    size_t bytes = PACKED_HEADER_BYTES;
+    if (kind == NULL)
+        return 0;
+    for (size_t i = 0; i < kind->slots; i++) {
+        const Tree *tree = &part_of(collection, kind, i)->tree;
+        if (tree->count > 0)
+            bytes += fits_inline(tree) ? sizeof(InlineHeader) + leaf_bytes_for(tree->count, tree->bytes) : sizeof(Tree);
+    }
+    return bytes;
+}
+
+/* Write a part that ``fits_inline`` to ``out``, and return the end of the output. */
+static uint8_t *pack_part(const Tree *tree, uint8_t *out)
+{
+    uint32_t storage[(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
+    Leaf *leaf = (Leaf *)tree->node;
+    if (tree->node->is_branch) {
+        leaf = (Leaf *)storage;
+        leaf->node.count = (uint16_t)tree->count;
+        for (size_t rank = 0, start = 0; rank < tree->count;) {
+            size_t index = rank;
+            Leaf *next = (Leaf *)leaf_containing(tree, &index);
+            copy_slice(leaf, rank, start, (Slice){next, 0, next->node.count});
+            rank += next->node.count, start += next->bytes;
+        }
+    }
+    size_t bytes = leaf_bytes_for(tree->count, tree->bytes);
+    memcpy(out, &(InlineHeader){(uint16_t)tree->count, (uint16_t)tree->bytes}, sizeof(InlineHeader));
+    memcpy(out + sizeof(InlineHeader), leaf->starts, bytes);
+    return out + sizeof(InlineHeader) + bytes;
+}
+
+static void pack_collection(PyObject *collection, uint8_t *packed)
+{
+    const CollectionType *kind = kind_of(collection);
+    uint8_t *out = packed + PACKED_HEADER_BYTES;
+    unsigned inline_parts = 0, tree_parts = 0;
+    for (size_t i = 0; i < kind->slots; i++) {
+        const Tree *tree = &part_of(collection, kind, i)->tree;
+        if (!fits_inline(tree)) {
+            Tree shared = share_tree(tree);
+            memcpy(out, &shared, sizeof shared);
+            out += sizeof shared, tree_parts |= 1u << i;
+        } else if (tree->count > 0)
+            inline_parts |= 1u << i;
+    }
+    for (size_t i = 0; inline_parts >> i; i++)
+        if (inline_parts >> i & 1)
+            out = pack_part(&part_of(collection, kind, i)->tree, out);
+    packed[PACKED_TYPE] = (uint8_t)(kind - collection_types);
+    packed[PACKED_INLINE_PARTS] = (uint8_t)inline_parts, packed[PACKED_TREE_PARTS] = (uint8_t)tree_parts;
+}
+
+static void release_packed(const uint8_t *packed)
+{
+    for (size_t offset = PACKED_HEADER_BYTES, end = inline_offset(packed); offset < end; offset += sizeof(Tree)) {
+        Tree tree;
+        memcpy(&tree, packed + offset, sizeof tree);
+        drop_tree(&tree);
+    }
+}
+
+/* -- unpacking */
+
+/* Set ``trees`` to the parts of a packed collection. The inline parts are copied into ``view``, and the other parts are
+ * borrowed. If ``view`` is NULL, each tree instead holds a reference to its root. Returns false if out of memory. */
+static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView *view)
+{
+    const uint8_t *next_tree = packed + PACKED_HEADER_BYTES, *next_inline = packed + inline_offset(packed);
+    unsigned inline_parts = packed[PACKED_INLINE_PARTS], tree_parts = packed[PACKED_TREE_PARTS];
+    for (size_t i = 0; (inline_parts | tree_parts) >> i; i++) {
+        if (tree_parts >> i & 1) {
+            memcpy(trees[i], next_tree, sizeof(Tree));
+            trees[i]->node->references += view == NULL;
+            next_tree += sizeof(Tree);
+        } else if (inline_parts >> i & 1) {
+            InlineHeader header;
+            memcpy(&header, next_inline, sizeof header);
+            size_t bytes = leaf_bytes_for(header.count, header.bytes);
+            Leaf *leaf = view == NULL ? new_node(sizeof(Leaf) + bytes, header.count, 0) : (Leaf *)view->leaves[i];
+            if (leaf == NULL)
+                return 0;
+            memcpy(leaf->starts, next_inline + sizeof header, bytes);
+            leaf->node = (Node){1, header.count, 0}, leaf->bytes = header.bytes;
+            leaf->first_key_bytes = leaf->starts[1];
+            *trees[i] = (Tree){&leaf->node, header.count, header.bytes, prefix_of(element_in(leaf, 0).key)};
+            next_inline += sizeof header + bytes;
+        }
+    }
+    return 1;
+}
+
+static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
+{
+    const CollectionType *kind = &collection_types[packed[PACKED_TYPE]];
+    PyObject *collection = copy_parts(kind, NULL, NULL);
+    Tree *trees[MAX_SLOTS];
+    if (collection == NULL)
+        return NULL;
+    for (size_t i = 0; i < kind->slots; i++) {
+        Elements *part = part_of(collection, kind, i);
+        trees[i] = &part->tree, part->origin = Py_XNewRef(origin);
+    }
+    if (unpack_parts_to(packed, trees, NULL))
+        return collection;
+    Py_DECREF(collection);
+    return PyErr_NoMemory();
+}
+
+/* Return whether ``entry`` holds a packed collection of the type ``kind``. */
+static inline int has_packed(Entry *entry, const CollectionType *kind)
+{
+    return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
+}
+
+/* Return whether a packed collection has a member with a TTL. */
+static inline int has_member_ttls(const uint8_t *packed)
+{
+    return packed[PACKED_TYPE] == HASH_TYPE
+        && (packed[PACKED_INLINE_PARTS] | packed[PACKED_TREE_PARTS]) >> DEADLINES_PART & 1;
+}
+
+/* Point ``call->parts`` at the parts of the packed collection in ``entry``, or at empty parts if ``entry`` is NULL.
+ * They are valid as long as both ``entry`` and ``view``. */
+static void view_parts(Call *call, const CollectionType *kind, Entry *entry, PartsView *view)
+{
+    for (size_t i = 0; i < kind->slots; i++)
+        view->trees[i] = (Tree){0}, call->parts[i] = &view->trees[i];
+    if (entry != NULL)
+        unpack_parts_to(value_storage(entry), call->parts, view);
+}
+
+/* ``inline_form(collection)``: return ``Packed.data`` as C computes it, for comparison with Python. */
+static PyObject *inline_form(PyObject *module, PyObject *collection)
+{
+    size_t bytes = packed_bytes(collection);
+    if (bytes == 0)
+        return PyErr_Format(PyExc_TypeError, "expected a collection whose parts are implemented in C");
+    uint8_t *packed = raw_malloc(bytes);
+    if (packed == NULL)
+        return PyErr_NoMemory();
+    pack_collection(collection, packed);
+    release_packed(packed);
+    size_t start = inline_offset(packed) - PACKED_HEADER_BYTES;
+    memmove(packed + start, packed, PACKED_HEADER_BYTES);
+    PyObject *data = as_bytes((Span){packed + start, bytes - start});
+    raw_free(packed);
+    return data;
+}
