@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
     Execute,
     Expire,
     Forget,
+    Frequency,
     Get,
     Idempotent,
     Import,
@@ -66,7 +67,8 @@ STEPS_MS: Final = (0, 0, 1, 5, 50, 500)
 """Possible intervals in milliseconds between the timestamps of consecutive log entries. One is
 picked at random for each entry.
 """
-_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage)
+# The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
+_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
 """Operation types that can appear in a Raft log entry."""
 

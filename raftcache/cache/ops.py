@@ -494,6 +494,15 @@ class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     key: bytes
 
 
+class Frequency(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=90):
+    """Read a key's access count under the LFU policy, without counting as an access.
+
+    The result's ``number`` is the count (see ``Table.frequency``).
+    """
+
+    key: bytes
+
+
 class Check(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=39):
     """Test ``condition`` without modifying the key, as a precondition of an ``Atomic``.
 
@@ -604,6 +613,7 @@ Simple = (
     | Eval
     | Export
     | Inspect
+    | Frequency
     | Check
     | Import
     | Restore
@@ -930,7 +940,16 @@ class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71)
 TwoPhaseCommit = Prepare | QueryVote | Decide | Forget
 """The steps of a cross-group transaction. Each step is idempotent."""
 Read = (
-    Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | ReadLibraries
+    Get
+    | Query
+    | Export
+    | AcquireLease
+    | ReadUnchanged
+    | Count
+    | Scan
+    | RandomKey
+    | ReadLibraries
+    | Frequency
 )
 Write = (
     Simple

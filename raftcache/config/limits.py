@@ -56,7 +56,12 @@ class Limits(BaseModel):
     model_config: ClassVar[SettingsConfigDict] = SettingsConfigDict(frozen=True, extra="forbid")
 
     max_key_bytes: Size = setting(
-        "Limits", "Maximum length of a key.", default=1024, ge=1, le=65535
+        "Limits",
+        "Maximum length of a key or a Pub/Sub channel name. The memcached protocol has its own"
+        " limit of 250 bytes.",
+        default=32 * 1024,
+        ge=1,
+        le=65_530,  # a stored key has up to 65,535 bytes, including the prefix of its database
     )
     max_value_bytes: Size = setting(
         "Limits", "Maximum size of a value.", default=MAX_VALUE_BYTES, ge=1, le=2**30

@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Check,
     Delete,
     Expire,
+    Frequency,
     Get,
     Incr,
     Inspect,
@@ -75,6 +76,13 @@ def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.NONE
     return read_entry(cache, entry, cache.time_ms), Effect.READ
+
+
+@operation(Frequency, reads=True, may_miss=True)
+def _frequency(cache: Cache, op: Frequency, entry: Entry | None, version: int) -> Evaluated:
+    if entry is None:
+        return Result(Status.NOT_FOUND), Effect.NONE
+    return Result(Status.OK, entry.version, number=cache.table.frequency(op.key)), Effect.NONE
 
 
 @operation(Inspect, reads=True, may_miss=True)

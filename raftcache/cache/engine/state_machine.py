@@ -64,6 +64,7 @@ from raftcache.cache.ops import (
     Expire,
     Export,
     Forget,
+    Frequency,
     Get,
     Idempotent,
     LogCommand,
@@ -783,6 +784,10 @@ class Machine:
             return self.read_meter.run(
                 execute.to_export_result, result, self.cache.table.get(op.key), self.long_replies
             ), expiry_pending
+        if type(op) is Frequency:
+            result, expiry_pending = self._query_one(Get(op.key), now_ms, None)
+            entry = self.cache.table.get(op.key) if result.version else None
+            return spec_of(op).function(self.cache, op, entry, 0)[0], expiry_pending
         if type(op) is not Get and type(op) is not AcquireLease:
             return self._query_other(op), False
         result = self.read(op.key, now_ms)

@@ -28,6 +28,8 @@ _BUCKET_BITS: Final = 10
 _SHIFT: Final = HASH_BITS - _BUCKET_BITS
 SLICE_KEYS: Final = 4096
 """Number of keys added to the index before yielding to the event loop, which takes about 2 ms."""
+SLICE_BYTES: Final = 4 * 1024 * 1024
+"""Approximate limit on the bytes of keys in one step of indexing, and in one page."""
 _POSITION_BYTES: Final = 7
 _ENTRY_BYTES: Final = 56
 """Memory overhead per key in the ``SCAN`` index, in bytes, excluding the key itself."""
@@ -104,19 +106,21 @@ class KeyIndex:
         return self._size + len(self._new) > 2 * len(self._table) + _SLACK
 
     def steps(self) -> Iterator[None]:
-        """Add all keys that are not indexed yet, yielding after every ``SLICE_KEYS`` keys so that
+        """Add all keys that are not indexed yet, yielding after at most ``SLICE_KEYS`` keys so that
         the event loop can run.
         """
-        while keys := self._old.keys(SLICE_KEYS):
+        average_bytes = 1 + self._table.used // max(1, len(self._table))
+        step = min(SLICE_KEYS, 1 + SLICE_BYTES // average_bytes)
+        while keys := self._old.keys(step):
             self._put(keys)
             yield
         keys = self._new[:]
         self._new.clear()
         self._size += len(keys)
-        for start in range(0, len(keys), SLICE_KEYS):
+        for start in range(0, len(keys), step):
             if start:
                 yield
-            self._put(keys[start : start + SLICE_KEYS])
+            self._put(keys[start : start + step])
 
     def _put(self, keys: list[bytes]) -> None:
         self.memory += sum(map(len, keys)) + _ENTRY_BYTES * len(keys)
@@ -129,11 +133,13 @@ class KeyIndex:
     def page(self, start: int, count: int) -> tuple[list[bytes], int]:
         """Scan about ``count`` indexed keys, beginning at the cursor ``start``.
 
+        The page ends early if its keys reach ``SLICE_BYTES``.
+
         Returns:
             The scanned keys that still exist, and the next cursor. The cursor is 0 if the scan is
             complete.
         """
-        found: list[bytes] = []
+        found, size = list[bytes](), 0
         examined, last, first = 0, b"", max(0, start).to_bytes(_POSITION_BYTES, "big")
         for number in range(max(0, start - 1) >> _SHIFT, len(self._buckets)):
             if not self._sorted[number]:
@@ -142,12 +148,13 @@ class KeyIndex:
                 self._sorted[number] = True
             bucket = self._buckets[number]
             for entry in islice(bucket, bisect_left(bucket, first), None):
-                if examined >= count and not entry.startswith(last):
+                if (examined >= count or size >= SLICE_BYTES) and not entry.startswith(last):
                     return found, int.from_bytes(entry[:_POSITION_BYTES], "big")
                 last = entry[:_POSITION_BYTES]
                 examined += 1
                 if (key := entry[_POSITION_BYTES:]) in self._table:
                     found.append(key)
+                    size += len(key)
         return found, 0
 
 

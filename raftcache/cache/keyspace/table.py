@@ -16,7 +16,7 @@ from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.keyspace.eviction import ORDERS, Ghosts, Queue
+from raftcache.cache.keyspace.eviction import ORDERS, Ghosts, Lfu, Queue
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.packed import Packed
@@ -601,6 +601,17 @@ class Table:
         for key in keys:
             if self._is_live(key) and self._classify_on_access(key):
                 self.order.use(key)
+
+    def frequency(self, key: bytes) -> int:
+        """Return by how much the LFU access count of ``key`` exceeds that of the last evicted key.
+
+        The result is 0 if the key is missing or cannot be evicted, if the policy is not LFU, or if
+        the key has not been accessed since the policy was changed.
+        """
+        order = self.order
+        if isinstance(order, Lfu) and any(key in queue for queue in order.queues):
+            return order.count(key) - self.age
+        return 0
 
     def record_access(self, key: bytes, generation: int) -> bool:
         """Record a read of ``key``, and return whether the read should be replicated so that all

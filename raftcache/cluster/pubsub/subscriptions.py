@@ -179,10 +179,11 @@ class Subscriptions:
             return
         index, channel = self._patterns, message.channel
         candidates = [each for prefix in index.prefixes_of(channel) for each in index[prefix]]
+        step = max(1, STEP // (1 + len(channel) // 1024))  # matching takes time per byte
         for count, pattern in enumerate(candidates, 1):
             if (glob := self._globs.get(pattern)) is not None and glob.matches(channel):
                 yield pattern, self.topics[Topic.PATTERN].get(pattern, {})
-            elif count % STEP == 0:
+            elif count % step == 0:
                 yield None, {}
 
     # -- delivery queue

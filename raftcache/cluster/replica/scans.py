@@ -12,7 +12,7 @@ from typing import Final
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import Results
 from raftcache.cache.databases import database_of
-from raftcache.cache.keyspace.scan import KeyIndex, matcher, span
+from raftcache.cache.keyspace.scan import SLICE_BYTES, KeyIndex, matcher, span
 from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.slots import SlotMap
@@ -182,15 +182,16 @@ class _Walk:
         """Cursor of the next page; 0 when the iteration has ended."""
 
     def __iter__(self) -> Iterator[bytes]:
-        step, examined, in_database = self._count, 0, 0
+        step, examined, in_database, size = self._count, 0, 0, 0
         while True:
             found, self.cursor = self._index.page(self.cursor, step)
-            examined += step
+            examined, size = examined + step, size + sum(map(len, found))
             for key in found:
                 in_database += database_of(key) == self._database
                 yield key
             missing = self._count - in_database
-            if not self.cursor or missing <= 0 or examined >= MAX_COUNT or not self._is_current():
+            is_full = missing <= 0 or examined >= MAX_COUNT or size >= SLICE_BYTES
+            if not self.cursor or is_full or not self._is_current():
                 return
             step = min(
                 missing * examined // in_database if in_database else 2 * step, MAX_EXTRA_PAGE_KEYS

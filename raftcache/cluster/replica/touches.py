@@ -12,8 +12,9 @@ Updates beyond a rate limit are dropped, in which case eviction relies on a samp
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
 from raftcache.cache.keyspace.table import AnyTable
@@ -30,7 +31,9 @@ MAX_TOUCHES_PER_ENTRY: Final = 512
 Replicas block while they look up the keys, which takes 2 us per key in a cache of 1 million keys.
 """
 MAX_MESSAGE_BYTES: Final = 256 * 1024
-"""Maximum bytes of keys in one message to the leader."""
+"""Maximum bytes of keys in one message to the leader or in one log entry."""
+BYTES_PER_TOKEN: Final = 256
+"""Average key length above which the rate limit counts bytes instead of keys."""
 GENERATION_INTERVALS: Final = 5
 """Length of a *generation*, the period used to deduplicate LRU/LFU access updates, in multiples of
 ``touch_interval``.
@@ -142,7 +145,7 @@ class Recency:
         """
         if not self.waiting:
             self._since = self._now()
-        self._bucket.tokens -= len(keys)
+        self._bucket.tokens -= max(len(keys), sum(map(len, keys)) // BYTES_PER_TOKEN)
         self.waiting.update(dict.fromkeys(keys))
 
     def age(self, table: AnyTable) -> None:
@@ -179,6 +182,8 @@ class Recency:
         if not waiting:
             return ()
         keys = tuple(islice(waiting, MAX_TOUCHES_PER_ENTRY))
+        if sum(map(len, keys)) > MAX_MESSAGE_BYTES:
+            keys = keys[: bisect_right([*accumulate(map(len, keys))], MAX_MESSAGE_BYTES) or 1]
         if len(keys) == len(waiting):
             waiting.clear()
         else:

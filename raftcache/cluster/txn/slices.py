@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     Atomic,
     Execute,
     Export,
+    Frequency,
     Inspect,
     Result,
     Set,
@@ -47,7 +48,7 @@ Each part of the transaction covers consecutive buckets, and the parts are locke
 All transactions therefore lock keys in the same order, which prevents deadlock.
 """
 
-SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Inspect}
+SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Frequency, Inspect}
 """The types of the operations that use exactly one key."""
 
 _REPLACEABLE: Final = (Status.OK, Status.CREATED, Status.ABORTED)

@@ -360,6 +360,17 @@ static PyObject *table_next_deadline(Table *table, PyObject *unused)
     return PyLong_FromLongLong(entry == NULL ? 0 : entry->deadline);
 }
 
+static PyObject *table_frequency(Table *table, PyObject *object)
+{
+    Span key;
+    if (!as_key(object, &key))
+        return NULL;
+    Entry *entry = find_entry(table, key);
+    if (entry == NULL || table->policy != LFU || entry->pinned || predates_policy(table, entry))
+        return PyLong_FromLong(0);
+    return PyLong_FromLongLong(lfu_count(table, queue_of(&table->order, entry)) - table->age);
+}
+
 static PyObject *table_is_unclassified(Table *table, PyObject *object)
 {
     Span key;
@@ -501,6 +512,7 @@ static PyMethodDef table_methods[] = {
     {"record_access", FAST(table_record_access), NULL},
     {"evict_for", FAST(table_evict_for), NULL},
     {"evict", (PyCFunction)table_evict, METH_O, NULL},
+    {"frequency", (PyCFunction)table_frequency, METH_O, NULL},
     {"is_unclassified", (PyCFunction)table_is_unclassified, METH_O, NULL},
     {"change_policy", (PyCFunction)table_change_policy, METH_O, NULL},
     {"classify", FAST(table_classify), NULL},

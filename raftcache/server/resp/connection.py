@@ -74,6 +74,7 @@ from raftcache.server.resp.replies import (
     OK,
     QUEUED,
     TOO_MANY_CLIENTS,
+    Confirmations,
     DelayedError,
     ProtocolError,
     RedisError,
@@ -597,7 +598,7 @@ class Connection(ClientConnection):
             self._counts[name] = self._counts.get(name, 0) + 1
             self._muted = session.suppresses_reply(plan)
             if session.tracker is not None and command is not None:
-                session.tracker.before_command(command, args, plan)
+                session.tracker.before_command(command, args, plan, len(self._replies))
             if isinstance(plan, OpsPlan):
                 self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)
                 ops.extend(plan.ops)
@@ -811,7 +812,8 @@ class Connection(ClientConnection):
             continuation, self._continuation = self._continuation, None
             self._run_exclusive(self.session, continuation(reply))
             return
-        self._replies = [b"" if self._muted else reply]
+        muted = self._muted and type(reply) is not Confirmations
+        self._replies = [b"" if muted else bytes(reply)]
         self._finish(())
 
     # -- from results to replies
@@ -859,9 +861,11 @@ class Connection(ClientConnection):
             backend.shared(SlowLog).add(self._batch[0], len(self._batch) - 1, seconds, self.session)
         if self.session.tracker is not None:
             ops_plans = (each for each in self._replies if isinstance(each, OpsPlan))
-            self.session.tracker.after_commands(
+            invalidations = self.session.tracker.after_commands(
                 (op for ops_plan in ops_plans for op in ops_plan.ops), results
             )
+            for position, message in reversed(invalidations.items()):
+                self._replies.insert(position + 1, message)
         replies: list[bytes | PendingReply] = []
         offset = 0
         # Operations are not resubmitted with ``CLIENT TRACKING`` or for an ``InternalClient``,

@@ -84,6 +84,15 @@ def verbatim(text: bytes, resp3: bool) -> bytes:
     return b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text) if resp3 else bulk(text)
 
 
+class Confirmations(bytes):
+    """Encoded confirmations of a command such as ``SUBSCRIBE``.
+
+    They are out-of-band messages, so ``CLIENT REPLY`` does not suppress them.
+    """
+
+    __slots__ = ()
+
+
 def push_message(parts: Iterable[bytes], resp3: bool) -> bytes:
     """Encode a RESP3 push message from its encoded ``parts``, or an array for a RESP2 client."""
     parts = list(parts)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Entry, Table
 from raftcache.cluster.replica.touches import (
+    MAX_MESSAGE_BYTES,
     MAX_TOUCHES_PER_ENTRY,
     MAX_WAITING,
     Recency,
@@ -103,3 +104,11 @@ def test_touch_budget_is_shared_by_groups_and_refills() -> None:
     clock.now_s += INTERVAL_S / 2
     read(other, others, range(MAX_WAITING, 3 * MAX_WAITING))
     assert sum(map(len, other.messages())) == MAX_WAITING // 2
+
+
+def test_touches_of_long_keys_are_limited_by_size() -> None:
+    recency = Recency(Clock().now, INTERVAL_S, TokenBucket(INTERVAL_S))
+    recency.age(table())
+    recency.add([bytes([n]) * 32_768 for n in range(40)])
+    assert recency.capacity == 0
+    assert sum(map(len, recency.take())) == MAX_MESSAGE_BYTES

@@ -229,3 +229,31 @@ def normalize(reply: bytes) -> bytes:
     reply = re.sub(rb"(table|function): (builtin: )?0x[0-9a-f]+", rb"\1", reply)
     reply = re.sub(rb"-(nan|0(?![.\d]))", rb"\1", reply)
     return re.sub(rb"\$\d+", b"$", reply)
+
+
+async def test_lex_ranges_over_different_scores_match_redis(
+    served: Served, redis_port: int
+) -> None:
+    """Redis leaves these results unspecified, but applications rely on them."""
+    rng = random.Random(1)
+    raftcache, reference = await connect_both(served, redis_port)
+    for size in (*range(1, 13), 200, 300):
+        members = [f"{n:03}" for n in range(size)]
+        if size % 3 and size < 128:
+            rng.shuffle(members)
+        bounds = ["-", "+", *(prefix + each for prefix in "[(" for each in members)]
+        scored = [arg for n, member in enumerate(members) for arg in (n // 2, member)]
+        commands: list[tuple[str | int, ...]] = [("DEL", "{t}z"), ("ZADD", "{t}z", *scored)]
+        for _ in range(8):
+            ends, limit = rng.choices(bounds, k=2), ("LIMIT", rng.randint(0, 2), rng.randint(-1, 3))
+            commands += [
+                ("ZLEXCOUNT", "{t}z", *ends),
+                ("ZRANGE", "{t}z", *ends, "BYLEX"),
+                ("ZRANGEBYLEX", "{t}z", *ends, *limit),
+                ("ZREVRANGEBYLEX", "{t}z", *ends, *limit),
+                ("ZRANGESTORE", "{t}out", "{t}z", *ends, "BYLEX", "REV"),
+            ]
+        commands += [("ZREMRANGEBYLEX", "{t}z", *ends), ("ZRANGE", "{t}z", 0, -1)]
+        for args in commands:
+            assert await raftcache.call(*args) == await reference.call(*args), (members, args)
+    reference.close()

@@ -215,12 +215,12 @@ def test_import_errors_are_clear_and_omit_password(
 @pytest.mark.integration
 def test_import_lists_skipped_keys_and_copies_the_rest(cluster: LocalCluster) -> None:
     with running("--databases", 20) as other:
-        other.execute("MSET", "k" * 2000, 1, "fits", 1)
+        other.execute("MSET", "k" * 40_000, 1, "fits", 1)
         other.execute("SETRANGE", "huge", 8 * 2**20, "x")
         other.execute("SET", "far", 1, database=17)
         status, output = run(cluster, "import", other.url, "--once")
     assert status == 1
-    assert re.search(r"^'k{2000}' was skipped: .*max_key_bytes", output, re.MULTILINE)
+    assert re.search(r"^'k{40000}' was skipped: .*max_key_bytes", output, re.MULTILINE)
     assert re.search(r"^'huge' was skipped: .*max_value_bytes", output, re.MULTILINE)
     assert "'far' in database 17 was skipped" in output
     assert "4 keys compared, 3 skipped" in output

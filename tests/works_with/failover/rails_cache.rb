@@ -4,7 +4,7 @@ require "active_support"
 require "active_support/cache/redis_cache_store"
 
 sentinels = [6379, 6380, 6381].map { |port| { host: "127.0.0.1", port: port } }
-options = { url: "redis://mymaster", sentinels: sentinels, reconnect_attempts: 3 }
+options = { url: "redis://mymaster", sentinels: sentinels, reconnect_attempts: 3, reconnect_delay: 0.2 }
 busy = true
 users = (1..10).map do |number|
   Thread.new do

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -26,7 +27,6 @@ If no member matches, the ``start`` of the returned ``range`` is arbitrary.
 """
 RangeParser = Callable[[bytes, bytes], Range]
 """A function that parses the lower and upper bounds of a range."""
-_Bound = Callable[[SortedSet], int]
 
 
 def by_rank(first: bytes, last: bytes) -> Range:
@@ -51,32 +51,66 @@ def by_score(min_text: bytes, max_text: bytes) -> Range:
     )
 
 
-def by_lex(min_text: bytes, max_text: bytes) -> Range:
-    """Parse a lexicographical range, which assumes that all members have the same score.
+def by_lex(min_text: bytes, max_text: bytes, reverse: bool = False, offset: int = 0) -> Range:
+    """Parse a lexicographical range. A bound is ``[inclusive``, ``(exclusive``, ``-`` or ``+``.
 
-    A bound is ``[inclusive``, ``(exclusive``, ``-`` or ``+``.
+    Redis specifies the result only if all scores are equal, but compares the members alone. The
+    result here is the same if the members ascend with their scores, or if the sorted set is small.
+
+    Args:
+        reverse: Whether the range is read from its end.
+        offset: The number of members that ``LIMIT`` skips.
     """
-    start, stop = _lex_bound(min_text, after=b"("), _lex_bound(max_text, after=b"[")
-    return lambda zset: range(start(zset), stop(zset)) if zset else range(0)
+    low, high = _lex_bound(min_text, after=b"("), _lex_bound(max_text, after=b"[")
+
+    def ranks(zset: SortedSet) -> range:
+        if not zset or low is None:
+            return range(0)
+        score, size = zset.at(0)[1], len(zset)
+        if score == zset.at(size - 1)[1]:
+            return range(zset.rank(low, score), size if high is None else zset.rank(high, score))
+        if zset.is_small:
+            return _scan_members([*zset.members()], low, high, reverse, offset)
+        search = partial(bisect_left, range(size), key=lambda rank: zset.at(rank)[0])
+        return range(search(low), size if high is None else search(high))
+
+    return ranks
 
 
-def _lex_bound(text: bytes, after: bytes) -> _Bound:
-    """Parse one bound of a lexicographical range.
-
-    Return a function that takes a sorted set and returns the rank of the bound in that set.
+def _lex_bound(text: bytes, after: bytes) -> bytes | None:
+    """Return the smallest string after a bound of a lexicographical range, or None for ``+``.
 
     Args:
         after: The prefix that places the bound just after the named member: ``(`` for a minimum and
             ``[`` for a maximum. The other prefix places it just before the member.
     """
-    if text == b"-":
-        return lambda zset: 0
-    if text == b"+":
-        return len
+    if text in (b"-", b"+"):
+        return b"" if text == b"-" else None
     if not text.startswith((b"(", b"[")):
         raise RedisError("ERR min or max not valid string range item")
-    member = text[1:] + b"\0" if text.startswith(after) else text[1:]
-    return lambda zset: zset.rank(member, zset.at(0)[1])
+    return text[1:] + b"\0" if text.startswith(after) else text[1:]
+
+
+def _scan_members(
+    members: list[bytes], low: bytes, high: bytes | None, reverse: bool, offset: int
+) -> range:
+    """Return the ranks that Redis's linear search of a listpack selects from unordered members.
+
+    The search starts at the first member that has passed the near bound. It then skips ``offset``
+    members, and ends before the first member beyond the far bound.
+
+    Args:
+        low: The inclusive minimum.
+        high: The exclusive maximum, or None.
+    """
+    above = [member >= low for member in members]
+    below = [high is None or member < high for member in members]
+    near, far = (below[::-1], above[::-1]) if reverse else (above, below)
+    if not (above[-1] and below[0] and far[start := near.index(True)]):
+        return range(0)
+    size = len(members)
+    stop = next((x for x in range(start + max(offset, 0), size) if not far[x]), size)
+    return range(size - stop, size - start) if reverse else range(start, stop)
 
 
 _RANGE_PARSERS: Final[dict[bytes, RangeParser]] = {b"BYSCORE": by_score, b"BYLEX": by_lex}
@@ -143,6 +177,8 @@ def _parse_query(
         return RangeQuery(by_rank(argv[0], argv[1]), reverse, with_scores, slice(None), reverse)
     if with_scores and kind is by_lex:
         raise RedisError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+    if kind is by_lex:
+        kind = partial(by_lex, reverse=bool(reverse), offset=offset)
     within = kind(argv[1], argv[0]) if reverse else kind(argv[0], argv[1])
     limit = slice(0) if offset < 0 else slice(offset, None if count < 0 else offset + count)
     return RangeQuery(within, bool(reverse), with_scores, limit, False)

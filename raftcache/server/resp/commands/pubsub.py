@@ -40,6 +40,7 @@ from raftcache.server.resp.replies import (
     EMPTY,
     FAILURES,
     NULL,
+    Confirmations,
     RedisError,
     array,
     bulk,
@@ -268,7 +269,7 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
         if name == SWITCH_MASTER or (topic is Topic.PATTERN and Glob(name).matches(SWITCH_MASTER)):
             backend.shared(FailoverAnnouncer).start()
     session.connection.account_memory()
-    return b"".join(replies)
+    return Confirmations(b"".join(replies))
 
 
 def _unsubscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
@@ -279,7 +280,9 @@ def _unsubscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
         subscriber.remove(topic, name)
         replies.append(_confirmation(session, b"unsubscribe", topic, bulk(name), subscriber))
     null = NULL[session.resp3]
-    return b"".join(replies) or _confirmation(session, b"unsubscribe", topic, null, subscriber)
+    return Confirmations(
+        b"".join(replies) or _confirmation(session, b"unsubscribe", topic, null, subscriber)
+    )
 
 
 def _confirmation(

@@ -15,6 +15,8 @@ costs one extra read.
 While an invalidation is delayed, the client may still use a copy from an earlier read. If a command
 blocks or takes longer than ``MAX_DEFERRAL_S``, the invalidation is therefore sent both before and
 after the reply.
+
+As in Redis, the invalidation for a client's own write directly follows the reply.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from raftcache.cache.commands import COMMANDS_BY_NAME
@@ -233,17 +236,21 @@ class Tracker:
         """
         self._queued: list[tuple[CommandSpec, list[bytes]]] = []
         self._reading: dict[bytes, bool] = {}
-        """The keys that the client's commands in progress are reading.
+        """The keys that the client's commands in progress are reading or, without ``NOLOOP``,
+        writing.
 
-        Each key maps to True if it has changed since the read was submitted.
+        Each key maps to True if it has changed since the command was submitted.
         """
         self._untracked = False
-        """Whether the client's commands in progress use too many keys to track individually.
+        """Whether the client's commands in progress flush a database, or use too many keys to track
+        individually.
 
         If so, the client's whole cache is invalidated after the replies to those commands are sent.
         """
         self._writing: dict[bytes, None] = {}
-        """Keys that the commands in progress write. Used only with ``NOLOOP``."""
+        """Keys that the commands in progress write."""
+        self._overwritten: dict[int, list[bytes]] = {}
+        """The tracked keys that each command in progress writes, by its position in the batch."""
         self._observed: list[tuple[bytes, int]] = []
         """Changes, as (key, version) pairs, that this ``NOLOOP`` client may have made itself.
 
@@ -258,8 +265,8 @@ class Tracker:
         """
         self._max_own_key_bytes = 0
         """Length of the longest key ever stored in ``_own_versions``."""
-        self._deferred: dict[bytes, None] = {}
-        """Changed keys whose invalidation is being delayed.
+        self._deferred: dict[bytes | None, None] = {}
+        """Changed keys whose invalidation is being delayed. None stands for all keys.
 
         The delay ends when the client's commands in progress complete, or after ``MAX_DEFERRAL_S``.
         """
@@ -282,8 +289,14 @@ class Tracker:
 
     # -- command hooks
 
-    def before_command(self, command: CommandSpec, args: list[bytes], plan: Plan) -> None:
-        """Record which keys a command reads or writes, before the command is executed."""
+    def before_command(
+        self, command: CommandSpec, args: list[bytes], plan: Plan, position: int
+    ) -> None:
+        """Record which keys a command reads or writes, before the command is executed.
+
+        Args:
+            position: The position of the command's reply among those of its batch.
+        """
         if plan == QUEUED:
             if not self.session.dirty:
                 self._queued.append((command, args))
@@ -294,12 +307,13 @@ class Tracker:
         if not (isinstance(plan, bytes) and plan.startswith(b"-")):
             for each in queued if command.name == "exec" else [(command, args)]:
                 with suppress(RedisError):
-                    self._register_keys(each[0], each[0].keys(each[1]))
+                    self._register_keys(each[0], each[0].keys(each[1]), position)
         self.caching = False
 
-    def _register_keys(self, command: CommandSpec, names: Sequence[bytes]) -> None:
+    def _register_keys(self, command: CommandSpec, names: Sequence[bytes], position: int) -> None:
         client_id = self.session.client_id
-        if len(self._reading) + len(self._writing) + len(names) > MAX_ATOMIC_KEYS:
+        flushes = command.name in ("flushall", "flushdb")
+        if flushes or len(self._reading) + len(self._writing) + len(names) > MAX_ATOMIC_KEYS:
             self._untracked = True
         elif command.reads or command.group == "scripting":
             should_track = b"BCAST" not in self.options and self.caching == (
@@ -316,21 +330,30 @@ class Tracker:
         elif "write" not in command.flags:
             return
         elif not self.no_loop:
-            # Invalidate now, because the local replica may apply the change only after the reply.
             for name in names:
+                self._reading.setdefault(name, False)
+                self._writing[name] = None
+                # Do not wait for the notification of the change, which may arrive after the reply.
                 if self._tracking.untrack(name, client_id):
-                    self.invalidate([name])
+                    self._overwritten.setdefault(position, []).append(name)
+                    self._defer(name)
         elif "blocking" not in command.flags:
             self._writing.update(dict.fromkeys(names))
 
-    def after_commands(self, ops: Iterable[Any], results: Sequence[Result]) -> None:
+    def after_commands(self, ops: Iterable[Any], results: Sequence[Result]) -> dict[int, bytes]:
         """Send the invalidations that were delayed until the commands in progress completed.
 
         The client receives them after the replies to those commands.
+
+        Returns:
+            The invalidations for the client's own writes, by the position of the reply after which
+            the caller must send each.
         """
         self._take_deferred()
         names = [name for name, changed in self._reading.items() if changed]
-        for key, version in _written_versions(ops, results) if self._writing else ():
+        for key, version in (
+            _written_versions(ops, results) if self.no_loop and self._writing else ()
+        ):
             self._max_own_key_bytes = max(self._max_own_key_bytes, len(key))
             versions = self._own_versions.setdefault(name_of(key), [])
             versions[:] = [*versions[-MAX_OWN_VERSIONS + 1 :], version]
@@ -339,8 +362,17 @@ class Tracker:
         observed, untracked = self._observed, self._untracked
         self._reading, self._writing, self._observed, self._untracked = {}, {}, [], False
         names += [name_of(key) for key, version in observed if not self.is_own_write(key, version)]
+        overwritten, self._overwritten = self._overwritten, {}
+        inline = self.session.resp3 and self.redirect in (None, self.session)
+        if not inline:
+            names += chain.from_iterable(overwritten.values())
         if untracked or names:
             self._send(None if untracked else names, after_replies=True)
+        return {
+            position: b"".join(_invalidation((name,)) for name in written)
+            for position, written in overwritten.items()
+            if inline
+        }
 
     # -- invalidation
 
@@ -364,21 +396,22 @@ class Tracker:
     def invalidate(self, names: Sequence[bytes]) -> None:
         """Send an invalidation for the keys ``names``.
 
-        For a key that the client is currently reading, the invalidation is delayed until after the
-        reply.
+        For a key that the client is currently reading or writing, the invalidation is delayed until
+        after the reply.
         """
         immediate = []
         for name in names:
             if name in self._reading:
                 self._reading[name] = True
-            if name in self._reading and self.session.blocked is None:
+            awaits_reply = self.session.blocked is None or name in self._writing
+            if self._untracked or (name in self._reading and awaits_reply):
                 self._defer(name)
             else:
                 immediate.append(name)
         if immediate:
             self._send(immediate)
 
-    def _defer(self, name: bytes) -> None:
+    def _defer(self, name: bytes | None) -> None:
         """Delay the invalidation of the key ``name`` until the client's commands in progress
         complete.
 
@@ -392,24 +425,26 @@ class Tracker:
     def _send_deferred(self) -> None:
         self._send(self._take_deferred())
 
-    def _take_deferred(self) -> list[bytes]:
-        """Remove and return the keys whose invalidation messages were deferred, and cancel the
-        flush timer.
+    def _take_deferred(self) -> list[bytes] | None:
+        """Remove and return the keys whose invalidation messages were deferred, or None for all
+        keys, and cancel the flush timer.
         """
         if self._timer is not None:
             self._timer.cancel()
-        names, self._deferred, self._timer = [*self._deferred], {}, None
-        return names
+        names, self._deferred, self._timer = self._deferred, {}, None
+        return None if None in names else [name for name in names if name is not None]
 
     def invalidate_all(self) -> None:
         """Invalidate all keys."""
         self._reading, self._own_versions = dict.fromkeys(self._reading, True), {}
-        self._send(None)
+        if self._untracked:
+            self._defer(None)
+        else:
+            self._send(None)
 
     def _send(self, names: Sequence[bytes] | None, after_replies: bool = False) -> None:
         source, target = self.session, self.redirect or self.session
         assert source.connection is not None and target.connection is not None
-        keys = NULL[target.resp3] if names is None else array(map(bulk, names))
         if target is not source and not _may_redirect(source, target):
             self.broken = True
             if source.resp3:
@@ -421,9 +456,16 @@ class Tracker:
                 if after_replies and target is source
                 else target.connection.send_message
             )
-            send(push_message((bulk(b"invalidate"), keys), True))
+            send(_invalidation(names))
         elif target is not source and target.subscriber is not None:
+            keys = NULL[False] if names is None else array(map(bulk, names))
             target.connection.send_message(array((bulk(b"message"), bulk(INVALIDATIONS), keys)))
+
+
+def _invalidation(names: Sequence[bytes] | None) -> bytes:
+    """Return the RESP3 message that invalidates the keys ``names``, or all keys for None."""
+    keys = NULL[True] if names is None else array(map(bulk, names))
+    return push_message((bulk(b"invalidate"), keys), True)
 
 
 def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator[tuple[bytes, int]]:

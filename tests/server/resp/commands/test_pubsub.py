@@ -26,6 +26,9 @@ def received(client: Client, count: int) -> list[bytes]:
 
 COMMAND_LINES = [
     "UNSUBSCRIBE",
+    "CLIENT REPLY OFF, SUBSCRIBE, SUBSCRIBE a, PSUBSCRIBE a*, UNSUBSCRIBE,"
+    " PUNSUBSCRIBE, CLIENT REPLY ON",
+    "CLIENT REPLY SKIP, SSUBSCRIBE a, SUNSUBSCRIBE",
     "PUNSUBSCRIBE a*",
     "SUBSCRIBE a b a",
     "PSUBSCRIBE a* [ab]",

@@ -19,6 +19,9 @@ CLIENT TRACKING ON OPTIN OPTOUT; CLIENT TRACKING ON BCAST OPTIN; CLIENT TRACKING
 CLIENT TRACKING ON REDIRECT; CLIENT TRACKING ON BCAST PREFIX a PREFIX ab; CLIENT GETREDIR
 CLIENT TRACKING ON; CLIENT GETREDIR; CLIENT TRACKING ON BCAST; CLIENT CACHING NO
 GET a; > SET a 1; > SET a 2; PING; MGET a b; > DEL b; > INCR a; PING; HGETALL h; > HSET h a 1; PING
+GET a; SET a 5, ECHO x; HGETALL h; HDEL h a; LRANGE l 0 1; RPUSH l 1; LRANGE l 0 1
+BLMOVE l m LEFT LEFT 0; GET a; MSET a 1 b 1, ECHO x; GET a; MULTI, INCR a, EXEC, ECHO x
+GET a; CLIENT REPLY SKIP, INCR a, ECHO x
 MULTI, GET c, EXEC; > SET c 1; PING; MULTI, GET d, DISCARD; > SET d 1; PING
 CLIENT TRACKING OFF; CLIENT TRACKING ON OPTIN; CLIENT TRACKING ON OPTOUT; GET e
 CLIENT CACHING YES, CLIENT TRACKINGINFO; CLIENT CACHING YES, GET f, GET g
@@ -74,14 +77,14 @@ def test_change_expiration_and_flushall_invalidate_on_all_nodes(
     }
 
 
-def test_own_write_invalidates_before_reply_unless_noloop(
+def test_own_write_invalidates_after_reply_unless_noloop(
     stage: Stage,
 ) -> None:
     for name in stage.cluster.names:
         client, no_loop = tracker(stage, name), tracker(stage, name, "BCAST", "NOLOOP")
         client.pipeline(("GET", "k"))
-        client.send(("SET", "k", "v"))
-        assert client.replies(2) == [invalidation(b"k"), b"+OK\r\n"]
+        client.send(("SET", "k", "v"), ("PING",))
+        assert client.replies(3) == [b"+OK\r\n", invalidation(b"k"), b"+PONG\r\n"]
         assert no_loop.replies(1) == [invalidation(b"k")]
         assert no_loop.pipeline(("SET", "own", "v")) + no_loop.pipeline(("DEL", "own")) == [
             b"+OK\r\n",
@@ -89,6 +92,18 @@ def test_own_write_invalidates_before_reply_unless_noloop(
         ]
         stage.wait(0.2)
         assert (client.unread, no_loop.unread) == (b"", b"")
+
+
+@pytest.mark.parametrize("options", [(), ("BCAST",)])
+def test_invalidation_never_precedes_reply_to_own_write(options: tuple[str, ...]) -> None:
+    stage = Stage(durable=False, groups=1)
+    client = tracker(stage, stage.leader(0), *options)
+    for line in ("RPUSH k a b c", "BLMOVE k k LEFT RIGHT 0", "LPOP k", "RENAME k k2", "FLUSHALL"):
+        client.pipeline(("EXISTS", "k"))
+        (reply,) = client.pipeline(tuple(line.split()))
+        stage.wait(0.1)
+        assert not reply.startswith(b">") and client.unread.startswith(b">"), line
+        client.data = b""
 
 
 def test_invalidation_during_read_follows_reply() -> None:

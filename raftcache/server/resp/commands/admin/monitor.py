@@ -87,6 +87,8 @@ class Monitors:
         output = b"".join(lines)
         for session, missed in list(self._missed.items()):
             assert session.connection is not None
+            if session.reply_off:  # as in Redis, the lines count as replies
+                continue
             if not session.connection.keeps_up:
                 self._missed[session] += len(lines)
             elif missed:

@@ -20,12 +20,14 @@ from raftcache.cache.ops import (
     Clear,
     Count,
     Delete,
+    Frequency,
     Get,
     Result,
     RevokeRefreshLeases,
     Status,
 )
 from raftcache.cache.types.integers import parse_integer
+from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.keyspace.scan import delete_all
 from raftcache.server.resp.permissions import log_change
 from raftcache.server.resp.plans import InGroups, OpsPlan, Plan, Steps
@@ -140,15 +142,7 @@ def _flush(session: Session, database: int) -> Steps:
 def object_(session: Session, args: list[bytes]) -> Plan:
     name, resp3 = args[1].upper(), session.resp3
     if name == b"FREQ":
-        if session.backend.service.status().policy.endswith("lfu"):
-            raise RedisError(
-                "ERR OBJECT FREQ is not supported: raftcache does not expose access frequencies"
-            )
-        raise RedisError(
-            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
-            " that when switching between policies at runtime LRU and LFU data will take some time"
-            " to adjust."
-        )
+        return OpsPlan((Frequency(args[2]),), partial(_render_frequency, session.backend, resp3))
 
     def render(results: Sequence[Result]) -> bytes:
         value = checked_any_type(results[0]).value
@@ -160,6 +154,20 @@ def object_(session: Session, args: list[bytes]) -> Plan:
         return ONE if name == b"REFCOUNT" else ZERO
 
     return OpsPlan((Get(args[2]),), render)
+
+
+def _render_frequency(backend: Backend, resp3: bool, results: Sequence[Result]) -> bytes:
+    """Return the reply to ``OBJECT FREQ``. As in Redis, a new key has the frequency 5."""
+    result = checked(results[0])
+    if result.status is Status.NOT_FOUND:
+        return NULL[resp3]
+    if not (result.number or backend.service.status().policy.endswith("lfu")):
+        raise RedisError(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
+            " that when switching between policies at runtime LRU and LFU data will take some time"
+            " to adjust."
+        )
+    return integer(result.number + 4)
 
 
 def encoding_of(value: bytes) -> bytes:
