@@ -4,6 +4,9 @@ A frame consists of a 4-byte little-endian length and a body, which is a Message
 messages. Frames are sent over TLS (see ``secure_stream``). All messages sent to a node in one
 event-loop iteration share a frame. Only the types defined here are decoded. Unknown tags, wrong
 types and trailing bytes are errors, and received data is never unpickled.
+
+Large log entries, payloads and snapshot chunks follow their frame as raw *attachments*, so that
+neither side copies them into or out of the body (see ``Attachments``).
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import enum
 from typing import Final, final
 
 import msgspec
+from msgspec.structs import replace
 
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import MemberList
@@ -316,6 +320,20 @@ class StateDigest(msgspec.Struct, array_like=True, gc=False, tag=40):
     digest: bytes
 
 
+@final
+class Attachments(msgspec.Struct, array_like=True, gc=False, tag=18):
+    """The last message of a frame that is followed by raw data.
+
+    Attributes:
+        items: (message, entry, size in bytes) for each attachment, in the order of transmission.
+            ``message`` is an index into the frame. The attachment is the command at index ``entry``
+            of an ``Append``, or the ``data`` of a ``Payload`` or ``SnapshotChunk``. That field is
+            empty in the frame.
+    """
+
+    items: list[tuple[int, int, int]]
+
+
 GroupMessage = (
     Append
     | AppendReply
@@ -336,7 +354,7 @@ GroupMessage = (
     | LastAcknowledged
     | StateDigest
 )
-Message = GroupMessage | Payload | ClusterInfo
+Message = GroupMessage | Payload | ClusterInfo | Attachments
 
 
 class _Preamble(msgspec.Struct, array_like=True):
@@ -435,6 +453,52 @@ def take_frame(buffer: bytearray, limit: int) -> bytes | None:
 def encode_body(value: list[Message] | Hello | Introduction) -> bytes:
     """Encode the body of a frame."""
     return _encoder.encode(value)
+
+
+def encode_messages(messages: list[Message], min_bytes: int) -> tuple[bytes, list[bytes]]:
+    """Return the body of a frame and its attachments, without modifying ``messages``.
+
+    Args:
+        min_bytes: Size from which a command or a ``data`` field becomes an attachment.
+    """
+    items: list[tuple[int, int, int]] = []
+    attachments: list[bytes] = []
+    messages = messages.copy()
+    for index, message in enumerate(messages):
+        if type(message) is Append:
+            entries = message.entries
+            for entry, (command, term) in enumerate(entries):
+                if len(command) >= min_bytes:
+                    if entries is message.entries:
+                        entries = entries.copy()
+                        messages[index] = replace(message, entries=entries)
+                    entries[entry] = b"", term
+                    items.append((index, entry, len(command)))
+                    attachments.append(command)
+        elif (type(message) is Payload or type(message) is SnapshotChunk) and (
+            len(message.data) >= min_bytes
+        ):
+            messages[index] = replace(message, data=b"")
+            items.append((index, 0, len(message.data)))
+            attachments.append(message.data)
+    if items:
+        messages.append(Attachments(items))
+    return _encoder.encode(messages), attachments
+
+
+def attach(messages: list[Message], index: int, entry: int, data: bytes) -> None:
+    """Store a received attachment in its message (see ``Attachments``).
+
+    Raises:
+        WireError: ``index`` and ``entry`` do not identify a field that can be an attachment.
+    """
+    message = messages[index] if 0 <= index < len(messages) else None
+    if type(message) is Append and 0 <= entry < len(message.entries):
+        message.entries[entry] = data, message.entries[entry][1]
+    elif type(message) is Payload or type(message) is SnapshotChunk:
+        message.data = data
+    else:
+        raise WireError("malformed frame: an attachment belongs to no message")
 
 
 def decode_messages(body: Bytes) -> list[Message]:

@@ -24,9 +24,11 @@ from raftcache.runtime import tls
 
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
 """Maximum number of bytes that the peer may send before its certificate is verified."""
-CHUNK_BYTES: Final = 256 * 1024
-"""Maximum number of bytes encrypted at a time. OpenSSL's buffers never shrink, so one large write
-would increase memory usage permanently.
+CHUNK_BYTES: Final = 128 * 1024
+"""Number of bytes that pass through OpenSSL's memory buffers at a time.
+
+Buffers of this size stay in the CPU cache. They also never shrink, so one large write would
+increase memory usage permanently.
 """
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of a TLS record, and therefore of one read."""
@@ -120,15 +122,15 @@ class TlsSession(Protocol):
     start of the next session. None while the session is open.
     """
 
-    def receive(self, data: bytes) -> bytes:
-        """Process bytes from the network and return the decrypted data.
+    def receive(self, data: bytes) -> list[bytes]:
+        """Process bytes from the network and return the decrypted data, in chunks.
 
         Raises:
             TlsError: The handshake or decryption failed.
         """
         ...
 
-    def send(self, data: bytes) -> None: ...
+    def send(self, *chunks: bytes) -> None: ...
 
     def end(self) -> None:
         """Close the sending side. ``receive`` continues to work until the peer closes too."""
@@ -204,8 +206,22 @@ class _Session:
         self._unverified_bytes = 0
         self.receive(b"")  # a client sends its ClientHello now
 
-    def receive(self, data: bytes) -> bytes:
-        incoming, chunks = self._incoming, []
+    def receive(self, data: bytes) -> list[bytes]:
+        chunks: list[bytes] = []
+        if len(data) <= CHUNK_BYTES:
+            self._decrypt(data, chunks)
+            return chunks
+        view = memoryview(data)
+        for start in range(0, len(data), CHUNK_BYTES):
+            self._decrypt(view[start : start + CHUNK_BYTES], chunks)
+            if self.rest is not None:
+                self.rest += data[start + CHUNK_BYTES :]
+                break
+        return chunks
+
+    def _decrypt(self, data: bytes | memoryview, chunks: list[bytes]) -> None:
+        """Append the content of the records that ``data`` completes to ``chunks``."""
+        incoming = self._incoming
         incoming.write(data)
         try:
             if self.peer is None:
@@ -223,7 +239,6 @@ class _Session:
         finally:
             if self._outgoing.pending:
                 self._write(self._outgoing.read())
-        return b"".join(chunks)
 
     def _handshake(self, received: int) -> None:
         try:
@@ -241,15 +256,21 @@ class _Session:
         except ValueError:
             raise TlsError("the peer's certificate is malformed") from None
 
-    def send(self, data: bytes) -> None:
-        if len(data) <= CHUNK_BYTES:
-            self._ssl.write(data)
-            self._write(self._outgoing.read())
-        else:
-            view = memoryview(data)
-            for start in range(0, len(data), CHUNK_BYTES):
-                self._ssl.write(view[start : start + CHUNK_BYTES])
-                self._write(self._outgoing.read())
+    def send(self, *chunks: bytes) -> None:
+        outgoing = self._outgoing
+        for chunk in chunks:
+            if len(chunk) <= CHUNK_BYTES:
+                self._ssl.write(chunk)
+            else:
+                view = memoryview(chunk)
+                for start in range(0, len(chunk), CHUNK_BYTES):
+                    if outgoing.pending >= CHUNK_BYTES:
+                        self._write(outgoing.read())
+                    self._ssl.write(view[start : start + CHUNK_BYTES])
+            if outgoing.pending >= CHUNK_BYTES:
+                self._write(outgoing.read())
+        if outgoing.pending:
+            self._write(outgoing.read())
 
     def end(self) -> None:
         with contextlib.suppress(ssl.SSLWantReadError):

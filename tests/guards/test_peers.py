@@ -32,7 +32,7 @@ def test_oversized_frame_is_not_buffered(guarded: bool) -> None:
     net.start("b")
     net.run(0.1)
     peer = connect_authenticated(net, "a")
-    peer.stream.send((2**31).to_bytes(wire.LENGTH_BYTES, "little") + bytes(LIMIT))
+    peer.stream.send((2**31).to_bytes(wire.LENGTH_BYTES, "little") + bytes(LIMIT + 1))
     net.run(0.1)
     assert peer.closed is guarded
     if not guarded:

@@ -34,6 +34,7 @@ FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     str: st.text(max_size=20),
     list[bytes]: st.lists(st.binary(max_size=50), max_size=5),
     list[tuple[int, int]]: st.lists(st.tuples(NUMBERS, NUMBERS), max_size=5),
+    list[tuple[int, int, int]]: st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS), max_size=5),
     list[tuple[bytes, int]]: st.lists(st.tuples(st.binary(max_size=50), NUMBERS), max_size=5),
     dict[str, int]: st.dictionaries(st.text(max_size=10), NUMBERS, max_size=5),
     tuple[int, int]: st.tuples(NUMBERS, NUMBERS),

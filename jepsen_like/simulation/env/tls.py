@@ -132,15 +132,15 @@ class SimSession:
     def _record(self, kind: int, body: bytes) -> None:
         self._write(_HEADER.pack(kind, 3, len(body)) + body)
 
-    def send(self, data: bytes) -> None:
+    def send(self, *chunks: bytes) -> None:
         assert self.peer is not None, "data sent before the peer was authenticated"
-        self._record(_DATA, data)
+        self._record(_DATA, b"".join(chunks))
 
     def end(self) -> None:
         self._record(_END, b"")
 
-    def receive(self, data: bytes) -> bytes:
-        data, offset, plaintext = self._unread + data, 0, b""
+    def receive(self, data: bytes) -> list[bytes]:
+        data, offset, plaintext = self._unread + data, 0, list[bytes]()
         if data.startswith(_NO_CERTIFICATE):
             raise TlsError("the peer has no certificate (peer_cert_file)")
         while len(data) > offset + _HEADER.size - (self.peer is not None):
@@ -162,7 +162,7 @@ class SimSession:
                 self.rest = data[offset:]
                 return plaintext
             else:
-                plaintext += body
+                plaintext.append(body)
         self._unread = data[offset:]
         return plaintext
 

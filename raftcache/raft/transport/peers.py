@@ -18,7 +18,7 @@ import asyncio
 import enum
 import struct
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple, Protocol, cast
 
@@ -94,16 +94,17 @@ acknowledgments while it waits. The timeout is needed because some peers may be 
 WRITE_HIGH_WATER_BYTES: Final = 4 * 1024 * 1024
 """Send buffer size above which replication to a peer pauses until the buffer drains."""
 MAX_FRAME_BYTES: Final = 3 * 2**30
-"""Maximum size of a frame between peers.
+"""Maximum size of a frame between peers, including its attachments.
 
 The limit is fixed by the protocol instead of being configurable, so that every node can receive any
 data that another node has accepted. Client requests and replies are limited to 1 GiB, so they
 always fit.
 """
-LARGE_FRAME_BYTES: Final = 64 * 1024
-"""Minimum size of a frame whose length prefix and body are written separately.
+ATTACHMENT_BYTES: Final = 16 * 1024
+"""Size from which data is sent as it is, instead of being copied into a frame.
 
-Concatenating them would copy the large body.
+This applies to the fields that can be attachments (see ``messages.Attachments``), and to the body
+of a frame, which is otherwise concatenated with its length prefix.
 """
 
 NOT_CONNECTED_REASON: Final = "peer has not connected to this node"
@@ -222,11 +223,17 @@ class PeerLink(asyncio.Protocol):
         self._state = _LinkState.INTRODUCTION
         self._transport: asyncio.Transport | None = None
         self._chunks: list[bytes] = []
-        """Chunks of an incomplete frame. They are joined only when the frame is complete, because
-        copying is the main cost of receiving a large value.
+        """Chunks of an incomplete length prefix, body or attachment. They are joined only when all
+        have arrived, because copying is the main cost of receiving a large value.
         """
-        self._missing_bytes = 0
-        """Bytes still missing from the incomplete frame or its length prefix."""
+        self._missing_bytes = wire.LENGTH_BYTES
+        """Bytes still missing from that length prefix, body or attachment."""
+        self._in_body = False
+        """Whether the length prefix of the next frame has been read."""
+        self._messages: list[Message] = []
+        """The messages of a frame whose attachments are still arriving."""
+        self._attachments: list[tuple[int, int, int]] = []
+        """The items of ``Attachments`` that have yet to arrive, in reverse order."""
         self.incarnation = 0
         self.reason = "peer closed the connection during the handshake; see its log"
         """Reason why the connection closed before the handshake completed."""
@@ -254,14 +261,8 @@ class PeerLink(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.last_received = self._peers.runtime.now()
         try:
-            data = self.stream.receive(data)
-            if self._chunks:
-                self._chunks.append(data)
-                self._missing_bytes -= len(data)
-                if self._missing_bytes > 0:
-                    return
-                data, self._chunks, self._missing_bytes = b"".join(self._chunks), [], 0
-            self._parse(data)
+            for chunk in self.stream.receive(data):
+                self._parse(chunk)
         except WireError as error:
             self.reject(error)
 
@@ -282,22 +283,32 @@ class PeerLink(asyncio.Protocol):
     # -- frames
 
     def _parse(self, data: bytes) -> None:
-        """Handle all complete frames in ``data`` and buffer the remainder."""
-        view, start, end = memoryview(data), 0, len(data)
-        while start < end and self._state is not _LinkState.CLOSED:
-            body_start = frame_end = start + wire.LENGTH_BYTES
-            if body_start <= end:
-                (length,) = _LENGTH.unpack_from(data, start)
-                self._check_length(length)
-                frame_end += length
-            if frame_end > end:
-                self._chunks, self._missing_bytes = [data[start:]], frame_end - end
+        """Handle everything that ``data`` completes, and buffer the remainder."""
+        start, size = 0, len(data)
+        while start < size and self._state is not _LinkState.CLOSED:
+            end = start + self._missing_bytes
+            if end > size:
+                self._chunks.append(data[start:])
+                self._missing_bytes = end - size
                 return
-            self._on_frame(view[body_start:frame_end])
-            start = frame_end
+            complete, start = data[start:end], end
+            if self._chunks:
+                complete, self._chunks = b"".join([*self._chunks, complete]), []
+            self._missing_bytes = wire.LENGTH_BYTES
+            if self._attachments:
+                self._on_attachment(complete)
+            elif self._in_body:
+                self._in_body = False
+                self._on_frame(complete)
+            else:
+                (length,) = _LENGTH.unpack(complete)
+                self._check_length(length)
+                self._missing_bytes, self._in_body = length, True
 
     def _check_length(self, length: int) -> None:
         """Raise ``WireError`` for an oversized frame before any of it is buffered."""
+        if not length:
+            raise WireError("malformed frame: the body is empty")
         if length > self._options.max_frame_bytes:
             mark("oversized peer frame rejected")
             raise WireError(
@@ -305,20 +316,18 @@ class PeerLink(asyncio.Protocol):
                 " bytes"
             )
 
-    def _on_frame(self, frame: memoryview) -> None:
+    def _on_frame(self, frame: bytes) -> None:
         if self._state is _LinkState.LIVE:
-            groups, node = self._peers.groups, self.node
-            assert node is not None
-            for message in wire.decode_messages(frame):
-                if type(message) is wire.Payload:
-                    self._peers.events.on_message(node, message)
-                elif type(message) is wire.ClusterInfo:
-                    self._peers.on_cluster_info(node, message)
-                else:
-                    handler = groups.get(message.group) or self._peers.events.on_absent_group
-                    handler(node, message)
-                if self._state is not _LinkState.LIVE:
-                    return
+            messages = wire.decode_messages(frame)
+            if messages and type(last := messages[-1]) is wire.Attachments:
+                sizes = [size for _, _, size in last.items]
+                if min(sizes, default=0) < 1:
+                    raise WireError("malformed frame: an attachment is empty")
+                self._check_length(len(frame) + sum(sizes))
+                self._messages, self._attachments = messages[:-1], last.items[::-1]
+                self._missing_bytes = sizes[0]
+            else:
+                self._deliver(messages)
         elif self._state is _LinkState.INTRODUCTION:
             self._on_introduction(frame)
         elif wire.decode_messages(frame):
@@ -327,14 +336,38 @@ class PeerLink(asyncio.Protocol):
             self._ack_received = True
             self._go_live_if_acked()
 
-    def write_frame(self, body: bytes) -> None:
-        """Send ``body`` as one length-prefixed frame."""
-        length = _LENGTH.pack(len(body))
-        if len(body) < LARGE_FRAME_BYTES:
-            self.stream.send(length + body)
+    def _on_attachment(self, data: bytes) -> None:
+        index, entry, _ = self._attachments.pop()
+        wire.attach(self._messages, index, entry, data)
+        if self._attachments:
+            self._missing_bytes = self._attachments[-1][2]
         else:
-            self.stream.send(length)
-            self.stream.send(body)
+            messages, self._messages = self._messages, []
+            self._deliver(messages)
+
+    def _deliver(self, messages: list[Message]) -> None:
+        groups, node = self._peers.groups, self.node
+        assert node is not None
+        for message in messages:
+            if type(message) is wire.Payload:
+                self._peers.events.on_message(node, message)
+            elif type(message) is wire.ClusterInfo:
+                self._peers.on_cluster_info(node, message)
+            elif type(message) is wire.Attachments:
+                raise WireError("malformed frame: Attachments is not the last message")
+            else:
+                handler = groups.get(message.group) or self._peers.events.on_absent_group
+                handler(node, message)
+            if self._state is not _LinkState.LIVE:
+                return
+
+    def write_frame(self, body: bytes, attachments: Sequence[bytes] = ()) -> None:
+        """Send ``body`` as one length-prefixed frame, followed by its ``attachments``."""
+        length = _LENGTH.pack(len(body))
+        if len(body) < ATTACHMENT_BYTES:
+            self.stream.send(length + body, *attachments)
+        else:
+            self.stream.send(length, body, *attachments)
         self.last_sent = self._peers.runtime.now()
 
     # -- handshake
@@ -426,7 +459,7 @@ class PeerLink(asyncio.Protocol):
     def _close(self) -> None:
         if self._state is not _LinkState.CLOSED:
             was_live, self._state = self._state is _LinkState.LIVE, _LinkState.CLOSED
-            self._chunks = []
+            self._chunks, self._messages, self._attachments = [], [], []
             self._peers.on_link_closed(self, was_live)
 
 
@@ -716,17 +749,18 @@ class Peers:
                 self._write(link, queue)
 
     def _write(self, link: PeerLink, messages: list[Message]) -> None:
-        body = wire.encode_body(messages)
+        body, attachments = wire.encode_messages(messages, ATTACHMENT_BYTES)
+        size = sum(map(len, attachments), len(body)) if attachments else len(body)
         single_frame = len(messages) == 1 or not buggify("frame split")
-        if single_frame and len(body) <= self.options.max_frame_bytes:
-            link.write_frame(body)
+        if single_frame and size <= self.options.max_frame_bytes:
+            link.write_frame(body, attachments)
         elif len(messages) > 1:
             middle = len(messages) // 2
             self._write(link, messages[:middle])
             self._write(link, messages[middle:])
         else:
             # Dropping only this message would break ordering, so close the connection.
-            _logger.error("message exceeds the frame limit", peer=link.node, bytes=len(body))
+            _logger.error("message exceeds the frame limit", peer=link.node, bytes=size)
             link.abort()
 
     # -- connections

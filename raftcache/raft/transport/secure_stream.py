@@ -142,33 +142,36 @@ class SecureStream:
 
     # -- data transfer
 
-    def receive(self, data: bytes) -> bytes:
-        """Process bytes from the network and return the decrypted frame data.
+    def receive(self, data: bytes) -> list[bytes]:
+        """Process bytes from the network and return the decrypted frame data, in chunks.
 
         Raises:
             WireError: The handshake or decryption failed.
         """
         session = self._session
-        if session is not None:
+        if session is None:
+            chunks = [data]
+        else:
             try:
-                data = session.receive(data)
+                chunks = session.receive(data)
             except TlsError as error:
                 raise PeerAuthError(str(error)) from None
             if self._held is not None and session.peer is not None and not self._ended:
                 self._on_verified(session.peer)
             if session.rest is not None:
-                return data + self._on_session_end(session)
-        return data if self.authenticated else self._read_hello(data)
+                return chunks + self._on_session_end(session)
+        return chunks if self.authenticated else self._read_hello(b"".join(chunks))
 
-    def send(self, frames: bytes) -> None:
-        """Send frame data, or buffer it during a handshake."""
+    def send(self, *chunks: bytes) -> None:
+        """Send chunks of frame data, or buffer them during a handshake."""
         if self._held is not None:
-            self._held.append(frames)
+            self._held += chunks
         elif self._session is None:
-            self._write(frames)
+            for chunk in chunks:
+                self._write(chunk)
         else:
-            self._sent_bytes += len(frames)
-            self._session.send(frames)
+            self._sent_bytes += sum(map(len, chunks))
+            self._session.send(*chunks)
 
     # -- negotiation
 
@@ -180,7 +183,7 @@ class SecureStream:
         hello = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, *names, methods)
         return wire.frame(wire.encode_body(hello))
 
-    def _read_hello(self, data: bytes) -> bytes:
+    def _read_hello(self, data: bytes) -> list[bytes]:
         unread = self._unread
         unread += data
         if self._session is None and not self._dialing and unread.startswith(_TLS_PREFIX):
@@ -191,12 +194,12 @@ class SecureStream:
                 )
             self._start_session(PeerAuthMethod.CERTIFICATE)
         elif (body := wire.take_frame(unread, wire.HANDSHAKE_FRAME_BYTES)) is None:
-            return b""
+            return []
         else:
             self._on_hello(body)
         rest = bytes(unread)
         unread.clear()
-        return rest if self.authenticated else self.receive(rest)
+        return [rest] if self.authenticated else self.receive(rest)
 
     def _on_hello(self, body: bytes) -> None:
         hello = wire.decode_hello(body)
@@ -298,7 +301,7 @@ class SecureStream:
             self._held, self._ended = [], True
             self.handshake_started_at = self._local.runtime.now()
 
-    def _on_session_end(self, session: TlsSession) -> bytes:
+    def _on_session_end(self, session: TlsSession) -> list[bytes]:
         """Start a new TLS session after the peer has ended the current one."""
         if not self.authenticated or session.peer is None:
             raise WireError("peer closed the TLS session during the handshake")

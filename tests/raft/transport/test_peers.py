@@ -22,6 +22,7 @@ from raftcache.raft.messages import Payload, WireError, frame
 from raftcache.raft.transport import peers as peers_module
 from raftcache.raft.transport.identity import Membership, MembershipState
 from raftcache.raft.transport.peers import (
+    ATTACHMENT_BYTES,
     HANDSHAKE_TIMEOUT_S,
     MAX_HANDSHAKES,
     READ_TIMEOUT_S,
@@ -308,6 +309,52 @@ def test_large_batch_is_split_into_several_frames() -> None:
     assert net.events["b"].messages("a") == sent
 
 
+@pytest.mark.parametrize("split_probability", [0.0, 1.0])
+def test_attachments_restore_messages_in_order(split_probability: float) -> None:
+    net = Net("ab").start_all()
+    net.network.split_probability = split_probability
+    received: list[wire.Message] = []
+    net.peers["b"].groups[1] = lambda _, message: received.append(message)
+    one, two = b"1" * ATTACHMENT_BYTES, b"2" * (ATTACHMENT_BYTES + 1)
+    entries = [(one, 1), (b"small", 1), (two, 2)]
+    sent: list[wire.Message] = [
+        wire.Append(1, 2, 0, 0, 0, [*entries], 0),
+        wire.TimeoutNow(1, 2),
+        wire.SnapshotChunk(1, 2, 3, 2, 2, b"", 0, two, False, b""),
+    ]
+    payloads = [Payload(b""), Payload(one)]
+    body, attachments = wire.encode_messages([*sent, *payloads], ATTACHMENT_BYTES)
+    assert len(body) < 200 and attachments == [one, two, two, one]
+    for message in [*sent, *payloads] * 2:
+        net.peers["a"].send("b", message)
+    net.run(1.0)
+    assert received == sent * 2 and sent[0] == wire.Append(1, 2, 0, 0, 0, entries, 0)
+    assert net.events["b"].messages("a") == [Payload(b""), Payload(one)] * 2
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [Payload(b""), wire.Attachments([])],
+        [Payload(b""), wire.Attachments([(0, 0, 0)])],
+        [Payload(b""), wire.Attachments([(0, 0, -1)])],
+        [Payload(b""), wire.Attachments([(0, 0, LIMIT // 2)] * 2)],
+        [Payload(b""), wire.Attachments([(1, 0, 1)])],
+        [Payload(b""), wire.Attachments([(-1, 0, 1)])],
+        [wire.TimeoutNow(1, 1), wire.Attachments([(0, 0, 1)])],
+        [wire.Append(1, 1, 0, 0, 0, [(b"", 1)], 0), wire.Attachments([(0, 1, 1)])],
+        [wire.Attachments([(1, 0, 1)]), Payload(b"")],
+    ],
+)
+def test_malformed_attachments_close_connection(messages: list[wire.Message]) -> None:
+    net = Net("ab").start_all()
+    (link,) = net.peers["a"]._open_links
+    link.write_frame(wire.encode_body(messages), [b"x"])
+    net.run(0.01)
+    assert net.events["b"].changes("a") == ["up", "down"]
+    assert not net.events["b"].messages("a")
+
+
 def test_message_rejected_by_receiver_closes_connection(
     logs: list[dict[str, Any]],
 ) -> None:
@@ -346,7 +393,7 @@ def test_messages_in_one_tick_share_frame() -> None:
     (link,) = net.peers["a"]._open_links
     frames: list[int] = []
     write = link.write_frame
-    link.write_frame = lambda body: (frames.append(len(body)), write(body))[1]  # type: ignore[method-assign]
+    link.write_frame = lambda *args: (frames.append(len(args[0])), write(*args))[1]  # type: ignore[method-assign]
     sent = [Payload(b"%d" % i) for i in range(50)]
     for message in sent:
         net.peers["a"].send("b", message)

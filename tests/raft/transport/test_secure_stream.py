@@ -257,6 +257,22 @@ def test_unauthenticated_peer_receives_nothing_derived_from_secret(
         assert (presented_certificate(caller, net, True, own) is not None) is (own is right)
 
 
+def test_large_read_returns_data_and_bytes_after_end_of_session() -> None:
+    """The session ends in the middle of a read that OpenSSL receives in several chunks."""
+    to_a, to_b = list[bytes](), list[bytes]()
+    a = OpenSsl(WITH_SECRET, "cluster", "a").session(PeerAuthMethod.SECRET, True, to_b.append)
+    b = OpenSsl(WITH_SECRET, "cluster", "b").session(PeerAuthMethod.SECRET, False, to_a.append)
+    a.receive(to_a.pop())
+    b.receive(to_b.pop())
+    a.receive(to_a.pop())
+    large = b"0123456" * mutual_tls.CHUNK_BYTES
+    a.send(b"first", large, b"last")
+    a.end()
+    assert max(map(len, to_b)) < 3 * mutual_tls.CHUNK_BYTES
+    assert b"".join(b.receive(b"".join([*to_b, large]))) == b"first" + large + b"last"
+    assert b.rest == large
+
+
 def test_dialed_impostor_can_guess_secret_offline() -> None:
     """A known limitation: the impostor receives a certificate and can test one guess per 0.1 s."""
 

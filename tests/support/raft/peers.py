@@ -218,7 +218,7 @@ class FakePeer(Intruder):
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         try:
-            self.decrypted += self.stream.receive(data)
+            self.decrypted += b"".join(self.stream.receive(data))
         except WireError as error:
             self.rejection = str(error)
 
