@@ -17,7 +17,7 @@ from raftcache.cluster.batches import (
     ClientRequest,
 )
 from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.replica.replica import MAX_ENTRY_BYTES
+from raftcache.cluster.replica.replica import MAX_ENTRY_BYTES, MIXED_ENTRY_FACTOR
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries, fill
 
@@ -225,7 +225,7 @@ def test_small_writes_interleave_with_large_ones(stage: Stage) -> None:
         future.add_done_callback(lambda _: ended.append(name))
         return future
 
-    writes = [write("large", i, MAX_SHARED_BATCH_BYTES) for i in (1, 2, 3)]
+    writes = [write("large", i, MIXED_ENTRY_FACTOR * MAX_SHARED_BATCH_BYTES) for i in (1, 2, 3)]
     writes.append(write("small", 4, 10))
     assert {stage.result(future).status for future in writes} == {Status.CREATED}
     stage.until(lambda: len(ended) == 4)
@@ -233,6 +233,18 @@ def test_small_writes_interleave_with_large_ones(stage: Stage) -> None:
     assert entries(stage, 0) - before == 3, (
         "large writes share an entry when no small ones are waiting"
     )
+
+
+def test_moderately_large_writes_share_entry_with_small_ones(stage: Stage) -> None:
+    leader = stage.leader(0)
+    stage.set(stage.key_of(0), b"small", leader)
+    node, before = stage.node(leader), entries(stage, 0)
+    writes = [
+        node.write(Set(stage.key_of(0, number), bytes(size)), node.now() + 5.0)
+        for number, size in enumerate([100_000, 10, 100_000, 50_000, 100_000], 1)
+    ]
+    assert {stage.result(future).status for future in writes} == {Status.CREATED}
+    assert entries(stage, 0) - before == 1
 
 
 def test_log_entry_size_is_bounded(stage: Stage) -> None:

@@ -86,6 +86,10 @@ in the log (``Cache.epoch_ms``) instead.
 """
 MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
+MIXED_ENTRY_FACTOR: Final = 16
+"""Maximum size of a log entry for which small writes wait behind large ones, as a multiple of
+``ReplicaOptions.large_bytes``. The default of 1 MB takes a few milliseconds to replicate.
+"""
 PAUSE_POLL_S: Final = 0.01
 """Interval at which staging checks whether a backup has resumed proposals."""
 APPLY_STEP_S: Final = 0.005
@@ -673,14 +677,19 @@ class Replica:
     def _next_entry(self) -> list[Batch]:
         """Dequeue the batches for the next log entry.
 
-        An entry with large values is slow to replicate and delays all later writes. Entries of
-        small and large batches therefore alternate, and an entry takes only one large batch while
-        small ones are waiting.
+        An entry with large values is slow to replicate and delays all later writes. Small and large
+        batches therefore share an entry only up to ``MIXED_ENTRY_FACTOR``. Beyond that, entries of
+        small and large batches alternate, and the same limit applies to the large ones.
         """
         small, large = self._small, self._large
-        if large and (self._large_next or not small):
-            self._large_next = False
-            return self._dequeue(large, 0 if small else MAX_ENTRY_BYTES)
+        if large:
+            max_bytes = MIXED_ENTRY_FACTOR * self._options.large_bytes if small else MAX_ENTRY_BYTES
+            if small and sum(batch.size for batch in (*small, *large)) <= max_bytes:
+                small[:] = large + small if self._large_next else small + large
+                large.clear()
+            elif self._large_next or not small:
+                self._large_next = False
+                return self._dequeue(large, max_bytes)
         self._large_next = True
         return self._dequeue(small, 0 if buggify("entry of one batch") else MAX_ENTRY_BYTES)
 

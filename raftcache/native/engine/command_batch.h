@@ -365,30 +365,69 @@ static PyObject *batch_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     return batch;
 }
 
-/* Append all encoded operations of the batch to ``out``. Returns false on a Python error or if out of memory. */
-static int pack_records(Buffer *out, const CommandBatch *batch)
+static inline PyObject *view_of(const void *data, size_t length)
+{
+    return PyMemoryView_FromMemory((char *)data, (Py_ssize_t)length, PyBUF_READ);
+}
+
+/* Append the encoded operations of the batch to the list ``chunks``. The items may point into the batch, so they are
+ * valid only until it changes. Returns false on a Python error. */
+static int gather_records(PyObject *chunks, const CommandBatch *batch)
 {
     if (batch->count == 0)
         return 1;
     if (batch->unencoded == 0) {
         const Record *last = &batch->records[batch->count - 1];
         uint32_t first = batch->records[0].offset;
-        return put_bytes(out, batch_data(batch) + first, last->offset + last->bytes - first);
+        return append(chunks, view_of(batch_data(batch) + first, last->offset + last->bytes - first));
     }
     int ok = 1;
     for (uint32_t i = 0; ok && i < batch->count; i++) {
         const Record *record = &batch->records[i];
-        ok = record->bytes ? put_bytes(out, batch_data(batch) + record->offset, record->bytes)
-                           : pack_py_object(out, record->op);
+        ok = append(chunks,
+                    record->bytes ? view_of(batch_data(batch) + record->offset, record->bytes)
+                                  : PyObject_CallOneArg(encode, record->op));
     }
     return ok;
+}
+
+static inline Span span_of_chunk(PyObject *chunk)
+{
+    if (PyMemoryView_Check(chunk))
+        return (Span){PyMemoryView_GET_BUFFER(chunk)->buf, (size_t)PyMemoryView_GET_BUFFER(chunk)->len};
+    return (Span){(const uint8_t *)PyBytes_AS_STRING(chunk), (size_t)PyBytes_GET_SIZE(chunk)};
+}
+
+/* Return the contents of ``buffer`` as a bytes object, with the chunks from ``gather_records`` inserted at ``offset``.
+ * Each value is thus copied only once. Frees ``buffer`` and ``chunks``.
+ *
+ * ``ok`` is false if filling either of them failed. In that case, returns NULL with a Python error set. */
+static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, int ok)
+{
+    size_t size = buffer->used;
+    for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(chunks); i++)
+        size += span_of_chunk(PyList_GET_ITEM(chunks, i)).length;
+    PyObject *bytes = ok ? PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size) : NULL;
+    if (bytes != NULL) {
+        char *end = (char *)memcpy(PyBytes_AS_STRING(bytes), buffer->bytes, offset) + offset;
+        for (Py_ssize_t i = 0; i < PyList_GET_SIZE(chunks); i++) {
+            Span chunk = span_of_chunk(PyList_GET_ITEM(chunks, i));
+            end = (char *)memcpy(end, chunk.data, chunk.length) + chunk.length;
+        }
+        memcpy(end, buffer->bytes + offset, buffer->used - offset);
+    }
+    free_buffer(buffer);
+    Py_XDECREF(chunks);
+    return bytes != NULL || PyErr_Occurred() ? bytes : PyErr_NoMemory();
 }
 
 /* Encode the batch's operations as a MessagePack array, for forwarding to another node. */
 static PyObject *batch_encode(CommandBatch *batch, PyObject *unused)
 {
-    Buffer all = {0};
-    return finish_bytes(&all, pack_array(&all, batch->count) && pack_records(&all, batch));
+    Buffer header = {0};
+    PyObject *chunks = PyList_New(0);
+    int ok = chunks != NULL && pack_array(&header, batch->count) && gather_records(chunks, batch);
+    return join_records(&header, header.used, chunks, ok);
 }
 
 static inline const CommandBatch *batch_at(PyObject *batches, Py_ssize_t index)
@@ -418,14 +457,11 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
         || !check_batches(batches))
         return NULL;
     uint64_t commands = 0;
-    size_t size = 64;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(batches); i++) {
-        const CommandBatch *batch = batch_at(batches, i);
-        commands += batch->count;
-        size += batch_bytes(batch);
-    }
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(batches); i++)
+        commands += batch_at(batches, i)->count;
     Buffer entry = {0};
-    int ok = buffer_reserve(&entry, size) != NULL && pack_array(&entry, 5) && pack_uint(&entry, now_ms)
+    PyObject *chunks = PyList_New(0);
+    int ok = chunks != NULL && pack_array(&entry, 5) && pack_uint(&entry, now_ms)
         && pack_array(&entry, (uint64_t)PyTuple_GET_SIZE(touched));
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(touched); i++) {
         Span key;
@@ -433,8 +469,9 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
     }
     ok = ok && pack_array(&entry, commands);
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(batches); i++)
-        ok = pack_records(&entry, batch_at(batches, i));
-    return finish_bytes(&entry, ok && pack_uint(&entry, epoch_ms) && pack_uint(&entry, min_version));
+        ok = gather_records(chunks, batch_at(batches, i));
+    size_t offset = entry.used;
+    return join_records(&entry, offset, chunks, ok && pack_uint(&entry, epoch_ms) && pack_uint(&entry, min_version));
 }
 
 /* -- reading records */
