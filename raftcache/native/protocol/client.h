@@ -238,6 +238,9 @@ typedef struct {
     int confined;
     /* Whether the pipeline includes a cross-group write. All of it then goes to the sequencer, which keeps its order. */
     int sequenced;
+    /* Whether the input ends inside a value that starts within the first ``NOTICE_BYTES``. It is cheap to parse such
+     * input again when more has arrived. */
+    int awaits_value;
     /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
     SessionId session;
     Command commands[MAX_COMMANDS];

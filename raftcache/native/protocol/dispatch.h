@@ -44,6 +44,8 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
         int outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
             : client->protocol == MEMCACHED    ? parse_memcached(fastpath, &input, pipeline)
                                                : parse_redis(fastpath, &input, pipeline);
+        pipeline->awaits_value = outcome == DEFERRED && input.pos > pipeline->begin
+            && input.pos - pipeline->begin < NOTICE_BYTES;
         if (outcome == FALLBACK && (pipeline->snapshot_read || pipeline->sequenced))
             outcome = DEFERRED;
         if (outcome == FALLBACK && fastpath->plan != Py_None) {
@@ -210,16 +212,17 @@ static int process_input(Client *client, PyObject *data)
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
     pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
     pipeline.session.key.length = 0;
-    pipeline.sequenced = 0;
+    pipeline.sequenced = pipeline.awaits_value = 0;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
     Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;
-    if (ok && parsed_bytes == 0 && rest >= NOTICE_BYTES)
-        ok = 0; /* a large value, whose chunks Python reassembles */
+    if (ok && parsed_bytes == 0 && rest >= NOTICE_BYTES
+        && !(pipeline.awaits_value && (size_t)rest <= 2 * knobs.max_pipeline_bytes))
+        ok = 0; /* a long command or a very large value, whose chunks Python reassembles */
     if (ok && parsed_bytes > 0 && pipeline.operation_count == 0)
         ok = 0; /* without operations, nothing would trigger the replies */
     if (ok && rest > 0)
-        client->unparsed = PyBytes_FromStringAndSize((const char *)pipeline.end, rest);
+        client->unparsed = parsed_bytes ? PyBytes_FromStringAndSize((const char *)pipeline.end, rest) : Py_NewRef(data);
     if (ok && parsed_bytes > 0) {
         int reserved = reserve_pipeline(client, pipeline.command_count, pipeline.operation_count);
         if (reserved) {

@@ -114,7 +114,11 @@ class HttpServer(Server[HttpConnection]):
 
     def _close_idle_connections(self) -> None:
         """Free connection slots by closing the connections that have been idle longest."""
-        idle = [each for each in self.connections if each.idle_s and not each.reserved]
+        idle = [
+            each
+            for each in self.connections
+            if each.idle_s and not (each.reserved or each.unparsed)
+        ]
         idle.sort(key=lambda connection: connection.last_active_at)
         for connection in idle[: 1 + len(idle) // SHED_DIVISOR]:
             connection.abort()

@@ -375,6 +375,7 @@ class ClientConnection(Client):
             self.account_memory()
 
     def account_unparsed(self) -> None:
+        self.last_active_at = self.now()
         self._pause_or_resume()
         self.account_memory()
 
@@ -639,6 +640,8 @@ class ClientConnection(Client):
         """
         self.arrival.set_paused(paused, self.now())
         self._reading_stopped = paused and not self.input_stopped
+        if paused and self.unparsed and not self.pending_operations:
+            self.fastpath_eligible = False  # only Python counts the pause toward the timeout
         self._pause_or_resume()
 
     def account_unread(self) -> None:
@@ -735,6 +738,7 @@ class ClientConnection(Client):
         if transport is None:
             return
         self.stop_input()
+        self.release_input()
         self._pause_or_resume()
         self.account_memory()
         if self.disconnected or not transport.can_write_eof():

@@ -306,6 +306,18 @@ def test_http_fast_path_handles_common_clients(client: str) -> None:
     assert connection.pending_operations == 0 and transport.data.count(b"HTTP/1.1 ") == 2
 
 
+def test_http_body_in_several_reads_takes_fast_path() -> None:
+    client = HttpClient(*shared_server(True))
+    client.send("PUT", "/v1/keys/split", "Content-Length: 50000")
+    for _ in range(5):
+        client.call(client.connection.data_received, b"x" * 10_000)
+    assert client.connection.pending_operations
+    assert client.receive().startswith(b"HTTP/1.1 20")
+    client.send("GET", "/v1/keys/split")
+    assert client.receive().endswith(b"\r\n\r\n" + b"x" * 50_000)
+    client.close()
+
+
 def test_http_large_values_respect_backpressure() -> None:
     stage, server = shared_server(True)
     loop = stage.node("n1").process.loop
