@@ -107,7 +107,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "server.net.output_buffer": {"CHUNK_BYTES": 20, "TICK_BYTES": 50, "ZERO_COPY_BYTES": 10},
     "storage.group_log": {"SNAPSHOT_INTERVAL_S": 0.5, "STORE_RETRY_S": 0.3},
     "storage.member_file": {"RETRY_S": 0.05},
-    "storage.segments": {"MAX_REUSABLE": 1},
+    "storage.segments": {"MAX_REUSABLE": 1, "REUSE_WITHIN_S": 0.5, "LARGE_BLOCK_BYTES": 200},
     "storage.snapshot_files": {"SYNC_BYTES": 1_000},
 }
 """Reduced values that a run may use for raftcache's limits, by module and constant name.

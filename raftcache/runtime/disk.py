@@ -244,11 +244,15 @@ class Disk:
             self._sync_entry(path)
         return file
 
-    def allocate(self, path: str, size: int) -> DataFile:
+    def allocate(self, path: str, size: int, *, write_zeros: bool = True) -> DataFile:
         """Create a durable file of ``size`` zero bytes, replacing any existing content.
 
         Writes within the file need no additional space and do not change its size. A failure leaves
         no new file behind.
+
+        Args:
+            write_zeros: Whether to write the zeros of a new file, instead of only reserving its
+                space. This makes later syncs of small writes faster.
         """
         try:
             file, new = self.open(path), None
@@ -260,8 +264,9 @@ class Disk:
             # Reserve all the space first, or fail. Then write zeros, because an fdatasync that
             # converts unwritten extents costs as much as one after an append.
             file.resize(size)
-            for offset in range(0, size, len(_ZEROS)):
-                file.write(_ZEROS[: size - offset], offset)
+            if write_zeros or new is None:
+                for offset in range(0, size, len(_ZEROS)):
+                    file.write(_ZEROS[: size - offset], offset)
             file.sync()
         return file
 

@@ -9,7 +9,9 @@ write with fdatasync on ext4, for 1, 4 and 16 KiB (480 interleaved samples each)
     zero-filled in advance                    85    84    86
     recycled segment                          83    83    85
 
-Segments are therefore zero-filled in advance (6 ms for 8 MiB) and recycled.
+Segments are therefore zero-filled in advance (6 ms for 8 MiB) and recycled. While the blocks are
+large, a new segment is only reserved with fallocate, because the zeros would double the bytes
+written to save about 40 microseconds per block.
 
 Preallocation also detects a full disk before a write fails. ``full`` is set when another segment
 cannot be allocated, and at that point the last segment still has space for all accepted entries.
@@ -39,8 +41,17 @@ RESERVE_DIVISOR: Final = 16
 
 The reserve lets groups persist terms and votes, and so elect leaders, when the disk is full.
 """
+LARGE_BLOCK_BYTES: Final = 128 * 1024
+"""Size of the latest block from which a new segment is not zero-filled."""
 MAX_REUSABLE: Final = 8
-"""Maximum number of old segments kept for recycling."""
+"""Number of old segments that are kept for recycling indefinitely."""
+REUSE_WITHIN_S: Final = 30.0
+"""Time for which further old segments are kept for recycling.
+
+Snapshots release many segments at once. If those were deleted, a busy WAL would have to zero-fill
+as many bytes as it logs. Keeping them does not raise the peak disk usage of the WAL, because no new
+file is allocated in the meantime.
+"""
 RETRY_S: Final = 0.25
 """Delay before retrying a failed allocation."""
 
@@ -120,9 +131,11 @@ class Segments:
         self.segment_bytes = SEGMENT_BYTES
         self.start_bytes = 0
         """Bytes reserved in each new segment for its header (see ``SegmentStart``)."""
+        self._last_block_bytes = 0
         self._allocating = False
         self._closed = False
-        self._reusable: list[Segment] = []
+        self._reusable: list[tuple[float, str]] = []
+        """Monotonic time of release and path of each segment that awaits reuse, oldest first."""
 
     # -- allocation
 
@@ -155,10 +168,13 @@ class Segments:
                 self._on_change()
 
         if self._reusable and size == self.segment_bytes:
-            old = self._reusable.pop().path
+            _, old = self._reusable.pop()
             allocating = self._runtime.in_thread(lambda: disk.rename(old, path))
         else:
-            allocating = self._runtime.in_thread(lambda: disk.allocate(path, size))
+            zeros = max(block_bytes, self._last_block_bytes) < LARGE_BLOCK_BYTES
+            allocating = self._runtime.in_thread(
+                lambda: disk.allocate(path, size, write_zeros=zeros)
+            )
         allocating.add_done_callback(on_allocated)
 
     def _retry_prepare(self, block_bytes: int) -> None:
@@ -211,6 +227,7 @@ class Segments:
         """
         segment.blocks += 1
         segment.end += size
+        self._last_block_bytes = size
         if segment is self.current:
             return False
         if self.current is not None:
@@ -255,13 +272,28 @@ class Segments:
         del retained[:count]
         paths = []
         for segment in released:
-            reusable = len(self._reusable) < MAX_REUSABLE and not buggify("segment not recycled")
-            if reusable and segment.size == self.segment_bytes:
+            if segment.size == self.segment_bytes and not buggify("segment not recycled"):
                 # Stale blocks are harmless, because their checksums are invalid under a different
                 # segment number.
-                self._reusable.append(segment)
+                self._reusable.append((self._runtime.now(), segment.path))
             else:
                 paths.append(segment.path)
+        return paths + self.take_surplus()
+
+    @property
+    def has_surplus(self) -> bool:
+        """Whether more than ``MAX_REUSABLE`` old segments are kept for recycling."""
+        return len(self._reusable) > MAX_REUSABLE
+
+    def take_surplus(self) -> list[str]:
+        """Return the paths of old segments that should be deleted instead of recycled.
+
+        These are the segments beyond ``MAX_REUSABLE`` that were not reused within
+        ``REUSE_WITHIN_S``, or all beyond that number if the disk is full.
+        """
+        cutoff, paths = self._runtime.now() - REUSE_WITHIN_S, []
+        while self.has_surplus and (self.full or self._reusable[0][0] <= cutoff):
+            paths.append(self._reusable.pop(0)[1])
         return paths
 
     def obsolete_paths(self, numbers: Iterable[int]) -> list[str]:
@@ -270,9 +302,10 @@ class Segments:
         Args:
             numbers: The numbers of all segments on disk.
         """
-        known = {segment.number for segment in [*self.retained, *self._reusable]}
+        known = {segment.path for segment in self.retained} | {path for _, path in self._reusable}
         newest = self.retained[-1].number
-        return [segment_path(self._directory, n) for n in numbers if n < newest and n not in known]
+        older = [segment_path(self._directory, n) for n in numbers if n < newest]
+        return [path for path in older if path not in known]
 
     def close(self) -> None:
         """Close all segment files."""

@@ -45,6 +45,8 @@ from raftcache.storage.segments import Segment, Segments, truncate
 
 RETRY_S: Final = 0.25
 """Delay before the next write after 2 or more consecutive failures."""
+SURPLUS_INTERVAL_S: Final = 1.0
+"""Interval at which the WAL checks for old segments that were not reused in time."""
 BLOCK_DIVISOR: Final = 4
 """Ratio of the WAL segment size to the maximum block size.
 
@@ -129,7 +131,7 @@ class WriteAheadLog:
         self._dirty: dict[LoggedGroup, None] = {}
         """Groups with pending writes, in request order."""
         self._in_flight: _Block | None = None
-        self._scheduled = self._backing_off = self._closed = False
+        self._scheduled = self._backing_off = self._closed = self._surplus_timer_armed = False
         self._failures = 0
         """Number of consecutive failed writes."""
         self._may_have_obsolete = True
@@ -359,8 +361,20 @@ class WriteAheadLog:
             self._may_have_obsolete = False
             with contextlib.suppress(OSError):
                 paths += segments.obsolete_paths(SEGMENTS.numbers(disk.list(self._directory)))
+        self._delete(paths)
+
+    def _delete(self, paths: list[str]) -> None:
+        """Delete segment files, and schedule the deletion of those that may not be reused."""
         if paths:
             delete_soon(self._runtime, paths, self._runtime.disk.delete)
+        if self.segments.has_surplus and not self._surplus_timer_armed:
+            self._surplus_timer_armed = True
+            self._runtime.call_later(SURPLUS_INTERVAL_S, self._delete_surplus)
+
+    def _delete_surplus(self) -> None:
+        self._surplus_timer_armed = False
+        if not self._closed:
+            self._delete(self.segments.take_surplus())
 
     def _unpin_oldest(self) -> None:
         """If the WAL is too large, request snapshots so that its oldest segment can be deleted.

@@ -205,6 +205,38 @@ def test_old_segments_are_recycled(machine: NodeStorageHost) -> None:
     assert [(log.last_index, commands(log)[-1]) for log in group_logs] == before
 
 
+def test_surplus_segments_are_reused_or_deleted_later(machine: NodeStorageHost) -> None:
+    group_logs = open_settled_logs(machine)
+    count = 3 * segments.MAX_REUSABLE
+    fill_segments(machine, group_logs[0], count)
+    for log in group_logs:
+        fill(log, b"x")
+        machine.run()
+        machine.snapshot_all(log)
+    done = machine.record_io()
+    fill_segments(machine, group_logs[0], segments.MAX_REUSABLE + 2)
+    assert not [path for operation, path in done if operation == "allocate"]
+    assert len(machine.segments()) > count
+    machine.run(segments.REUSE_WITHIN_S + 2.0)
+    assert len(machine.segments()) == len(machine.retained_segments()) + 1 + segments.MAX_REUSABLE
+    last = commands(group_logs[0])[-1]
+    assert commands(machine.restart_all()[0])[-1] == last
+
+
+@pytest.mark.parametrize("large", [False, True])
+def test_new_segments_are_zero_filled_only_for_small_blocks(
+    machine: NodeStorageHost, monkeypatch: pytest.MonkeyPatch, large: bool
+) -> None:
+    if large:
+        monkeypatch.setattr(segments, "LARGE_BLOCK_BYTES", 100)
+    group_logs = open_settled_logs(machine)
+    done = machine.record_io()
+    added = fill_segments(machine, group_logs[0], 2)
+    spare = segment_path(LOG, machine.retained_segments()[-1] + 1)
+    assert ("allocate", spare) in done and (("write", spare) in done) != large
+    assert commands(machine.restart_all(power=True)[0])[-len(added) :] == added
+
+
 @pytest.mark.parametrize("power", [False, True])
 def test_restart_does_not_report_spurious_full_disk(machine: NodeStorageHost, power: bool) -> None:
     """Segments queued for recycling must still exist when they are needed."""

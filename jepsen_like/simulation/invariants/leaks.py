@@ -51,7 +51,7 @@ from raftcache.server.http import origins
 from raftcache.server.memcached import connection as memcached
 from raftcache.server.resp.commands.admin import config, slowlog
 from raftcache.server.resp.scripting import lua, runner
-from raftcache.storage import segments
+from raftcache.storage import segments, wal
 
 SAMPLE_DELAYS_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
 """Delays, in seconds, before each successive measurement of the idle nodes' resources.
@@ -142,6 +142,12 @@ def _lease_sessions(node: SimNode, leases: Any) -> int:
     return sum(node.now() < each.until + idle_s for each in leases.sessions.values())
 
 
+def _reusable_segments(node: Any, wal_segments: segments.Segments) -> int:
+    """Return the number of old WAL segments that may still be waiting for reuse."""
+    cutoff = node.now() - segments.REUSE_WITHIN_S - 2 * wal.SURPLUS_INTERVAL_S
+    return max(segments.MAX_REUSABLE, sum(at > cutoff for at, _ in wal_segments._reusable))
+
+
 ALLOWED: Final[dict[str, Bound]] = {
     # The log, retained in memory up to a limit and on disk until the next snapshot.
     "Log.entries|Log.skips|GroupLog.entries|GroupLog.skips": lambda _, log: (
@@ -149,7 +155,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     ),
     "Log.bytes|GroupLog.bytes": _log_bytes,
     "Segments.retained|file log/journal-N": _unbounded,
-    "Segments._reusable": lambda *_: segments.MAX_REUSABLE,
+    "Segments._reusable": _reusable_segments,
     "Segments.spares": lambda _, log: len({spare.size for spare in log.spares}),
     "open log/journal-N": _open_segments,
     "file group-N/snapshot-N": _snapshot_files,
