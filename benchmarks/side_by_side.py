@@ -31,7 +31,16 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.tools.loadgen.protocols import DIALECTS
 from raftcache.tools.loadgen.workload import Workload
 
-HEADERS = ("load", "cluster", "ops/s", "vs. first", "quartiles", "CPU us/op", "vs. first")
+HEADERS = (
+    "load",
+    "cluster",
+    "ops/s",
+    "vs. first",
+    "quartiles",
+    "p99 ms",
+    "CPU us/op",
+    "vs. first",
+)
 
 
 def parse_cluster_spec(text: str, durable: bool) -> tuple[str, ClusterSpec]:
@@ -112,6 +121,7 @@ class InterleavedComparison:
                         format_rate(statistics.median(run["ops_per_s"] for run in runs)),
                         f"{statistics.median(ratios):.0%}",
                         f"{low:.0%}, {high:.0%}",
+                        format_number(statistics.median(run["p99_ms"] for run in runs), 1),
                         format_number(statistics.median(run["cpu_us"] for run in runs), 1),
                         f"{statistics.median(_ratios(runs, baseline, 'cpu_us')):.0%}",
                     ]

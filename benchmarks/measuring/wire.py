@@ -18,6 +18,7 @@ from raftcache.tools.loadgen.protocols import Dialect
 BENCH = "raftcache bench"
 REDIS_BENCHMARK = "redis-benchmark"
 _CALIBRATION_REQUESTS = 5_000
+_CALIBRATION_BYTES = 200_000_000
 _TIMEOUT_S = 600
 
 Address = tuple[str, int]
@@ -97,9 +98,11 @@ class SocketSystem(RunningSystem):
         workload = load.workload
         rate_key = workload.name, workload.pipeline
         rate = self._rates.get(rate_key)
-        count = (
-            _CALIBRATION_REQUESTS * workload.pipeline if rate is None else int(rate * load.seconds)
+        calibration = min(
+            _CALIBRATION_REQUESTS * workload.pipeline,
+            _CALIBRATION_BYTES // max(1, workload.value_bytes),
         )
+        count = calibration if rate is None else int(rate * load.seconds)
         count = max(count, load.clients * workload.pipeline)
         result = redis_benchmark(address, load, count)
         self._rates[rate_key] = result["ops_per_s"]

@@ -133,10 +133,17 @@ class HttpClient(LoadClient):
 
     def __init__(self, run: LoadRun) -> None:
         super().__init__(run)
-        self._buffer = b""
+        self._chunks: list[bytes] = []
+        """The received part of an incomplete response."""
+        self._missing_bytes = 0
 
     def data_received(self, data: bytes) -> None:
-        data = self._buffer + data if self._buffer else data
+        if self._chunks:
+            self._chunks.append(data)
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
+                return
+            data, self._chunks = b"".join(self._chunks), []
         while True:
             head = data.find(b"\r\n\r\n")
             if head < 0:
@@ -144,13 +151,14 @@ class HttpClient(LoadClient):
             status = int(data[9:12])
             end = head + 4
             if status not in (204, 304):
-                offset = data.lower().find(b"content-length: ", 0, head)
+                offset = data[:head].lower().find(b"content-length: ")
                 if offset < 0:
                     self.record_error("response without Content-Length: " + data[:head].decode())
                     self.abort()
                     return
                 end += int(data[offset + 16 : data.index(b"\r\n", offset)])
             if len(data) < end:
+                self._missing_bytes = end - len(data)
                 break
             if status >= 400 and status != 404:
                 self.record_error(data[:end].decode("latin-1"))
@@ -158,7 +166,8 @@ class HttpClient(LoadClient):
                 self.record_miss()
             data = data[end:]
             self.on_reply()
-        self._buffer = data
+        if data:
+            self._chunks.append(data)
 
     def is_hit(self, data: bytes, head: int, end: int) -> bool:
         """Return whether a successful response counts as a cache hit, which by default it does.
