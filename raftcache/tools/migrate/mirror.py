@@ -40,6 +40,19 @@ groups do not fill evenly, so one group can start evicting early.
 """
 KEY_OVERHEAD_BYTES: Final = 128
 """Estimated memory overhead per key, in addition to its name and value."""
+ELEMENT_COSTS: Final[dict[object, tuple[float, int]]] = {
+    "HSET": (1.125, 5),
+    "SADD": (1.125, 9),
+    "RPUSH": (1.125, 5),
+    "ZADD": (2.25, 16),
+    "XADD": (1.125, 8),
+    "XCLAIM": (2.25, 8),
+    "HPEXPIREAT": (2.25, 27),
+}
+"""Estimated memory of the elements that a command adds to a large collection, including indexes.
+
+Each item is a factor for the total length of the arguments, and an overhead in bytes per argument.
+"""
 POLL_INTERVAL_S: Final = 1.0
 """Minimum interval between polls of the source.
 
@@ -522,9 +535,9 @@ class Mirror:
             (name, values.write_commands(name, value, self.target))
             for name, value in writes.items()
         ]
-        sizes = {name: _payload_bytes(commands) for name, commands in jobs}
         if any(value is not None for value in writes.values()):
-            await self._check_capacity(sum(KEY_OVERHEAD_BYTES + sizes[name] for name in new_keys))
+            new = {*new_keys}
+            await self._check_capacity(sum(_stored_bytes(x) for name, x in jobs if name in new))
         rejected = {}
         for name, replies in zip(writes, await self.target.run(database, jobs), strict=True):
             errors = [reply for reply in replies if isinstance(reply, ReplyError)]
@@ -532,7 +545,7 @@ class Mirror:
                 rejected[name] = errors[0]
             else:
                 self._record_write((database, name))
-        self.progress.written_bytes += sum(sizes.values())
+        self.progress.written_bytes += sum(_payload_bytes(commands) for _, commands in jobs)
         # Delete rejected keys, so that neither a partial nor a stale value remains.
         await self.target.run(database, [(name, [("UNLINK", name)]) for name in rejected])
         for name, error in rejected.items():
@@ -672,6 +685,15 @@ def format_key(key: Key) -> str:
 
 def _payload_bytes(commands: Sequence[Command]) -> int:
     return sum(len(arg) for command in commands for arg in command if type(arg) is bytes)
+
+
+def _stored_bytes(commands: Sequence[Command]) -> int:
+    """Estimate the memory that the key which ``commands`` create uses on the target."""
+    size = float(KEY_OVERHEAD_BYTES)
+    for command in commands:
+        factor, overhead = ELEMENT_COSTS.get(command[0], (1, 0))
+        size += factor * _payload_bytes([command]) + overhead * (len(command) - 2)
+    return int(size)
 
 
 def _by_database(keys: Iterable[Key]) -> dict[int, list[bytes]]:
