@@ -135,5 +135,6 @@ class RedisFastPath(FastPath):
         parser = Parser(self._backend.max_value_bytes, self._backend.max_command_bytes)
         parser.feed(data)
         commands = parser.commands()
-        assert not parser.has_input, "a fast-path batch must fit in one parser batch"
+        while parser.has_input:  # a transaction can have more arguments than one batch
+            commands += parser.commands()
         return commands
