@@ -20,6 +20,8 @@
 #define REMOVAL_CELLS 4096
 #define MAX_OPERATIONS 1024
 #define FANOUT 32
+/* Maximum number of keys of a script's command such as ``DEL``, which checks the script's limits only at its end. */
+#define MAX_CALLED_KEYS 16
 
 /* X macro that lists the tunable limits. Each ``KNOB`` call gives a limit's name, its default,
  * its minimum, and whether its value must be a power of two. */
@@ -59,7 +61,22 @@
     KNOB(max_pipeline_bytes, 128 * 1024, 0, 0) \
     /* Operations per tick (a few milliseconds, see ``runtime.tick``), after which only small pipelines run. */ \
     KNOB(max_tick_operations, 8 * MAX_OPERATIONS, 0, 0) \
-    KNOB(small_pipeline_bytes, 4096, 0, 0)
+    KNOB(small_pipeline_bytes, 4096, 0, 0) \
+    /* Thresholds of the encodings of collections, which must equal those in Python (``engine/commands.h``). */ \
+    KNOB(small_bytes, 64, 0, 0) \
+    KNOB(max_small_fields, 512, 1, 0) \
+    KNOB(max_small_members, 128, 1, 0) \
+    KNOB(max_intset_members, 512, 1, 0) \
+    KNOB(node_entries, 100, 1, 0) \
+    KNOB(node_bytes, 4096, 1, 0) \
+    /* As ``MIN_SHARED_BYTES`` in ``overlay.py``. */ \
+    KNOB(min_shared_bytes, 128, 1, 0) \
+    /* Sizes above which Python executes a command (``engine/commands.h`` and ``protocol/``). */ \
+    KNOB(max_range_elements, 128, 0, 0) \
+    KNOB(max_range_bytes, 16384, 0, 0) \
+    KNOB(max_searched_elements, 1024, 0, 0) \
+    KNOB(max_called_keys, MAX_CALLED_KEYS, 1, 0) \
+    KNOB(max_get_keys, 512, 1, 0)
 
 #define FIELD(name, default_value, min_value, power_of_two) size_t name;
 #define DEFAULT(name, default_value, min_value, power_of_two) default_value,

@@ -26,11 +26,11 @@
 
 /* Maximum number of elements and of bytes that C returns from a range of a collection. Python encodes longer replies,
  * in several event-loop iterations if necessary. */
-#define MAX_RANGE_ELEMENTS 128
-#define MAX_RANGE_BYTES 16384
+#define MAX_RANGE_ELEMENTS knobs.max_range_elements
+#define MAX_RANGE_BYTES knobs.max_range_bytes
 #define MAX_HMGET_FIELDS 8
 /* Length of the longest list that C searches for an element. */
-#define MAX_SEARCHED_ELEMENTS 1024
+#define MAX_SEARCHED_ELEMENTS knobs.max_searched_elements
 
 /* Values of ``Collection.number``. */
 enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
@@ -173,10 +173,10 @@ static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 /* -- hashes and sets (``members.MemberMap``) */
 
 enum { SMALL_PART, LARGE_PART, DEADLINES_PART, NUMBERS_PART = DEADLINES_PART };
-#define SMALL_BYTES 64
-#define MAX_SMALL_FIELDS 512
-#define MAX_SMALL_MEMBERS 128
-#define MAX_INTSET_MEMBERS 512
+#define SMALL_BYTES knobs.small_bytes
+#define MAX_SMALL_FIELDS knobs.max_small_fields
+#define MAX_SMALL_MEMBERS knobs.max_small_members
+#define MAX_INTSET_MEMBERS knobs.max_intset_members
 
 /* Return the rank of ``member`` in ``part``, or -1, like ``Elements.find``. */
 static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t skip)
@@ -863,9 +863,9 @@ static int call_zrange(Call *call)
 
 enum { HEADER_PART, ENTRIES_PART };
 enum { ID_BYTES = 16, ENTRIES_ADDED_OFFSET = 2 * ID_BYTES, HEADER_BYTES = ENTRIES_ADDED_OFFSET + 8 };
-#define NODE_ENTRIES 100
-#define NODE_BYTES 4096
-#define DEFAULT_LIMIT (100 * NODE_ENTRIES)
+#define NODE_ENTRIES knobs.node_entries
+#define NODE_BYTES knobs.node_bytes
+#define DEFAULT_LIMIT 10000
 
 /* The ``XADD`` arguments that precede the fields: ``[MAXLEN [~] number] *``. */
 typedef struct {

@@ -11,7 +11,7 @@
  * individually. */
 #define MAX_STEP_OPERATIONS 64
 /* Must match ``overlay.py``. */
-#define MIN_SHARED_BYTES 128
+#define MIN_SHARED_BYTES ((Py_ssize_t)knobs.min_shared_bytes)
 #define CHANGE_BYTES 32
 /* Must match ``execute.py``. */
 #define KEY_STEPS 3

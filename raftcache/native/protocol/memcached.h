@@ -11,7 +11,7 @@
 #define MONTH_S (30 * 24 * 3600)
 
 /* Maximum number of keys in a ``get`` (``text.CHUNK_KEYS``). */
-#define MAX_GET_KEYS 512
+#define MAX_GET_KEYS knobs.max_get_keys
 
 static const struct {
     const char *name;
@@ -83,7 +83,7 @@ static int parse_parameters(const FastPath *fastpath, Input *line, Operation *op
 static int parse_get_keys(const FastPath *fastpath, Input *line, Pipeline *pipeline)
 {
     int outcome = PARSED;
-    for (int keys = 0; outcome == PARSED && (keys == 0 || line->pos < line->end); keys++) {
+    for (size_t keys = 0; outcome == PARSED && (keys == 0 || line->pos < line->end); keys++) {
         Operation op = {.code = GET};
         if (keys == MAX_GET_KEYS || !parse_token(line, &op.key) || op.key.length > fastpath->max_key_bytes
             || (op.key.length >= 5 && memcmp(op.key.data, "HTTP/", 5) == 0))
