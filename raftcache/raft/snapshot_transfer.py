@@ -145,6 +145,7 @@ class SnapshotTransfer:
 
     def start(self, node: str) -> None:
         """Start sending a snapshot of the current state to ``node``."""
+        mark("snapshot transfer requested")
         if node in self._outgoing:
             return
         header = self._header()
@@ -395,6 +396,7 @@ class SnapshotTransfer:
 
     @aborts_on_error
     def _replace_state(self, incoming: _Incoming, header: SnapshotHeader, restored: object) -> None:
+        mark("snapshot about to replace the state")
         first, self._incoming = incoming.first, None
         if not self._is_redundant(first):
             if self._group.applied_index < self._group.commit_index:

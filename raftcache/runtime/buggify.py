@@ -6,9 +6,9 @@ once a year in production occur within seconds (like BUGGIFY in FoundationDB: Zh
 2021, section 4). The guarded branch must preserve every guarantee.
 
 ``mark("name")`` is a coverage marker for a branch that handles a rare hazard, as in TigerBeetle's
-simulator. It does nothing in production. The simulator counts the calls to show which hazards no
-run has reached. The simulator also favors runs similar to those that reached such a branch, and
-injects faults at the moment when the branch is reached.
+simulator, or for a step of a distributed protocol. It does nothing in production. The simulator
+counts the calls to show which hazards no run has reached. The simulator also favors runs similar to
+those that reached a rare branch, and injects faults at the moment when a mark is reached.
 
 Each name must be a literal that is used in only one place. A call takes 50 ns, so neither function
 belongs on a path that every operation takes.

@@ -390,6 +390,7 @@ class GroupLog(Log):
         return not self._closed
 
     def compact(self, snapshot_index: int) -> None:
+        mark("log compaction started")
         if snapshot_index > self._snapshot_index:
             self._snapshot_index = snapshot_index
             self._wal.request_write(self)

@@ -194,6 +194,7 @@ class FrozenGroups:
         Writes to the group must already be paused. This node, the group's leader, first waits until
         it has applied its entire log.
         """
+        mark("group paused for backup")
         replica = held.paused.get(request.group)
         if replica is None:
             respond(
@@ -222,6 +223,7 @@ class FrozenGroups:
         The snapshot is current if the log has not grown and this node is still the leader. The
         reply waits for a quorum to confirm the leadership, but writes resume immediately.
         """
+        mark("backup about to be confirmed")
         frozen, replica = held.frozen[request.group], self._replicas.get(request.group)
         if replica is None:
             respond(self._not_leader_reply(request))

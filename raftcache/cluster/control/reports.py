@@ -18,6 +18,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.raft.messages import WireError
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 REPORT_INTERVAL_S: Final = 1.0
@@ -256,6 +257,7 @@ class Reports:
         Raises:
             WireError: The report is inconsistent with its sender or with the cluster.
         """
+        mark("node report received")
         topology, now = self._topology, self._now()
         known = all(0 <= group_report.id < topology.groups for group_report in report.led_groups)
         complete = len(report.placement) in (0, topology.groups)

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import ScriptReply, ScriptRequest, ScriptUpdate, broadcast, payload
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable, Runtime
 
 MAX_BYTES: Final = 768 * 1024
@@ -155,6 +156,7 @@ class ScriptStore:
         """Request a source from ``node``, and call ``finish`` with it, or with None if the node
         does not provide it within ``FETCH_TIMEOUT_S``.
         """
+        mark("script source requested from a peer")
         if not self._peers.connected(node):
             finish(None)
             return

@@ -539,6 +539,7 @@ class UserStore:
         return await future
 
     async def _notify_peers(self) -> None:
+        mark("ACL change committed")
         self._round += 1
         peers, deadline = self._peers, self._runtime.now() + ACK_TIMEOUT_S
         nodes = [*filter(peers.connected, peers.connected_nodes)]
@@ -554,6 +555,7 @@ class UserStore:
 
     def on_changed(self, node: str, message: UsersChanged) -> None:
         """Reload the user table after a change on ``node``, then acknowledge it."""
+        mark("ACL change announced by a peer")
         self._has_users = True
 
         def acknowledge(confirmed: bool) -> None:

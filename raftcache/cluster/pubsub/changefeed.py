@@ -282,6 +282,7 @@ class ChangeFeeds:
 
     def _deliver(self, changes: Changes, version_of: Callable[[bytes], int]) -> None:
         """Deliver ``changes`` to local clients."""
+        mark("key changes about to be delivered")
         for listener in [*self.key_listeners]:
             if changes.cleared:
                 listener.on_all_keys()
@@ -382,6 +383,7 @@ class ChangeFeeds:
 
     def on_feed_request(self, node: str, request: FeedRequest) -> None:
         """Create or renew the subscription of ``node`` to a group's changes."""
+        mark("change feed requested by a peer")
         replica = self._replicas.get(request.group)
         if replica is None:
             return

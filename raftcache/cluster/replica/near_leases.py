@@ -211,6 +211,7 @@ class NearLeases:
         return Results([self._grant(op, read, now_ms) for op, read in pairs])
 
     def _grant(self, op: AcquireLease, read: Result, now_ms: int) -> Result:
+        mark("near cache lease requested")
         key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
         if read.status not in _CACHEABLE or not key.startswith(self._prefixes):
             return read
@@ -434,6 +435,7 @@ class NearLeases:
 
     def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
         """Record that a write to ``keys`` has to wait, and suspend the grants of these keys."""
+        mark("write waits for a near cache lease")
         write = self._delayed.get(keys)
         if write is None:
             name = f"near cache {self._runtime.random.getrandbits(63)}"
@@ -448,6 +450,7 @@ class NearLeases:
 
     def on_ack(self, ack: RevocationAck) -> None:
         """Record that a holder has dropped the copies of one revocation."""
+        mark("near cache revocation acknowledged")
         session = self.sessions.get(ack.holder)
         if session is not None and ack.id in session.revocations:
             session.revoked -= session.revocations.pop(ack.id)[0]

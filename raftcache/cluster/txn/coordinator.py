@@ -235,6 +235,7 @@ class Transactions:
         Once all groups have acknowledged a commit, they may discard their records of the two-phase
         commit votes. ``then`` is called when every group has replied or timed out.
         """
+        mark("transaction decided")
         if buggify("coordinator leaves transaction decision to recovery"):
             self.coordinated.discard(txn)
             then()
@@ -266,6 +267,7 @@ class Transactions:
 
         ``then`` is called when this attempt has ended, whether or not it succeeded.
         """
+        mark("transaction recovery started")
         self._run_step(QueryVote, txn, voters, partial(self._on_votes_queried, txn, voters, then))
 
     def _on_votes_queried(
@@ -527,6 +529,7 @@ class Coordinator:
         If ``sequential`` is set, the groups voted one at a time and voting stopped at the first
         rejection, so ``votes`` may be shorter than ``voters``.
         """
+        mark("votes on a transaction received")
         owner = self._owner
         if buggify("vote reply lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]

@@ -39,7 +39,7 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions, TransactionVoters
 from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.slices import split_by_group
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
@@ -172,6 +172,7 @@ class Epoch(Coordinator):
     def _on_votes(
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
+        mark("votes on an epoch received")
         if votes[-1].status is _OK and buggify("vote on an epoch lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         super()._on_votes(txn, voters, sequential, votes)

@@ -383,6 +383,7 @@ class Sequencer:
     # -- execution
 
     def _run_epoch(self, commit: _Commit) -> None:
+        mark("epoch started")
         self._end_epoch()
         self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
         finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)

@@ -23,7 +23,7 @@ from raftcache.cache.types.meter import charge
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.pubsub.subscriptions import MESSAGE_BYTES
 from raftcache.native import ENABLED, core
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.server.acl.rules import unpack
 from raftcache.server.acl.user import DEFAULT_USER
 from raftcache.server.resp import permissions
@@ -77,6 +77,7 @@ class ScriptExecutor:
             LimitError: The script exceeded a limit. The overlay rolls it back.
             KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
         """
+        mark("script started")
         if not op.sha:
             commands = ScriptCommands(self, op, overlay, op.read_only)
             return commands.result(commands.run_alone())
