@@ -38,6 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.simulation.command import add_arguments
 
         add_arguments(simulation)
+        if arguments is None:
+            gc.freeze()  # the garbage collections after each run need not visit the modules
     if "run" in argv[:1]:
         from jepsen_like.live.command import add_arguments as add_run_arguments
 

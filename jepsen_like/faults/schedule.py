@@ -11,7 +11,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-MEMBERSHIP_FAMILIES: Final = ("join", "leave", "replace", "heal", "stale", "replication")
+MEMBERSHIP_FAMILIES: Final = (
+    "join",
+    "leave",
+    "replace",
+    "heal",
+    "stale",
+    "move-stale-leader",
+    "move-recovery",
+    "replication",
+)
 """Fault families (types of fault) that change cluster membership. ``--faults members`` selects all
 of them.
 """
@@ -44,6 +53,7 @@ FAMILIES: Final = (
     "snapshot",
     "amnesia",
     "triggered",
+    "triggered-focus",
     "reconfigure",
     "misconfigure",
     "force-recovery",
@@ -96,6 +106,7 @@ MIN_DURATION_S: Final = {
     "snapshot": 1.0,
     "amnesia": 2.0,
     "triggered": 1.0,
+    "triggered-focus": 1.0,
     "misconfigure": 0.5,
     "disk-flip": 0.3,
     "disk-wipe": 0.3,

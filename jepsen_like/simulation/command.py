@@ -24,17 +24,17 @@ from jepsen_like.faults.schedule import FAMILIES, Fault, expand
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.report.timeline import render_page
 from jepsen_like.simulation.coverage import marks_reached, summary
+from jepsen_like.simulation.focus import FOCUSES, TESTERS
 from jepsen_like.simulation.guide import CoverageGuide, RunSpec
 from jepsen_like.simulation.options import (
     DISASTERS,
     FLAGS,
     SETTINGS,
-    TESTERS,
     Options,
     branch,
     options_for_seed,
+    parse_names,
     parse_setting,
-    testers,
 )
 from jepsen_like.simulation.run import RunResult, run
 from jepsen_like.simulation.shrink import ReducedRun, shrink
@@ -93,6 +93,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--testers",
         help="additional clients that check specific features: none, or a comma-separated list of"
         f" {', '.join(TESTERS)}",
+    )
+    randomized.add_argument(
+        "--focus",
+        help="features to concentrate on, with their clients, faults and limits: none, or a"
+        f" comma-separated list of {', '.join(FOCUSES)}",
     )
     randomized.add_argument(
         "--buggify",
@@ -172,8 +177,9 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
     explicit = {name: value for name, value in explicit.items() if value is not None}
     if arguments.faults != "all":
         explicit["families"] = expand(x for x in arguments.faults.split(",") if x != "none")
-    if arguments.testers is not None:
-        explicit["testers"] = testers(arguments.testers)
+    for name, known in (("testers", TESTERS), ("focus", FOCUSES)):
+        if name in explicit:
+            explicit[name] = parse_names(f"--{name}", explicit[name], known)
     explicit["settings"] = tuple(map(parse_setting, arguments.setting))
     without = tuple(name for name in arguments.without.split(",") if name)
     guards.get_guards(*without)

@@ -29,7 +29,7 @@ BRANCH_OFFSETS_S: Final = (0.001, 0.03)
 The seed is rerun once per lead time. A rerun repeats the original run until that long before the
 path was reached, and then makes different random choices.
 """
-MAX_BRANCH_RATIO: Final = 0.3
+MAX_BRANCH_RATIO: Final = 0.1
 """Maximum average number of reruns per new seed.
 
 A rerun, or *branch*, repeats the beginning of an earlier run and then makes different random
@@ -76,6 +76,8 @@ class CoverageGuide:
         if options.branch is not None:
             return
         self._seed_count += 1
+        if not options.disaster:  # a branch after the last fault would change little
+            marks = {name: at for name, at in marks.items() if at < options.seconds}
         self._reached.update(marks.keys())
         rarest = min(marks, key=self._reached.__getitem__, default=None)
         if rarest is None or self._reached[rarest] > RARE_FRACTION * self._seed_count:

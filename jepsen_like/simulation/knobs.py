@@ -15,18 +15,34 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import reduce
 from importlib import import_module
+from itertools import product
 from typing import Final
 
+from jepsen_like.simulation.marks import is_within
+from raftcache.cluster.replica import evaluation, replica
 from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
-    "cache.types.btree": {"FANOUT": 4},
+    "cache.types.btree": {
+        "FANOUT": 4,
+        "_MAX_CHUNK_ELEMENTS": 2,
+        "_CHUNK_BYTES": 16,
+        "_EAGER_ELEMENTS": 1,
+    },
+    "cache.types.collection": {"_PATCHED_SPLICES": 1, "_PACKED_ELEMENTS": 2, "_PACKED_BYTES": 16},
     "cache.types.packed": {"INLINE_PART_BYTES": 24},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
     "cache.engine.execute": {"IMMEDIATE_STEPS": 10},
+    "cache.engine.fiber": {"_CHECKPOINT_ITEMS": 2},
+    "cache.engine.overlay": {"MAX_LISTED_READS": 2},
+    "cache.engine.reply_limit": {"EAGER_ELEMENTS": 2},
+    "cache.engine.transaction": {"_PARTS_PER_CHECKPOINT": 1},
+    "cache.commands.bitmaps": {"_CHUNK_BYTES": 2},
+    "cache.commands.rdb.payload": {"_CHECKED_BYTES": 8},
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
@@ -36,6 +52,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "FRAME_ENTRIES": 10,
         "CHUNK_BYTES": 4_000,
         "_FRAME_BYTES": 200,
+        "_FRAME_KEYS": 1,
         "_FRAME_OUTCOMES": 2,
         "_FRAME_SESSIONS": 2,
     },
@@ -51,8 +68,12 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "RELEASE_AFTER_INTERVALS": 2,
     },
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
-    "cluster.blocking.wait_queues": {"MAX_SERVED_BYTES": 1, "MAX_KEYS_PER_TICK": 1},
-    "cluster.packing": {"CHUNK_ITEMS": 2},
+    "cluster.blocking.wait_queues": {
+        "MAX_SERVED_BYTES": 1,
+        "MAX_SERVED_ELEMENTS": 1,
+        "MAX_KEYS_PER_TICK": 1,
+    },
+    "cluster.packing": {"CHUNK_ITEMS": 2, "CHUNK_BYTES": 50, "_MAX_COPIED_BYTES": 4},
     "cluster.prefix_deletion": {"SCAN_KEYS": 5, "MAX_CHUNK_KEYS": 1},
     "cluster.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
@@ -74,8 +95,11 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.replica.near_leases": {"IDLE_LEASES": 2, "MAX_REVOKED_BYTES": 150, "MAX_WAIT_S": 0.02},
     "cluster.replica.scans": {"INDEX_IDLE_TIMEOUT_S": 0.01, "MAX_EXTRA_PAGE_KEYS": 2},
     "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
+    "cluster.txn.overlay": {"READ_KEYS": 1},
     "cluster.txn.sequencer": {
         "EPOCH_BYTES": 100,
+        "EPOCH_KEYS": 6,
+        "SMALL_EPOCH_KEYS": 2,
         "EPOCH_TIMEOUT_S": 0.002,
         "MAX_QUEUE_S": 0.02,
         "MAX_SHARED_WAIT_S": 0.0,
@@ -98,12 +122,19 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "server.net.limits": {"ACCOUNTING_BYTES": 1},
     "server.http.keyspace": {"STEP": 3},
     "server.http.batch": {"CHUNK_OPERATIONS": 2},
+    "server.http.commands": {"_CHUNK_ELEMENTS": 2},
     "server.http.protocol": {"CHUNK_BYTES": 10},
     "server.resp.commands.keyspace.scan": {"PAGE_SIZE": 20, "CHUNK_KEYS": 2},
+    "server.resp.commands.tracking": {
+        "MAX_TRACKED_BYTES": 1_000,
+        "MAX_OWN_CHANGES": 1,
+        "MAX_OWN_VERSIONS": 2,
+    },
     "server.resp.commands.transactions": {"LARGE_BYTES": 500},
     "server.resp.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
     "server.resp.fastpath": {"DEFERRED_BYTES": 4},
-    "server.resp.parser": {"MAX_BATCH_COMMANDS": 2, "MAX_CHUNK_BYTES": 50},
+    "server.resp.parser": {"MAX_BATCH_COMMANDS": 2, "MAX_CHUNK_BYTES": 50, "_WINDOW_BYTES": 40},
+    "server.resp.scripting.executor": {"CALLS_PER_CHECKPOINT": 1},
     "server.net.output_buffer": {"CHUNK_BYTES": 20, "TICK_BYTES": 50, "ZERO_COPY_BYTES": 10},
     "storage.group_log": {"SNAPSHOT_INTERVAL_S": 0.5, "STORE_RETRY_S": 0.3},
     "storage.member_file": {"RETRY_S": 0.05},
@@ -176,30 +207,67 @@ NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "max_pipeline_bytes": (60,),
     "max_tick_operations": (1,),
     "small_pipeline_bytes": (20,),
+    "max_range_elements": (2,),
+    "max_range_bytes": (16,),
+    "max_searched_elements": (3,),
+    "max_called_keys": (1,),
 }
 """Reduced values for the limits of the C extension (``native/base/tunables.h``)."""
-REMOVAL_CELLS: Final = 64
-"""Reduced size of the hash table that records recently removed keys, in buckets.
+_SORTED_SET: Final = "cache.commands.sorted_sets.sorted_set"
+SHARED_KNOBS: Final[tuple[tuple[str, str, str, tuple[int, ...]], ...]] = (
+    ("cache.keyspace.table", "REMOVAL_BUCKETS", "removal_cells", (64, 4096, 4096, 4096)),
+    (f"cache.types.member_map {_SORTED_SET}", "SMALL_BYTES", "small_bytes", (4,)),
+    ("cache.types.member_map", "PAGE_MEMBERS", "", (1, 3)),
+    ("cache.commands.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
+    ("cache.commands.sets", "Set.max_small_members", "max_small_members", (1, 3)),
+    ("cache.commands.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
+    (_SORTED_SET, "SMALL_MEMBERS MAX_UNINDEXED_MEMBERS", "max_unindexed_members", (2,)),
+    ("cache.commands.lists", "SEARCH_CHUNK", "", (2,)),
+    ("cache.commands.streams.stream", "NODE_ENTRIES", "node_entries", (2,)),
+    ("cache.commands.streams.stream", "NODE_BYTES", "node_bytes", (100,)),
+    ("cache.commands.rdb.streams", "NODE_ENTRIES", "", (2,)),
+    ("cache.types.hyperloglog", "MAX_SPARSE_BYTES", "", (24,)),
+    ("cache.engine.overlay", "MIN_SHARED_BYTES", "min_shared_bytes", (3,)),
+    ("server.memcached.text", "CHUNK_KEYS", "max_get_keys", (2,)),
+)
+"""Thresholds that affect encodings or results, and so must be equal in both implementations.
 
-Unlike the other limits that a run may reduce, this size must be the same in the Python code, the C
-extension and the reference model.
+Each item has the modules and the constants (both separated by spaces), the name of the limit in the
+C extension (empty if only Python uses it), and the reduced values. The workloads' collections have
+up to about 16 elements.
 """
-UNINDEXED_MEMBERS: Final = 2
-"""Reduced number of members up to which a sorted set has no index by name.
+THROUGHPUT_KNOBS: Final = {
+    (module, limit): getattr(module, limit)
+    for module, limit in (
+        (replica, "MAX_ENTRY_WORK"),
+        (replica, "MAX_ENTRY_BYTES"),
+        (evaluation, "MAX_EVALUATION_OPERATIONS"),
+    )
+}
+"""Production values of the limits that determine how many operations a log entry contains.
 
-It determines the memory that a sorted set is charged, so it must also be the same in Python and C.
+With the reduced values and slow simulated hardware, a group commits only about 25 operations per
+second, which is less than the clients send. Like a fault, such an overload must end before the
+cluster can be required to recover.
 """
 FREQUENT_PROBABILITY: Final = 0.5
-"""Probability that a run lowers each limit in ``NATIVE_KNOBS`` and ``RARELY_REACHED_MODULES``, and
-that it shortens the ``TRANSACTION_TIMEOUTS``.
+"""Probability that a run lowers each limit in ``NATIVE_KNOBS``, ``SHARED_KNOBS``,
+``RARELY_REACHED_MODULES`` and the code that it concentrates on, and that it shortens the
+``TRANSACTION_TIMEOUTS``.
 
 These limits are lowered more often than the others in ``KNOBS``, either because few runs reach them
 or because lowering them does not slow down the run.
 """
 
 
+def restore_throughput() -> None:
+    """Restore the production values of ``THROUGHPUT_KNOBS`` for the rest of the run."""
+    for (module, limit), value in THROUGHPUT_KNOBS.items():
+        setattr(module, limit, value)
+
+
 @contextlib.contextmanager
-def randomized_knobs(seed: int, fraction: float) -> Iterator[None]:
+def randomized_knobs(seed: int, fraction: float, focus: Sequence[str] = ()) -> Iterator[None]:
     """Reduce a random subset of limits for the duration of the context.
 
     Each limit has its own random generator, so adding a limit does not change which other limits a
@@ -207,6 +275,7 @@ def randomized_knobs(seed: int, fraction: float) -> Iterator[None]:
 
     Args:
         fraction: Probability of reducing each limit in ``KNOBS``.
+        focus: Modules and packages of raftcache that the run concentrates on.
     """
 
     def knob_rng(name: str) -> random.Random:
@@ -215,18 +284,19 @@ def randomized_knobs(seed: int, fraction: float) -> Iterator[None]:
     with contextlib.ExitStack() as restore:
 
         def set_knob(name: str, limit: str, value: float) -> None:
-            module = import_module(f"raftcache.{name}")
-            restore.callback(setattr, module, limit, getattr(module, limit))
-            setattr(module, limit, value)
+            *path, limit = limit.split(".")
+            owner = reduce(getattr, path, import_module(f"raftcache.{name}"))
+            restore.callback(setattr, owner, limit, getattr(owner, limit))
+            setattr(owner, limit, value)
 
         def set_native_knob(limit: str, value: int) -> None:
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
         for name, limits in KNOBS.items():
+            frequent = is_within(name, (*RARELY_REACHED_MODULES, *focus))
+            probability = max(fraction, FREQUENT_PROBABILITY * frequent)
             for limit, reduced in limits.items():
-                if knob_rng(f"{name}.{limit}").random() < (
-                    FREQUENT_PROBABILITY if name in RARELY_REACHED_MODULES else fraction
-                ):
+                if knob_rng(f"{name}.{limit}").random() < probability:
                     set_knob(name, limit, reduced)
         if knob_rng("transactions").random() < FREQUENT_PROBABILITY:
             for name, times in TRANSACTION_TIMEOUTS.items():
@@ -236,12 +306,12 @@ def randomized_knobs(seed: int, fraction: float) -> Iterator[None]:
         for limit, values in NATIVE_KNOBS.items():
             if (rng := knob_rng(limit)).random() < FREQUENT_PROBABILITY:
                 set_native_knob(limit, rng.choice(values))
-        if knob_rng("removals").random() < fraction:
-            set_knob("cache.keyspace.table", "REMOVAL_BUCKETS", REMOVAL_CELLS)
-            set_native_knob("removal_cells", REMOVAL_CELLS)
-        if knob_rng("sorted sets").random() < FREQUENT_PROBABILITY:
-            module = "cache.commands.sorted_sets.sorted_set"
-            set_knob(module, "MAX_UNINDEXED_MEMBERS", UNINDEXED_MEMBERS)
-            set_native_knob("max_unindexed_members", UNINDEXED_MEMBERS)
+        for modules, constants, native, values in SHARED_KNOBS:
+            if (rng := knob_rng(f"{modules}.{constants}")).random() < FREQUENT_PROBABILITY:
+                value = rng.choice(values)
+                for name, limit in product(modules.split(), constants.split()):
+                    set_knob(name, limit, value)
+                if native:
+                    set_native_knob(native, value)
         set_native_knob("random_hash_seed", 0)
         yield

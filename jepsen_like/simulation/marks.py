@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -37,6 +37,10 @@ firing.
 A buggify point is a rare code path that the simulator takes at random. Few workloads reach these
 points, so they would otherwise fire in too few runs.
 """
+FOCUS_FRACTION: Final = 0.5
+"""Minimum fraction of enabled buggify points in the code that a run concentrates on, if the run
+uses buggify.
+"""
 MAX_FIRES_PER_S: Final = 10
 """Maximum number of times that a buggify point (a rare code path that the simulator takes at
 random) fires per simulated second. Some points are evaluated for every entry or block, and without
@@ -55,9 +59,13 @@ class Marks:
     Args:
         fraction: Fraction of buggify points to enable.
         now: Returns the simulated time in seconds.
+        focus: Modules and packages of raftcache that the run concentrates on.
     """
 
-    def __init__(self, seed: int, fraction: float, now: Callable[[], float]) -> None:
+    def __init__(
+        self, seed: int, fraction: float, now: Callable[[], float], focus: Sequence[str] = ()
+    ) -> None:
+        self.focus = focus
         self._seed = seed
         self._fraction = fraction
         self._now = now
@@ -75,8 +83,8 @@ class Marks:
         """Simulated time, in seconds, at which each coverage mark (a named probe placed with
         ``mark()``) was first reached.
         """
-        self.on_mark: Callable[[str], None] | None = None
-        """Callback invoked with the name of a coverage mark (a named probe placed with ``mark()``)
+        self.on_mark: list[Callable[[str], None]] = []
+        """Callbacks invoked with the name of a coverage mark (a named probe placed with ``mark()``)
         whenever a node reaches it.
         """
         self.last_reached_at: dict[str, float] = {}
@@ -85,8 +93,8 @@ class Marks:
         """Minimum firing probabilities that active faults have set for buggify points (rare code
         paths that the simulator takes at random).
 
-        A key is either the name of a buggify point, or the name of a raftcache source directory,
-        which stands for all buggify points in that directory.
+        A key is the name of a buggify point, or the name of a top-level package of raftcache,
+        which stands for all buggify points in that package.
         """
         self.suspended = False
         """Whether all buggify points (rare code paths that the simulator takes at random) are
@@ -101,7 +109,8 @@ class Marks:
             return False
         if name not in self._points:
             rng = random.Random(f"{self._seed}/{name}")
-            enabled = rng.random() < self._fraction
+            in_focus = self.in_focus(name)
+            enabled = rng.random() < max(self._fraction, FOCUS_FRACTION * in_focus)
             self._points[name] = (
                 rng,
                 ALWAYS_ENABLED.get(name, rng.choice(PROBABILITIES) if enabled else 0.0),
@@ -111,7 +120,7 @@ class Marks:
             probability = max(
                 probability,
                 self.boosted.get(name, 0.0),
-                self.boosted.get(_scan_sources()[name][1], 0.0),
+                self.boosted.get(_scan_sources()[name][1].partition(".")[0], 0.0),
             )
         if not probability or rng.random() >= probability:
             return False
@@ -130,8 +139,17 @@ class Marks:
         self.counts[name] += 1
         self.reached_at.setdefault(name, self._now())
         self.last_reached_at[name] = self._now()
-        if self.on_mark is not None:
-            self.on_mark(name)
+        for callback in self.on_mark:
+            callback(name)
+
+    def in_focus(self, name: str) -> bool:
+        """Return whether a mark or buggify point is in the code that the run concentrates on."""
+        return bool(self.focus) and is_within(_scan_sources()[name][1], self.focus)
+
+
+def is_within(module: str, code: Sequence[str]) -> bool:
+    """Return whether ``module`` is one of the modules in ``code``, or in one of its packages."""
+    return any(f"{module}.".startswith(f"{each}.") for each in code)
 
 
 def all_marks() -> dict[str, str]:
@@ -146,12 +164,12 @@ def _scan_sources() -> dict[str, tuple[str, str]]:
     """Scan the source code for ``buggify()`` and ``mark()`` calls.
 
     Returns:
-        A map from each call's name argument to (function name, source directory name).
+        A map from each call's name argument to (function name, module within raftcache).
     """
-    sources = sorted(Path(raftcache.__path__[0]).rglob("*.py"))
+    root = Path(raftcache.__path__[0])
     return {
-        name: (kind, path.parent.name)
-        for path in sources
+        name: (kind, ".".join(path.relative_to(root).with_suffix("").parts))
+        for path in sorted(root.rglob("*.py"))
         if path.name != "buggify.py"
         for kind, name in _CALL.findall(path.read_text(encoding="utf-8"))
     }

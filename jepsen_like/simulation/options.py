@@ -3,10 +3,11 @@
 This is swarm testing (Groce et al., "Swarm Testing", ISSTA 2012): runs that each omit most features
 find more bugs than runs that enable all of them, because features mask each other. For example, a
 cluster that keeps losing power never builds a long log, and one that keeps transferring leadership
-never has a long-lived leader. Each seed therefore selects its own cluster, settings, load and
-duration. Fault types are selected with the schedule (``faults.schedule``).
+never has a long-lived leader. Each seed therefore concentrates on a few features (see ``focus``),
+and selects a suitable cluster, settings, load and duration.
 
-Each option has its own random generator, so fixing one with a flag does not change the others.
+Each option has its own random generator. Fixing one with a flag changes only those that depend on
+it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from jepsen_like.faults.schedule import FAMILIES
+from jepsen_like.simulation.focus import FOCUSES, TESTERS, TOPICS, select_focus
 from jepsen_like.simulation.workloads.load import ClientLoad, random_load
 
 SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
@@ -25,45 +27,14 @@ SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
 state.
 """
 MAX_OPERATIONS: Final = 600.0
-"""Approximate limit on the number of client operations per run.
+"""Approximate limit on the number of client operations per run with 3 nodes.
 
 Fault injection is shortened if the clients would exceed this limit. The limit is on operations
 because they dominate CPU time: one simulated second of an idle cluster costs only as much as 6
 operations.
 """
-TESTERS: Final = {
-    "redis": 0.25,
-    "http": 0.35,
-    "memcached": 0.2,
-    "contention": 0.2,
-    "scan": 0.2,
-    "ttl": 0.5,
-    "ledgers": 0.15,
-    "queues": 0.25,
-    "pubsub": 0.15,
-    "tracking": 0.15,
-    "backups": 0.15,
-    "users": 0.15,
-    "watch": 0.3,
-    "pipelines": 0.5,
-    "near": 0.3,
-}
-"""Kinds of test clients, each with the probability that a run includes it.
-
-Each kind checks one feature or protocol. These clients run in addition to the general workload
-clients, whose history is checked for linearizability.
-"""
-TESTER_RATE: Final = 40.0
-"""Estimated request rate of each kind of client in ``TESTERS``, in operations per second.
-
-It is used to keep a run within ``MAX_OPERATIONS``. Load bursts are assumed to add the same rate.
-"""
-SOLO_PROBABILITY: Final = 0.06
-"""Fraction of runs whose only client is the model-based Redis client (``RedisTester``).
-
-With no other clients, it can also send commands that flush or count all keys. If the run has the
-tester ``near``, that tester runs alone instead, for the same reason.
-"""
+BURST_RATE: Final = 40.0
+"""Estimated number of operations per second that load bursts add."""
 DISASTERS: Final = (
     "wiped-initial-members",
     "group-loss",
@@ -75,27 +46,38 @@ DISASTERS: Final = (
 """Names of the scenarios that exceed the cluster's fault tolerance
 (``jepsen_like.simulation.disasters``).
 """
-DISASTER_INTERVAL: Final = 4
+DISASTER_INTERVAL: Final = 5
 """One in this many seeds runs a disaster scenario, which exceeds the cluster's fault tolerance,
-instead of a random fault schedule. The scenarios are used in rotation, so that a short range of
-seeds includes each of them.
+instead of a random fault schedule. The scenarios are used in rotation, and this is the smallest
+share with which ``focus.CYCLE`` consecutive seeds include each of them.
 """
 _SCHEDULE_OPTIONS: Final = frozenset(
-    ("nodes", "replication", "groups", "families", "seconds", "clients", "testers", "without")
+    (
+        "nodes",
+        "replication",
+        "groups",
+        "families",
+        "seconds",
+        "clients",
+        "testers",
+        "focus",
+        "without",
+    )
 )
 """Options that apply only to ordinary fault-injection runs, and not to disaster scenarios (scripted
 failures beyond the cluster's fault tolerance).
 
 If the user specifies any of these options, no seed selects a disaster scenario.
 """
-NODES: Final = (1, 3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 5)
+NODES: Final = (3, 3, 3, 5)
+"""Possible cluster sizes. The focus ``single-node`` selects the size 1."""
 REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
 """Possible replication factors for each cluster size. A factor of 0 means that every node
 replicates every group.
 """
 GROUPS: Final = (1, 1, 2, 2, 2, 3, 4)
 CLIENTS: Final = (1, 3, 6, 6, 6, 12, 24)
-SLOWNESS: Final = (1.0, 1.0, 5.0, 20.0)
+SLOWNESS: Final = (1.0, 1.0, 1.0, 5.0, 5.0, 20.0)
 """Possible network and disk latency multipliers. At 1, a packet takes 0.4 ms and an fsync 1 ms.
 Higher latencies leave more in flight for a crash or partition to interrupt.
 """
@@ -115,7 +97,8 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     "leader_placement": ("follow", "first", "spread"),
     "max_in_flight": (1, 3, 3, 20, 20),
     "touch_interval": (0.01, 0.2, 0.2, 1.0),
-    "heartbeat_interval": (0.02, 0.05, 0.05, 0.09),
+    # The cost of an idle cluster is inversely proportional to the interval.
+    "heartbeat_interval": (0.02, 0.05, 0.05, 0.05, 0.05, 0.09, 0.09, 0.09, 0.09, 0.09),
     "lease_duration": (0.05, 0.2, 0.2, 0.26),
     "idempotency_key_ttl": (1.0, 1.0, 600.0),
     "state_check_interval": (0.3, 1.0),
@@ -163,6 +146,8 @@ class Options:
     """Kinds of feature-specific clients to run in addition to the general workload clients (keys of
     ``TESTERS``).
     """
+    focus: tuple[str, ...] = ()
+    """Features whose faults, buggify points and knobs the run favors (keys of ``FOCUSES``)."""
     load: ClientLoad = ClientLoad()  # noqa: RUF009  (immutable)
     """Request rate and key distribution of the general workload clients."""
     slowness: float = 1.0
@@ -209,6 +194,8 @@ class Options:
 
 
 FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
+    "testers": lambda value: f"--testers {','.join(value) or 'none'}",
+    "focus": lambda value: f"--focus {','.join(value) or 'none'}",
     "nodes": lambda value: f"--nodes {value}",
     "replication": lambda value: f"--replication {value}",
     "groups": lambda value: f"--groups {value}",
@@ -216,7 +203,6 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "families": lambda value: f"--faults {','.join(value) or 'none'}",
     "seconds": lambda value: f"--seconds {value:g}",
     "clients": lambda value: f"--clients {value}",
-    "testers": lambda value: f"--testers {','.join(value) or 'none'}",
     "buggify": lambda value: f"--buggify {value:g}",
     "disaster": lambda value: f"--disaster {value or 'none'}",
 }
@@ -242,18 +228,18 @@ def parse_setting(text: str) -> tuple[str, Any]:
     return name, values[value]
 
 
-def testers(text: str) -> tuple[str, ...]:
-    """Parse the value of ``--testers``, a comma-separated list of client kinds.
+def parse_names(flag: str, text: str, known: Mapping[str, object]) -> tuple[str, ...]:
+    """Parse the value of ``flag``, a comma-separated list of keys of ``known``.
 
     Raises:
-        ValueError: A name is not listed in ``TESTERS``.
+        ValueError: A name is unknown.
     """
     names = set(text.split(",")) - {"none"}
-    if not names <= TESTERS.keys():
+    if not names <= known.keys():
         raise ValueError(
-            f"--testers {text}: expected none, or a comma-separated list of {', '.join(TESTERS)}"
+            f"{flag} {text}: expected none, or a comma-separated list of {', '.join(known)}"
         )
-    return tuple(name for name in TESTERS if name in names)
+    return tuple(name for name in known if name in names)
 
 
 def branch(text: str) -> Branch:
@@ -272,33 +258,42 @@ def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
     Args:
         explicit: Options specified by the user. Its ``settings`` entry may be partial.
     """
+    number, remainder = divmod(seed, DISASTER_INTERVAL)
+    names = select_focus(seed - number, random.Random(f"{seed}/focus"))
+    if "testers" in explicit:
+        names = (names & TOPICS.keys()) | {*explicit["testers"]}
+    focus = explicit.get("focus", tuple(name for name in FOCUSES if name in names))
+    testers = explicit.get("testers", tuple(name for name in TESTERS if name in focus))
 
     def choice(name: str, values: Sequence[Any]) -> Any:
         return random.Random(f"{seed}/{name}").choice(values)
 
-    min_nodes = explicit.get("replication", 0)
-    nodes = explicit.get("nodes") or choice("nodes", [size for size in NODES if size >= min_nodes])
-    load = random_load(random.Random(f"{seed}/load"))
-    rng = random.Random(f"{seed}/testers")
-    solo = rng.random() < SOLO_PROBABILITY
-    kinds = tuple(name for name, probability in TESTERS.items() if rng.random() < probability)
-    rate = load.rate + TESTER_RATE * (len(set(kinds) - {"ttl"}) + bool(load.burst_s))
-    if solo and "near" in kinds:
-        rate = TESTER_RATE
-    max_seconds = round(MAX_OPERATIONS / rate, 1)
+    def suitable(name: str, values: Sequence[Any]) -> Any:
+        declared = [FOCUSES[each].options[name] for each in focus if name in FOCUSES[each].options]
+        if declared and name != "replication":  # the possible factors depend on the cluster size
+            values = [x for x in values if x in declared[0]] or declared[0]
+        for allowed in declared:
+            values = [x for x in values if x in allowed] or values
+        return choice(name, values)
+
+    nodes = explicit.get("nodes") or max(suitable("nodes", NODES), explicit.get("replication", 0))
+    load, clients = random_load(random.Random(f"{seed}/load")), suitable("clients", CLIENTS)
+    rate = sum(TESTERS[name].rate for name in testers)
+    rate += load.rate + BURST_RATE * bool(load.burst_s) if clients else BURST_RATE
+    seconds = min(choice("seconds", SECONDS), round(MAX_OPERATIONS / rate * 3 / max(3, nodes), 1))
     options = Options(
         nodes=nodes,
-        replication=choice("replication", REPLICATION[nodes]),
-        groups=choice("groups", GROUPS),
-        durable=choice("durable", (True, False)),
-        seconds=min(choice("seconds", SECONDS), max_seconds),
-        clients=0 if solo else choice("clients", CLIENTS),
-        testers=kinds,
+        replication=suitable("replication", REPLICATION[nodes]),
+        groups=suitable("groups", GROUPS),
+        durable=suitable("durable", (True, False)),
+        seconds=max([seconds, *(FOCUSES[name].min_seconds for name in focus)]),
+        clients=clients,
+        testers=testers,
+        focus=focus,
         load=load,
         slowness=choice("slowness", SLOWNESS),
         buggify=choice("buggify", BUGGIFY),
     )
-    number, remainder = divmod(seed, DISASTER_INTERVAL)
     if remainder == DISASTER_INTERVAL - 1 and _SCHEDULE_OPTIONS.isdisjoint(explicit):
         options = replace(options, disaster=DISASTERS[number % len(DISASTERS)])
     settings = {name: choice(name, values) for name, values in SETTINGS.items()}

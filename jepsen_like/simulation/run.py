@@ -14,11 +14,14 @@ A run has these phases:
 from __future__ import annotations
 
 import math
+import sys
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, Protocol
 from unittest.mock import patch
 
@@ -36,33 +39,24 @@ from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.faults.schedule import Fault, applicable, schedule
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
-from jepsen_like.simulation.commands.http_tester import HttpTester
-from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
 from jepsen_like.simulation.faults.injector import Injector
 from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S
+from jepsen_like.simulation.focus import COLLECTIONS, FOCUSES, TESTERS, code_of, focus_faults
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.knobs import randomized_knobs
+from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
-from jepsen_like.simulation.workloads import near, watch
-from jepsen_like.simulation.workloads.backups import SimBackupWorkload
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
 from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
-from jepsen_like.simulation.workloads.queues import SimQueueWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.simulation.workloads.ttl import SimTtlClient
-from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
-from jepsen_like.workloads.ledgers import LedgerWorkload
-from jepsen_like.workloads.pubsub import PubSubWorkload, TrackingWorkload
-from jepsen_like.workloads.self_checking import Filler, ScanClient
+from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
-from jepsen_like.workloads.users import LEASE_S, AclWorkload
 from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.buggify import simulated
@@ -96,10 +90,16 @@ TESTER_COUNTS: Final = (1, 2, 4)
 """Possible numbers of model-based test clients that a run starts for each protocol that it
 tests.
 """
-PAUSE_PROBABILITY: Final = 0.8
-"""Fraction of runs in which clients pause while the cluster recovers from the last fault.
+PAUSE_PROBABILITY: Final = 0.9
+"""Fraction of runs in which the workers pause while the cluster recovers from the last fault.
 
 Without the pause, simulating the requests of that phase takes a third of a run's total time.
+"""
+MAX_QUIET_CALLBACKS: Final = 12_000
+"""Number of callbacks up to which the testers keep running while the workers pause.
+
+A run with so few callbacks has spent most of its time waiting for failed nodes, and its testers
+have checked little.
 """
 FAULT_FREE_S: Final = (0.2, 0.2, 1.0)
 """Possible durations of the fault-free load after recovery."""
@@ -118,10 +118,10 @@ DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
 With 0, data is delivered as soon as it arrives. With a positive interval, requests from different
 clients arrive together and share batches.
 """
-STRICT_TESTERS: Final = {"redis": RedisTester, "http": HttpTester, "memcached": MemcachedTester}
-"""Model-based test clients, by their name in ``Options.testers``.
+BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
+"""Possible fractions of a random fault schedule that a run injects besides the faults of its focus.
 
-All of their requests must succeed once the cluster has recovered.
+Many faults expose bugs in recovery, but few faults let the clients complete more requests.
 """
 
 
@@ -168,6 +168,11 @@ def generate_faults(seed: int, options: Options) -> list[Fault]:
     families = applicable(options.families, options.nodes, options.durable)
     make_rng = Scheduler(f"sim/{seed}").make_rng
     faults = schedule(make_rng("faults"), options.seconds, families)
+    rng = make_rng("focus")
+    if focused := focus_faults(rng, options.focus, options.seconds, families):
+        share = rng.choice(BACKGROUND_SHARES)
+        focused += [fault for fault in faults if rng.random() < share]
+        faults = sorted(focused, key=lambda fault: fault.start)
     if options.branch is None:
         return faults
     at, rng = options.branch.at, make_rng(f"faults/{options.branch}")
@@ -204,7 +209,7 @@ class SimRun:
     ) -> None:
         self.options = options
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
-        self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
+        self.marks = Marks(seed, options.buggify, lambda: scheduler.now, code_of(options.focus))
         scheduler.trace = trace
         self.faults = generate_faults(seed, options) if faults is None else faults
         settings = options.settings
@@ -212,16 +217,9 @@ class SimRun:
             settings += (
                 ("dead_node_timeout", scheduler.make_rng("heal").choice(DEAD_NODE_TIMEOUT_S)),
             )
-        if "backups" in options.testers:
-            settings += (("backup_timeout", BACKUP_TIMEOUT_S),)
-        if "users" in options.testers:
-            settings += (("acl_lease", LEASE_S),)
-        if "watch" in options.testers:
-            choice = scheduler.make_rng("watch settings").choice
-            settings += tuple((name, choice(values)) for name, values in watch.SETTINGS.items())
-        if "near" in options.testers:
-            choice = scheduler.make_rng("near settings").choice
-            settings += tuple((name, choice(values)) for name, values in near.SETTINGS.items())
+        for name in dict.fromkeys((*options.testers, *options.focus)):
+            choice = scheduler.make_rng(f"{name} settings").choice
+            settings += tuple((x, choice(values)) for x, values in FOCUSES[name].settings.items())
         self.cluster = Cluster(
             scheduler,
             options.nodes,
@@ -243,7 +241,8 @@ class SimRun:
         self.target = SimTarget(self.cluster)
         supported = supported_workloads(self.target)
         eligible = [name for name in supported if small or name not in NEEDS_MEMORY_PRESSURE]
-        workloads = random_workloads(scheduler.make_rng("workloads"), eligible)
+        collections = [name for name in options.focus if name in COLLECTIONS]
+        workloads = random_workloads(scheduler.make_rng("workloads"), eligible, collections)
         self.clients = WorkerPool(scheduler, self.target, options.clients, options.load, workloads)
         self._ready: set[str] = set()
         """Nodes that have been ready to serve clients at least once."""
@@ -256,7 +255,7 @@ class SimRun:
         )
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         if not options.clients and "near" in options.testers:
-            self.strict, self.participants = [], [self._near_workload()]
+            self.strict, self.participants = [], [*TESTERS["near"].clients(self)]
             return
         if not options.clients:
             other_keys = self._probe_keys()
@@ -265,44 +264,13 @@ class SimRun:
             return
         count = scheduler.make_rng("askers").choice(TESTER_COUNTS)
         # Number 0 tells a client that it is the only model-based client of its protocol.
-        numbers = range(1, count + 1) if count > 1 else (0,)
-        for kind in options.testers:
-            if kind in STRICT_TESTERS:
-                self.strict += [STRICT_TESTERS[kind](n, self.cluster, self.target) for n in numbers]
-            elif kind == "scan":  # one scan starts while the other's index is being built
-                self.participants += [ScanClient(self.target, x) for x in "ab"]
-            elif kind == "ledgers":
-                self.participants.append(LedgerWorkload(self.target))
-            elif kind == "pipelines":
-                self.strict += self.pipelines.clients
-            elif kind == "queues":
-                self.participants.append(SimQueueWorkload(self.cluster, self.target))
-            elif kind == "pubsub":
-                self.participants.append(PubSubWorkload(self.target))
-            elif kind == "tracking":
-                self.participants.append(TrackingWorkload(self.target))
-            elif kind == "backups":
-                self.participants.append(SimBackupWorkload(self.target, self.marks))
-            elif kind == "users":
-                self.participants.append(AclWorkload(self.target))
-            elif kind == "watch":
-                checker = self.invariants.state_checker
-                workload = watch.SimWatchWorkload(self.cluster, self.target, checker, self.marks)
-                self.participants.append(workload)
-            elif kind == "near":
-                self.participants.append(self._near_workload())
-            elif kind == "ttl":
-                self.participants.append(SimTtlClient(self.cluster, self.target))
-            else:
-                self.participants.append(self.contention)
+        self.tester_numbers = range(1, count + 1) if count > 1 else range(1)
+        for tester in (TESTERS[name] for name in options.testers):
+            (self.strict if tester.strict else self.participants).extend(tester.clients(self))
         self.participants += self.strict[1:]
         if small:
             self.fillers = [Filler(self.target)]
             self.participants += self.fillers
-
-    def _near_workload(self) -> SimWorkload:
-        checker, alone = self.invariants.state_checker, not self.options.clients
-        return near.NearWorkload(self.cluster, self.target, checker, self.clients, alone=alone)
 
     def execute(self) -> None:
         """Execute all phases of the run except the history check."""
@@ -322,11 +290,14 @@ class SimRun:
             participant.start()
         self.invariants.freshness.start()
         # Buggify can also cause requests to be rejected.
-        for client in () if self.faults or self.options.buggify else self.strict:
-            client.expect_success()
+        if not self.faults and not self.options.buggify:
+            restore_throughput()
+            for client in self.strict:
+                client.expect_success()
         scheduler.run(self.options.seconds)
         injector.end()
         self.marks.suspended = True
+        restore_throughput()
         for filler in self.fillers:
             # A replica can catch up only if the log, which may be tiny here, retains the writes
             # made during the snapshot transfer.
@@ -436,8 +407,9 @@ class SimRun:
         probe_at = self.scheduler.now + timeout_s - PROBE_TIMEOUT_S
         self.scheduler.run(self.scheduler.now + BUSY_S)
         if self.scheduler.make_rng("rest").random() < PAUSE_PROBABILITY:
-            self.target.paused_until = probe_at + PROBE_TIMEOUT_S
             self.clients.stop_workers()
+            if self.scheduler.callbacks > MAX_QUIET_CALLBACKS:
+                self.target.paused_until = probe_at + PROBE_TIMEOUT_S
         self.scheduler.run(probe_at)
         self._probe(names)
 
@@ -598,8 +570,9 @@ def _run(
         )
         with (
             simulated(sim_run.marks),
-            randomized_knobs(seed, options.buggify / 2),
+            randomized_knobs(seed, options.buggify / 2, sim_run.marks.focus),
             no_process_metrics,
+            patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
             metering,
             recording,
         ):
@@ -609,9 +582,7 @@ def _run(
     finally:
         structlog.configure(**previous_logging)
     scheduler = sim_run.scheduler
-    history = (
-        sim_run.clients.history() if isinstance(sim_run, SimRun) else []
-    )  # must precede count()
+    history = sim_run.clients.history()  # must precede count()
     outcome = RunResult(
         seed,
         scheduler.violations[:MAX_VIOLATIONS],
@@ -622,9 +593,16 @@ def _run(
         marks=sim_run.marks.reached_at,
         history=history,
     )
-    if isinstance(sim_run, SimRun):
-        _check_history(outcome, sim_run.clients.must_succeed_from or math.inf, check_seconds)
+    _check_history(outcome, sim_run.clients.must_succeed_from or math.inf, check_seconds)
     return outcome
+
+
+def _on_unraisable(scheduler: Scheduler, event: Any) -> None:
+    """Report an exception that the C extension caught in a callback and could not raise."""
+    in_raftcache = type(event.object).__module__.startswith("raftcache")
+    if in_raftcache and (process := scheduler.current) is not None and process.runnable:
+        details = "".join(traceback.format_exception(event.exc_value))
+        scheduler.violation("unhandled exception", f"{process.name}: {details}")
 
 
 def _check_history(outcome: RunResult, timely_from: float, seconds: float) -> None:

@@ -19,7 +19,8 @@ from jepsen_like import simulation
 from jepsen_like.simulation import knobs
 from jepsen_like.simulation.cluster import COUNTED_LOGS
 from jepsen_like.simulation.coverage import COUNTERS
-from jepsen_like.simulation.faults.membership import MOVE_STEP_MARKS
+from jepsen_like.simulation.faults.membership import LEADER_STEP_MARKS, MOVE_STEP_MARKS
+from jepsen_like.simulation.focus import FOCUSES, code_of
 from jepsen_like.simulation.invariants.census import GAUGES
 from jepsen_like.simulation.invariants.leaks import ALLOWED
 from jepsen_like.simulation.marks import ALWAYS_ENABLED, all_marks
@@ -105,7 +106,13 @@ def test_knobs_name_existing_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_triggers_name_existing_marks() -> None:
-    assert [name for name in MOVE_STEP_MARKS if all_marks().get(name) != "mark"] == []
+    names = (*MOVE_STEP_MARKS, *LEADER_STEP_MARKS)
+    assert [name for name in names if all_marks().get(name) != "mark"] == []
+
+
+def test_focuses_name_existing_modules() -> None:
+    paths = [RAFTCACHE / module.replace(".", "/") for module in code_of(FOCUSES)]
+    assert [path for path in paths if not (path.is_dir() or path.with_suffix(".py").exists())] == []
 
 
 def test_boosts_name_existing_buggify_points() -> None:

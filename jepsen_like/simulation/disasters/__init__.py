@@ -9,6 +9,7 @@ guarantees that still apply:
 - A version never identifies two values of a key, and every write receives a higher version.
 - Only groups that lost a majority lose writes. Cross-group reads are atomic again after the next
   write.
+- Reads are linearizable, unless the latest acknowledged write may have been lost.
 - A revoked ACL permission stays revoked as long as any node has the newer user table.
 - A watch stream reports a ``resync`` after a group has lost writes.
 - The documented recovery procedure makes every node ready.

@@ -9,11 +9,12 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import Final
 
+from jepsen_like.checkers.history import Operation
 from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.resp_client import Command
@@ -22,10 +23,10 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.slots import SlotMap
 
-THINK_S: Final = 0.1
+THINK_S: Final = 0.15
 """Mean delay between the requests of a client."""
 BURST_S: Final = 0.5
-"""Duration of a load burst in seconds. During a burst, cross-group writes and reads run at 10 times
+"""Duration of a load burst in seconds. During a burst, cross-group writes and reads run at 15 times
 the normal rate.
 """
 
@@ -64,6 +65,8 @@ class CounterRegister:
     """All writes to the keys, in order. The write at index N stores the number N."""
     versions: dict[int, int] = field(default_factory=dict)
     """The value that clients observed for each version (``ETag``) of the key."""
+    reads: list[tuple[float, float, int]] = field(default_factory=list)
+    """The start time, end time and result of each read that no data loss can have affected."""
 
 
 class DisasterWorkloads:
@@ -77,6 +80,8 @@ class DisasterWorkloads:
         losses: Periods in which acknowledged writes may be lost. A scenario adds a period before it
             destroys data.
     """
+
+    must_succeed_from = None
 
     def __init__(self, cluster: Cluster, target: SimTarget) -> None:
         self._cluster, self._target, self._scheduler = cluster, target, cluster.scheduler
@@ -120,7 +125,7 @@ class DisasterWorkloads:
                 succeeded = await step(rng.choice(self._cluster.names))
                 self._cluster.counts["succeeded"] += succeeded
             bursting = bursts and self._scheduler.now < self._burst_until
-            await self._target.think(rng.uniform(0.0, 2 * THINK_S) / (10 if bursting else 1))
+            await self._target.think(rng.uniform(0.0, 2 * THINK_S) / (15 if bursting else 1))
 
     async def verify(self) -> None:
         """Write and read all test keys through every node. Every request must succeed."""
@@ -133,6 +138,29 @@ class DisasterWorkloads:
                     "no recovery after faults ended", f"a request to {node} failed after recovery"
                 )
                 return
+
+    def history(self) -> list[Operation]:
+        """Return the writes, and the reads that must be linearizable, in invocation order.
+
+        A write with an unknown outcome is omitted unless a read returned its value.
+        """
+        calls: list[tuple[float, float, str, str, int]] = []
+        for register in (*self._registers, self._spanning):
+            key, observed = register.keys[0], {number for _, _, number in register.reads}
+            calls += [(start, end, "get", key, number) for start, end, number in register.reads]
+            calls += [
+                (write.began_at, write.acknowledged_at, "set", key, number)
+                for number, write in enumerate(register.writes)
+                if write.acknowledged_at < math.inf or number in observed
+            ]
+        history = []
+        for index, (start, end, op, key, number) in enumerate(sorted(calls)):
+            args, result = ((), str(number)) if op == "get" else ((str(number),), None)
+            # The added nanosecond makes operations that meet at one instant concurrent.
+            end_ns, ok = (int(end * 1e9) + 1, True) if end < math.inf else (None, None)
+            operation = Operation(index, op, key, args, result, int(start * 1e9), end_ns, ok)
+            history.append(replace(operation, index=index))
+        return history
 
     # -- single-key registers over HTTP
 
@@ -235,3 +263,5 @@ class DisasterWorkloads:
         # An earlier write with an unknown outcome may be applied late.
         elif number < latest and (number < 0 or writes[number].acknowledged_at < math.inf):
             self._scheduler.violation("acknowledged write lost", details)
+        else:
+            register.reads.append((began_at, self._scheduler.now, number))

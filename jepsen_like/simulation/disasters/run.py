@@ -16,6 +16,7 @@ from jepsen_like.simulation.disasters.operator import Operator
 from jepsen_like.simulation.disasters.scenarios import SCENARIOS, SHAPES
 from jepsen_like.simulation.disasters.watch import DisasterWatcher
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.knobs import restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.workloads.target import SimTarget
@@ -92,10 +93,10 @@ class DisasterRun:
         if (branch := options.branch) is not None:
             scheduler.call_at(branch.at, cluster.network.random.seed, f"{seed}/{branch}")
         self._target = target = SimTarget(cluster)
-        self._workloads = DisasterWorkloads(cluster, target)
+        self.clients = DisasterWorkloads(cluster, target)
         self._users = AclWorkload(target, restrict_default=True)
         self._watcher = DisasterWatcher(cluster, target)
-        self._operator = Operator(cluster, target, self._workloads, self._users, self.marks, rng)
+        self._operator = Operator(cluster, target, self.clients, self._users, self.marks, rng)
         cluster.observer = SafetyObserver(scheduler, self._operator)
 
     def execute(self) -> None:
@@ -112,7 +113,7 @@ class DisasterRun:
     async def _script(self) -> None:
         operator, rng = self._operator, self._rng
         await operator.grow(self._shape.nodes)
-        self._workloads.start()
+        self.clients.start()
         self._users.start()
         self._watcher.start()
         await asyncio.sleep(rng.uniform(1.0, 3.0))
@@ -124,16 +125,17 @@ class DisasterRun:
             self.scheduler.log("fault", f"disaster {name}")
             await SCENARIOS[name](operator, rng)
             await operator.recover()
-            self._workloads.burst()
+            self.clients.burst()
             await asyncio.sleep(rng.uniform(1.0, 2.0))
-        self._workloads.stop()
+        self.clients.stop()
         self._users.stop()
         self._watcher.stop()
         await operator.wait_until(lambda: self._target.running == 1, 2 * PROBE_TIMEOUT_S)
         await operator.recover()
         self.marks.suspended = True
+        restore_throughput()
         await operator.wait_until(self._all_unlocked, CONVERGENCE_S)
-        await self._workloads.verify()
+        await self.clients.verify()
         if not await operator.wait_until(lambda: not self._divergent_groups(), CONVERGENCE_S):
             details = f"groups {self._divergent_groups()}"
             self.scheduler.violation("replicas did not converge", details)

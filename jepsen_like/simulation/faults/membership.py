@@ -8,13 +8,14 @@ replica (see the ``triggered`` module).
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 from typing import Any, Final
 
 from jepsen_like.simulation.cluster import DEFAULT_MEMORY, SMALL_MEMORY
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
-from jepsen_like.simulation.faults.triggered import arm_trigger
+from jepsen_like.simulation.faults.triggered import MOVE_FAULT_KINDS, arm_trigger, wipe
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
 
 MOVE_STEP_MARKS: Final = (
@@ -29,6 +30,13 @@ MOVE_STEP_MARKS: Final = (
 """Names of the coverage marks (named probes placed with ``mark()``) that nodes reach at each step
 of moving a replica from one node to another.
 """
+LEADER_STEP_MARKS: Final = (
+    "learner starts catching up",
+    "configuration change waits for voters to catch up",
+    "group configuration change appended to log",
+    "leadership transferred before removal",
+)
+"""Names of the coverage marks that a group's leader reaches while it moves a replica."""
 DEAD_NODE_TIMEOUT_S: Final = (0.3, 1.0, 2.0)
 """Possible values of ``dead_node_timeout`` in runs that include the ``heal`` fault, which kills a
 node permanently.
@@ -38,7 +46,9 @@ POLL_INTERVAL_S: Final = 0.1
 """Interval at which the simulated operator polls the cluster."""
 
 
-def _begin_change(context: FaultContext, rng: random.Random, seconds: float) -> bool:
+def _begin_change(
+    context: FaultContext, rng: random.Random, seconds: float, *, triggers: bool = True
+) -> bool:
     """Prepare for a membership change, and return whether a change is allowed now.
 
     No change is allowed:
@@ -46,13 +56,16 @@ def _begin_change(context: FaultContext, rng: random.Random, seconds: float) -> 
     - before bootstrap completes;
     - while a node has not yet detected that its disk was rolled back to an older copy;
     - during a forced recovery, after a fault has destroyed the data of a majority.
+
+    Args:
+        triggers: Whether the steps of the change may trigger faults.
     """
     cluster = context.cluster
     if not cluster.bootstrapped or cluster.force_recovering or cluster.unaware_of_restore:
         return False
     cluster.membership_changed = True
-    if rng.random() < 0.5:
-        arm_trigger(context, rng, seconds + 1.0, MOVE_STEP_MARKS)
+    if triggers and rng.random() < 0.5:
+        arm_trigger(context, rng, seconds + 1.0, MOVE_STEP_MARKS, MOVE_FAULT_KINDS)
     return True
 
 
@@ -162,6 +175,33 @@ def _replace(context: FaultContext, rng: random.Random, seconds: float) -> None:
         )
 
 
+def _move(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Make replicas move, as soon as a membership change is allowed."""
+    if not _begin_change(context, rng, seconds, triggers=False):
+        context.after(POLL_INTERVAL_S, lambda: _move(context, rng, seconds))
+        return
+    victim = context.victim(rng)
+    _add(context, rng)
+    context.after(rng.choice((0.1, 0.3)), lambda: _remove(context, rng, victim, lambda: None))
+
+
+def _move_with_stale_leader(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Move replicas, and isolate or pause a leader at one of the steps until it is deposed."""
+    arm_trigger(context, rng, math.inf, LEADER_STEP_MARKS, ("depose",), rng.choice((1, 2)))
+    _move(context, rng, seconds)
+
+
+def _move_with_recovery(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Move replicas while another replica recovers from the loss of its data.
+
+    The data is lost just before the move or at one of its steps.
+    """
+    arm_trigger(context, rng, math.inf, MOVE_STEP_MARKS, ("wipe", "wipe", "crash other"))
+    if context.cluster.bootstrapped and rng.random() < 0.5:
+        wipe(context, rng.choice(context.cluster.names), rng.uniform(0.0, seconds))
+    _move(context, rng, seconds)
+
+
 def _heal(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Permanently kill a node without removing it from the membership, to test self-healing.
 
@@ -217,5 +257,7 @@ ACTIONS: Final[dict[str, FaultAction]] = {
     "replace": _replace,
     "heal": _heal,
     "stale": _stale,
+    "move-stale-leader": _move_with_stale_leader,
+    "move-recovery": _move_with_recovery,
     "replication": _change_replication,
 }

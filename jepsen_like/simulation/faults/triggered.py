@@ -6,6 +6,7 @@ coverage mark (a named probe placed with ``raftcache.runtime.buggify.mark``) is 
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Sequence
@@ -14,6 +15,7 @@ from typing import Final
 from jepsen_like.faults.partitions import bidirectional_links
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 from jepsen_like.simulation.faults.network import reset
+from jepsen_like.simulation.marks import all_marks
 
 FAULT_KINDS: Final = ("crash", "crash", "crash other", "reset", "cut", "isolate", "pause", "disk")
 MOVE_FAULT_KINDS: Final = (*FAULT_KINDS, "isolate", "isolate", "isolate")
@@ -22,6 +24,16 @@ MOVE_FAULT_KINDS: Final = (*FAULT_KINDS, "isolate", "isolate", "isolate")
 Isolation is listed several times to make it more likely, because it leaves the node with
 unreplicated log entries.
 """
+DEPOSED_S: Final = (0.8, 1.5)
+"""Possible durations of the kind ``depose``. They exceed the election timeout."""
+MAX_FOCUS_FAULTS: Final = 3
+"""Maximum number of faults that one ``triggered-focus`` fault injects."""
+
+
+def wipe(context: FaultContext, name: str, seconds: float) -> None:
+    """Destroy the data of a node, if the cluster tolerates that, and start it after ``seconds``."""
+    if name not in context.cluster.lost_nodes and context.lose_data(name):
+        context.start_after(seconds, name)
 
 
 def inject_fault(
@@ -55,6 +67,15 @@ def inject_fault(
         pairs = bidirectional_links([name], [other] if kind == "cut" else context.others(name))
         cluster.network.block_all(pairs)
         context.after(seconds, lambda: cluster.network.unblock(*pairs))
+    elif kind == "depose":
+        context.inject_writes(name, rng)
+        if rng.random() < 0.6:
+            context.isolate([name], rng.choice(DEPOSED_S))
+        else:
+            process.pause()
+            context.after(rng.choice(DEPOSED_S), process.resume)
+    elif kind == "wipe":
+        context.after(0.0, lambda: wipe(context, rng.choice((name, other, other)), seconds))
     elif kind == "pause":
         process.pause()
         context.after(seconds, process.resume)
@@ -65,7 +86,12 @@ def inject_fault(
 
 
 def arm_trigger(
-    context: FaultContext, rng: random.Random, seconds: float, only: Sequence[str] = ()
+    context: FaultContext,
+    rng: random.Random,
+    seconds: float,
+    only: Sequence[str] = (),
+    kinds: Sequence[str] = FAULT_KINDS,
+    limit: float = math.inf,
 ) -> None:
     """For the next ``seconds``, inject faults into nodes just as they reach a coverage mark (a
     named probe placed with ``mark()``).
@@ -76,6 +102,8 @@ def arm_trigger(
     Args:
         only: Coverage marks that may trigger a fault, each with the same probability. If empty, any
             coverage mark may.
+        kinds: Kinds of faults to choose from.
+        limit: Maximum number of faults.
     """
     cluster, triggered = context.cluster, Counter[str]()
 
@@ -84,15 +112,24 @@ def arm_trigger(
         if context.ended or node is None or node.name not in cluster.names or triggered[mark]:
             return
         probability = (mark in only) / 3 if only else 1 / context.marks.counts[mark]
-        if rng.random() < probability:
+        if len(triggered) < limit and rng.random() < probability:
             triggered[mark] += 1
             cluster.counts["triggered faults"] += 1
             context.log(f"{node.name} reached mark {mark!r}")
             other = rng.choice(context.others(node.name) or [node.name])
-            inject_fault(context, rng, node.name, other, MOVE_FAULT_KINDS if only else FAULT_KINDS)
+            inject_fault(context, rng, node.name, other, kinds)
 
-    context.marks.on_mark = on_mark
-    context.after(seconds, lambda: setattr(context.marks, "on_mark", None))
+    context.marks.on_mark.append(on_mark)
+    context.after(seconds, lambda: context.marks.on_mark.remove(on_mark))
 
 
-ACTIONS: Final[dict[str, FaultAction]] = {"triggered": arm_trigger}
+def _arm_focus(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Arm half of the coverage marks in the code that the run concentrates on.
+
+    With all of them armed, the most frequent ones would trigger every fault.
+    """
+    only = [name for name in all_marks() if context.marks.in_focus(name) and rng.random() < 0.5]
+    arm_trigger(context, rng, seconds, only, (*FAULT_KINDS, "depose"), MAX_FOCUS_FAULTS)
+
+
+ACTIONS: Final[dict[str, FaultAction]] = {"triggered": arm_trigger, "triggered-focus": _arm_focus}

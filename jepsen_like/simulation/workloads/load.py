@@ -27,11 +27,9 @@ With the shorter timeout, clients spend less time waiting for a partitioned node
 more requests.
 """
 AVOIDED_S: Final = (0.0, 0.0, 1.0)
-RATES: Final = (10.0, 20.0, 20.0, 50.0, 50.0, 140.0)
+RATES: Final = (10.0, 10.0, 20.0, 20.0, 20.0, 20.0, 50.0, 50.0, 140.0)
 KEY_FRACTIONS: Final = (0.1, 0.25, 0.5)
 BURSTS_S: Final = (0.0, 0.0, 0.0, 0.01)
-COLLECTIONS_PROBABILITY: Final = 0.25
-"""Fraction of seeds whose test clients use collections, such as lists and hashes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,15 +61,16 @@ def random_load(rng: random.Random) -> ClientLoad:
     )
 
 
-def random_workloads(rng: random.Random, eligible: Sequence[str]) -> list[str]:
+def random_workloads(
+    rng: random.Random, eligible: Sequence[str], collections: Sequence[str]
+) -> list[str]:
     """Select the workloads for a run from ``eligible``.
 
     Most runs use the register workload (reads and writes of a single value) and a random subset of
     the other workloads on plain values. Using only a subset gives each selected workload more
-    operations. The remaining runs use only one or two collection types, because bugs in collections
-    need long operation sequences on one key.
+    operations. If ``collections`` names any workloads, the run uses only these and sometimes one
+    more, because bugs in collections need long operation sequences on one key.
     """
-    selected = [x for x in eligible if x not in TYPES and (x == "register" or rng.random() < 0.6)]
-    if rng.random() >= COLLECTIONS_PROBABILITY:
-        return selected
-    return rng.choices([*TYPES, "type-stream"], k=rng.choice((1, 1, 2)))
+    if not collections:
+        return [x for x in eligible if x not in TYPES and (x == "register" or rng.random() < 0.6)]
+    return [*collections, *rng.choices([*TYPES, "type-stream"], k=rng.choice((0, 1)))]

@@ -1,0 +1,312 @@
+"""The features that a run can concentrate on, each with the conditions that expose its bugs.
+
+A bug usually needs a workload, a fault and a limit to coincide, which rarely happens if they are
+chosen independently. Each ``Focus`` therefore declares them together. Seeds rotate through the
+declarations, so that any ``CYCLE`` consecutive seeds include all of them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+from jepsen_like.clients.workloads import TYPES
+from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, MIN_DURATION_S, Fault, expand
+from jepsen_like.simulation.commands.http_tester import HttpTester
+from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
+from jepsen_like.simulation.commands.redis_tester import RedisTester
+from jepsen_like.simulation.workloads import near, watch
+from jepsen_like.simulation.workloads.backups import SimBackupWorkload
+from jepsen_like.simulation.workloads.queues import SimQueueWorkload
+from jepsen_like.simulation.workloads.ttl import SimTtlClient
+from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
+from jepsen_like.workloads.ledgers import LedgerWorkload
+from jepsen_like.workloads.pubsub import PubSubWorkload, TrackingWorkload
+from jepsen_like.workloads.self_checking import ScanClient
+from jepsen_like.workloads.users import LEASE_S, AclWorkload
+
+if TYPE_CHECKING:
+    from jepsen_like.simulation.run import SimRun
+
+CYCLE: Final = 30
+"""Number of consecutive seeds that include every focus and every disaster scenario."""
+TRIGGER_PROBABILITY: Final = 0.7
+"""Fraction of runs that inject faults at the coverage marks in the code of their focus."""
+REPEATS: Final = (2, 2, 4)
+"""Possible numbers of times that a run injects the main fault of a topic."""
+
+
+@dataclass(frozen=True, slots=True)
+class Focus:
+    """A workload or a part of raftcache, with the conditions under which to test it."""
+
+    code: tuple[str, ...] = ()
+    """Modules and packages of raftcache that are under test.
+
+    Their coverage marks trigger faults, and their buggify points and knobs are used more often.
+    """
+    faults: tuple[str, ...] = ()
+    """Fault families, or their prefixes, of which every run with this focus injects some."""
+    fault_seconds: tuple[float, float] = (0.3, 1.5)
+    """Minimum and maximum duration of these faults, in seconds."""
+    options: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)
+    """Suitable values of ``nodes``, ``replication``, ``groups``, ``durable`` and ``clients``."""
+    settings: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)
+    """Node settings and their possible values."""
+    min_seconds: float = 0.0
+    """Minimum duration of fault injection, in simulated seconds."""
+    clients: Callable[[SimRun], Iterable[Any]] = lambda run: ()
+    """Function that creates the clients of a tester, each of which is a ``SimWorkload``."""
+    strict: bool = False
+    """Whether all requests of the clients must succeed once the cluster has recovered."""
+    rate: float = 30.0
+    """Approximate CPU cost of the clients, in operations of a worker per second."""
+
+
+_GROUPS: Final = {"groups": (2, 3, 4)}
+_REPLICATED: Final = {"replication": (0, 3)}
+_FAILOVER: Final = ("partition-leader", "crash-kill", "pause", "transfer-storm")
+_LINKS: Final = ("reset", "partition-one", "partition-one-way")
+_TRANSACTIONS: Final = ("cluster.txn", "cluster.replica.lock_table", "cluster.replica.evaluation")
+_SCRIPTS: Final = ("server.resp.scripting", "cluster.metadata.script_cache", *_TRANSACTIONS)
+_MOVES: Final = ("cluster.control", "cluster.replica.manager", "raft.reconfiguration")
+
+TESTERS: Final[Mapping[str, Focus]] = {
+    "redis": Focus(
+        clients=lambda run: [RedisTester(n, run.cluster, run.target) for n in run.tester_numbers],
+        strict=True,
+        code=("server.resp", "server.net", "cache.commands"),
+        faults=(*_FAILOVER, "clients", "clock-jump"),
+    ),
+    "http": Focus(
+        clients=lambda run: [HttpTester(n, run.cluster, run.target) for n in run.tester_numbers],
+        strict=True,
+        code=("server.http", "server.net", "cluster.prefix_deletion", "cache.engine.sessions"),
+        faults=(*_FAILOVER, "clients", "reset"),
+    ),
+    "memcached": Focus(
+        clients=lambda run: [
+            MemcachedTester(n, run.cluster, run.target) for n in run.tester_numbers
+        ],
+        strict=True,
+        code=("server.memcached", "server.net"),
+        faults=(*_FAILOVER, "clients", "clock-jump"),
+    ),
+    "contention": Focus(
+        clients=lambda run: [run.contention],
+        code=(*_SCRIPTS, "cache.keyspace.store"),
+        faults=(*_FAILOVER, "crash-loop", "delay"),
+        rate=50.0,
+        options=_GROUPS,
+    ),
+    "scan": Focus(
+        # One scan starts while the other's index is being built.
+        clients=lambda run: [ScanClient(run.target, name) for name in "ab"],
+        code=("cluster.replica.scans", "cache.keyspace", "server.resp.commands.keyspace"),
+        faults=("transfer-storm", "crash-kill", "snapshot"),
+    ),
+    "ttl": Focus(
+        clients=lambda run: [SimTtlClient(run.cluster, run.target)],
+        faults=("clock", "crash-all", "partition-leader", "snapshot"),
+        rate=0.0,
+    ),
+    "ledgers": Focus(
+        clients=lambda run: [LedgerWorkload(run.target)],
+        code=(*_SCRIPTS, "cache.engine"),
+        faults=(*_FAILOVER, "slow"),
+    ),
+    "queues": Focus(
+        clients=lambda run: [SimQueueWorkload(run.cluster, run.target)],
+        code=("cluster.blocking", "cluster.routing.exactly_once"),
+        faults=(*_FAILOVER, *_LINKS),
+    ),
+    "pubsub": Focus(
+        clients=lambda run: [PubSubWorkload(run.target)],
+        code=("cluster.pubsub",),
+        faults=(*_LINKS, "pause", "snapshot", "leave"),
+    ),
+    "tracking": Focus(
+        clients=lambda run: [TrackingWorkload(run.target)],
+        code=("cluster.pubsub.changefeed", "server.resp.commands.tracking"),
+        faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
+    ),
+    "backups": Focus(
+        clients=lambda run: [SimBackupWorkload(run.target, run.marks)],
+        code=("cluster.backup", "cache.engine.records"),
+        faults=("partition-leader", "transfer-storm", "pause", "delay"),
+        options=_GROUPS,
+        settings={"backup_timeout": (BACKUP_TIMEOUT_S,)},
+    ),
+    "users": Focus(
+        clients=lambda run: [AclWorkload(run.target)],
+        code=("cluster.metadata.users", "server.acl"),
+        faults=("partition-one", "partition-leader", "pause", "crash-kill"),
+        fault_seconds=(1.5 * LEASE_S, 2 * LEASE_S),
+        settings={"acl_lease": (LEASE_S,)},
+        min_seconds=2.5 * LEASE_S,
+        rate=10.0,
+    ),
+    "watch": Focus(
+        clients=lambda run: [
+            watch.SimWatchWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks)
+        ],
+        code=("cluster.watch",),
+        faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
+        settings=watch.SETTINGS,
+    ),
+    "pipelines": Focus(
+        clients=lambda run: run.pipelines.clients,
+        strict=True,
+        code=(*_SCRIPTS, "cluster.packing"),
+        faults=(*_FAILOVER, "reset"),
+    ),
+    "near": Focus(
+        clients=lambda run: [
+            near.NearWorkload(
+                run.cluster,
+                run.target,
+                run.invariants.state_checker,
+                run.clients,
+                alone=not run.options.clients,
+            )
+        ],
+        code=("cluster.replica.near_leases", "cluster.replica.near_holders"),
+        faults=(*_FAILOVER, "clock-drift", "clients"),
+        settings=near.SETTINGS,
+    ),
+}
+"""Clients that check one feature each, in addition to the workers."""
+
+TOPICS: Final[Mapping[str, Focus]] = {
+    "elections": Focus(
+        code=("raft.election", "raft.replication", "raft.proposals", "raft.pysyncobj"),
+        faults=("partition-leaders", "amnesia", "duplicate", "crash-power", "transfer"),
+        options=_REPLICATED,
+    ),
+    "storage": Focus(
+        code=("storage", "runtime.disk"),
+        faults=("disk", "crash-power", "crash-all"),
+        options={"durable": (True,)},
+    ),
+    "moves-stale-leader": Focus(
+        code=_MOVES,
+        faults=("move-stale-leader", "stale", "leave"),
+        options=_REPLICATED,
+        min_seconds=3.5,
+    ),
+    "reads": Focus(
+        code=("raft.read_index", "raft.follower_reads", "raft.leadership_transfer"),
+        faults=("partition", "crash-loop", "clock-drift", "delay", "slow"),
+        options=_REPLICATED,
+    ),
+    "snapshots": Focus(
+        code=("raft.snapshot_transfer", "raft.log_trimming", "cache.engine.snapshot"),
+        faults=("snapshot", "disk-wipe", "disk-restore", "slow"),
+        options=_REPLICATED,
+    ),
+    "routing": Focus(
+        code=("cluster.routing", "raft.transport"),
+        faults=("reorder", "replay", "loss", "crash-loop", "partition-leader", "stop"),
+        options={"nodes": (5,), "replication": (3,)},
+    ),
+    "moves-recovery": Focus(
+        code=(*_MOVES, "raft.recovery"),
+        faults=("move-recovery", "heal", "join"),
+        options=_REPLICATED,
+        min_seconds=3.5,
+    ),
+    "repair": Focus(
+        code=("raft.fail_stop", "raft.state_check", "raft.group"),
+        faults=("state-failure", "state-corruption", "state-poison"),
+        options=_REPLICATED,
+    ),
+    "operations": Focus(
+        code=("cluster.control", "raft.recovery", "raft.transport.identity"),
+        faults=("reconfigure", "misconfigure", "force-recovery", "stop", "replication"),
+    ),
+}
+"""Parts of the cluster, which the requests of any client exercise.
+
+The first item of ``faults`` is the main fault, which every run with the topic injects.
+"""
+
+COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
+    TYPES,
+    Focus(
+        code=("cache.types", "cache.commands", "cache.engine"),
+        faults=("snapshot", "crash-all", "crash-kill"),
+    ),
+)
+"""Workloads on one type of collection, which the workers run instead of those on strings."""
+
+SPECIAL: Final[Mapping[str, Focus]] = {
+    "single-node": Focus(options={"nodes": (1,)}),
+    "alone": Focus(options={"clients": (0,)}),
+}
+"""Runs with one node, and runs without workers.
+
+Without workers, the only client is the tester ``near`` if the run has it, and otherwise ``redis``.
+It can then send commands that flush or count all keys.
+"""
+
+FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
+"""All declarations by name. If their ``options`` conflict, the earlier one takes precedence."""
+
+_ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
+    (*TESTERS, "alone redis", "single-node", "alone near"),
+    (*reversed([*TESTERS]), "pipelines", "http", "contention", "watch", "near", "queues"),
+    (*[*TESTERS][::2], "redis", *[*TESTERS][1::2], "pipelines"),
+    (*TOPICS,),
+    (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
+)
+"""Sequences from each of which a run takes the next item, a space-separated list of names."""
+
+
+def select_focus(number: int, rng: random.Random) -> set[str]:
+    """Return the names in ``FOCUSES`` for the ``number``-th seed that has a fault schedule."""
+    # Each rotation repeats an item at its own interval, so that all combinations occur eventually.
+    items = [
+        rotation[(number - number // (CYCLE + 7 * index)) % len(rotation)]
+        for index, rotation in enumerate(_ROTATIONS)
+    ]
+    if "alone" in items[0]:
+        return {*items[0].split(), items[3]}
+    return {*items, "ttl" * (rng.random() < 0.3)} - {""}
+
+
+def code_of(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the modules and packages that the named declarations test."""
+    return tuple(module for name in names for module in FOCUSES[name].code)
+
+
+def focus_faults(
+    rng: random.Random, names: Sequence[str], seconds: float, families: Sequence[str]
+) -> list[Fault]:
+    """Return faults for the named declarations, in a run that injects faults for ``seconds``.
+
+    Args:
+        families: The fault families that may be used.
+    """
+    faults, earliest = list[Fault](), min(0.7, seconds / 2)
+
+    def add(family: str, length: float) -> None:
+        length = max(length, MIN_DURATION_S.get(family, 0.0))
+        start = rng.uniform(earliest, max(earliest + 0.1 * seconds, seconds - length))
+        faults.append(Fault(start, min(length, seconds - start), family, rng.getrandbits(32)))
+
+    for name in names:
+        focus = FOCUSES[name]
+        usable = [family for family in expand(focus.faults) if family in families]
+        selected = rng.sample(usable, min(len(usable), 2 if name in TOPICS else 1))
+        if name in TOPICS:
+            main = [family for family in expand(focus.faults[:1]) if family in usable]
+            repeats = 1 if focus.faults[0] in MEMBERSHIP_FAMILIES else rng.choice(REPEATS)
+            selected[:1] = rng.choices(main, k=repeats) if main else selected[:1]
+        for family in selected:
+            add(family, rng.uniform(*focus.fault_seconds))
+    if names and "triggered-focus" in families and rng.random() < TRIGGER_PROBABILITY:
+        add("triggered-focus", rng.uniform(0.5, 1.0) * seconds)
+    return faults

@@ -1,0 +1,64 @@
+"""Tests that short ranges of default seeds cover every feature together with its faults."""
+
+from __future__ import annotations
+
+import shlex
+from itertools import product
+
+import pytest
+
+from jepsen_like.faults.schedule import FAMILIES, expand
+from jepsen_like.simulation import command, knobs
+from jepsen_like.simulation.focus import CYCLE, FOCUSES, TESTERS, TOPICS
+from jepsen_like.simulation.options import DISASTERS, options_for_seed
+from jepsen_like.simulation.run import generate_faults
+from raftcache.cluster.replica import replica
+from tests.support.jepsen.simulator import parse_options
+
+
+def covered_by(seed: int) -> set[str]:
+    """Return the disaster of ``seed``, or each focus that runs with one of its own faults."""
+    options = options_for_seed(seed, {})
+    if options.disaster:
+        return {options.disaster}
+    if options.nodes == 1 or not options.clients:
+        return {"single-node" if options.nodes == 1 else "alone"}
+    families = {fault.family for fault in generate_faults(seed, options)}
+    return {name for name in options.focus if families & {*expand(FOCUSES[name].faults)}}
+
+
+@pytest.mark.parametrize("first", [0, 9_400_000])
+def test_consecutive_seeds_cover_every_focus_with_its_faults(first: int) -> None:
+    covered = [covered_by(seed) for seed in range(first, first + 5 * CYCLE)]
+    for start in range(len(covered) - CYCLE):
+        missing = {*FOCUSES, *DISASTERS}.difference(*covered[start : start + CYCLE])
+        # The workloads on collections need workers, which a few runs lack.
+        assert len(missing) <= 2 and all(name.startswith("type-") for name in missing), start
+
+
+def test_seeds_combine_every_tester_with_every_topic() -> None:
+    runs = [options_for_seed(seed, {}) for seed in range(1000)]
+    pairs = {pair for run in runs if not run.disaster for pair in product(run.testers, run.focus)}
+    assert {*product(TESTERS, TOPICS)} - pairs == set()
+
+
+def test_every_fault_family_belongs_to_a_focus() -> None:
+    declared = expand(family for focus in FOCUSES.values() for family in focus.faults)
+    assert {*FAMILIES} - {*declared} == {"triggered", "triggered-focus"}
+
+
+def test_focus_flag_selects_testers_and_cluster() -> None:
+    for seed in range(10):
+        options = command.options_for(seed, parse_options("--focus", "backups,routing"))
+        assert (options.testers, options.nodes, options.replication) == (("backups",), 5, 3)
+        assert options.groups > 1 and not options.disaster
+        argv = shlex.split(options.command(seed))[4:]
+        assert command.options_for(seed, parse_options(*argv)) == options
+
+
+def test_throughput_limits_can_be_restored_during_a_run() -> None:
+    production = replica.MAX_ENTRY_WORK
+    with knobs.randomized_knobs(1, 1.0):
+        assert production > replica.MAX_ENTRY_WORK
+        knobs.restore_throughput()
+        assert production == replica.MAX_ENTRY_WORK
