@@ -8,10 +8,13 @@ import argparse
 import shlex
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
 
 from jepsen_like.mutants.mutant import Mutant, PatchError, load_mutants
-from jepsen_like.mutants.trial import run_trial
+from jepsen_like.mutants.trial import TrialResult, run_trial
+from jepsen_like.report.record import Record, load, markdown_table
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -29,6 +32,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FLAGS",
         help="options for the simulator, for example --sim-flags='--testers near'",
     )
+    parser.add_argument("--set", help="run the mutants in this subdirectory of the patches")
+    parser.add_argument(
+        "--record",
+        type=Path,
+        metavar="FILE",
+        help="append each result to this file, and reuse the results that it already has for the"
+        " current commit and options",
+    )
+    parser.add_argument(
+        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
+    )
     parser.set_defaults(run=command)
 
 
@@ -40,11 +54,20 @@ def command(arguments: argparse.Namespace) -> int:
             patch, and 2 if the arguments are invalid or a patch does not apply.
     """
     try:
-        known = load_mutants()
+        if arguments.summary:
+            if arguments.record is None:
+                raise PatchError("--summary requires --record")
+            print(summarize(load(arguments.record)))
+            return 0
+        known = {
+            x: each for x, each in load_mutants().items() if arguments.set in (None, each.set_name)
+        }
+        if not known:
+            raise PatchError(f"no patches in the set {arguments.set}")
         if unknown := [name for name in arguments.names if name not in known]:
             raise PatchError(f"unknown mutant {', '.join(unknown)}; available: {', '.join(known)}")
         return _run([known[name] for name in arguments.names or known], arguments)
-    except PatchError as error:
+    except (PatchError, OSError) as error:
         print(f"jepsen_like mutants: {error}", file=sys.stderr)
         return 2
 
@@ -52,9 +75,20 @@ def command(arguments: argparse.Namespace) -> int:
 def _run(selected: list[Mutant], arguments: argparse.Namespace) -> int:
     killed_by: dict[str, list[str]] = {}
     survivors: list[Mutant] = []
-    run_one = partial(
-        run_trial, limit_s=arguments.limit, start=arguments.start, flags=arguments.sim_flags
-    )
+    flags = ["--start", str(arguments.start), "--limit", str(arguments.limit), *arguments.sim_flags]
+    record = arguments.record and Record(arguments.record, shlex.join(flags))
+    recorded = {each["mutant"]: each["result"] for each in record.results} if record else {}
+
+    def run_one(mutant: Mutant) -> TrialResult:
+        if mutant.name in recorded:
+            return TrialResult(**recorded[mutant.name])
+        result = run_trial(
+            mutant, limit_s=arguments.limit, start=arguments.start, flags=arguments.sim_flags
+        )
+        if record:
+            record.append(mutant=mutant.name, set=mutant.set_name, result=asdict(result))
+        return result
+
     pool = ThreadPoolExecutor(arguments.jobs)
     try:
         for mutant, result in zip(selected, pool.map(run_one, selected), strict=True):
@@ -73,3 +107,22 @@ def _run(selected: list[Mutant], arguments: argparse.Namespace) -> int:
         print(f"| {kind} | {', '.join(names)} |")
     print(f"\n{len(selected) - len(survivors)} of {len(selected)} mutants were killed.")
     return 0 if all(mutant.survives for mutant in survivors) else 1
+
+
+def summarize(results: list[dict[str, Any]]) -> str:
+    """Return Markdown tables of each recorded set's score, and of each mutant's first run."""
+    sets: dict[str, dict[str, list[dict[str, Any]]]] = {}
+    for each in results:
+        if "mutant" in each:
+            sets.setdefault(each["set"] or "none", {}).setdefault(each["mutant"], []).append(each)
+    scores, rows = [], []
+    for name, mutants in sets.items():
+        killed = [sum(bool(x[i]["result"]["kind"]) for x in mutants.values()) for i in (0, -1)]
+        scores.append((name, len(mutants), *killed))
+        for mutant, (first, *_) in mutants.items():
+            result = TrialResult(**first["result"])
+            outcome = result.kind or "survived", result.seed, f"{result.cpu_s:.0f}"
+            rows.append((name, f"`{mutant}`", f"`{first['commit']}`", first["flags"], *outcome))
+    totals = ("Set", "Mutants", "Killed in the first run", "Killed in the latest run")
+    details = ("Set", "Mutant", "Commit", "Options", "First run", "Seed", "CPU seconds")
+    return f"{markdown_table(totals, scores)}\n\n{markdown_table(details, rows)}"

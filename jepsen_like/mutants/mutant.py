@@ -15,6 +15,8 @@ Like a real bug, a patch gives the simulator no hint about where to look. A muta
 survive the time limit has a third header, ``Survives:``, with the reason. Hunks have no line
 numbers, so they tolerate code movement. The text that a hunk replaces must occur exactly once in
 its file.
+
+The patches in a subdirectory form a *set*, which can be run and scored separately.
 """
 
 from __future__ import annotations
@@ -55,6 +57,8 @@ class Mutant:
     """Reason why the simulator may fail to detect this bug, or an empty string if it must detect
     the bug.
     """
+    set_name: str = ""
+    """Name of the subdirectory that contains the patch, or an empty string."""
 
     @property
     def paths(self) -> list[str]:
@@ -67,23 +71,36 @@ class Mutant:
         Raises:
             PatchError: A hunk does not match exactly once.
         """
-        for hunk in self.hunks:
-            file = root / hunk.path
+        for path in self.paths:
+            file = root / path
             source = file.read_text(encoding="utf-8") if file.exists() else ""
+            file.write_text(self.patched(path, source), encoding="utf-8")
+
+    def patched(self, path: str, source: str) -> str:
+        """Return ``source``, the text of the file ``path``, with the patch applied.
+
+        Raises:
+            PatchError: A hunk does not match exactly once.
+        """
+        for hunk in (hunk for hunk in self.hunks if hunk.path == path):
             if (found := source.count(hunk.before)) != 1:
-                raise PatchError(
-                    f"{self.name}: a hunk matches {hunk.path} {found} times, expected once"
-                )
-            file.write_text(source.replace(hunk.before, hunk.after), encoding="utf-8")
+                raise PatchError(f"{self.name}: a hunk matches {path} {found} times, expected once")
+            source = source.replace(hunk.before, hunk.after)
+        return source
 
 
 def load_mutants() -> dict[str, Mutant]:
     """Load all mutants, by name.
 
     Raises:
-        PatchError: A patch is malformed.
+        PatchError: A patch is malformed, or two patches have the same name.
     """
-    return {file.stem: _read(file) for file in sorted(PATCHES.glob("*.patch"))}
+    mutants: dict[str, Mutant] = {}
+    for file in sorted(PATCHES.rglob("*.patch")):
+        if file.stem in mutants:
+            raise PatchError(f"two patches are named {file.name}")
+        mutants[file.stem] = _read(file)
+    return mutants
 
 
 def _read(file: Path) -> Mutant:
@@ -95,7 +112,8 @@ def _read(file: Path) -> Mutant:
         )
     harm, breaks, survives = header.groups("")
     hunks = tuple(_hunks(text[header.end() :]))
-    return Mutant(file.stem, harm, breaks, hunks, survives)
+    set_name = "/".join(file.parent.relative_to(PATCHES).parts)
+    return Mutant(file.stem, harm, breaks, hunks, survives, set_name)
 
 
 def _hunks(diff: str) -> list[Hunk]:

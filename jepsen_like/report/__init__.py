@@ -4,5 +4,6 @@ The generated HTML uses no scripts or external libraries.
 
 - ``timeline``: an HTML timeline of the operations around a violation.
 - ``charts``: time series of a run, overlaid with its faults.
+- ``record``: files that accumulate the results of long test campaigns.
 - ``progress``: the terminal progress line.
 """

@@ -9,6 +9,7 @@ or reads the real clock.
 - ``cluster``: raftcache nodes running in the simulated environment.
 - ``workloads``: simulated clients.
 - ``focus``: the features that a run can concentrate on, with their clients, faults and limits.
+- ``soak``: recorded ranges of seeds, and their summary.
 - ``commands``: model-based testers that send every command and check each reply.
 - ``faults``: fault injection.
 - ``invariants``: checkers that inspect the internal state of the nodes.

@@ -22,6 +22,7 @@ from jepsen_like.checkers.history import dump
 from jepsen_like.faults import schedule_files
 from jepsen_like.faults.schedule import FAMILIES, Fault, expand
 from jepsen_like.report.progress import ProgressLine
+from jepsen_like.report.record import Record, load
 from jepsen_like.report.timeline import render_page
 from jepsen_like.simulation.coverage import marks_reached, summary
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
@@ -38,6 +39,7 @@ from jepsen_like.simulation.options import (
 )
 from jepsen_like.simulation.run import RunResult, run
 from jepsen_like.simulation.shrink import ReducedRun, shrink
+from jepsen_like.simulation.soak import record_run, summarize
 
 RUNS_AHEAD: Final = 12
 """Number of runs to queue in advance for each additional worker process (see ``--jobs``).
@@ -136,6 +138,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " number of runs that reached each",
     )
     parser.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
+    parser.add_argument(
+        "--record",
+        type=Path,
+        metavar="FILE",
+        help="append each result to this file, and skip the seeds that it already has for the"
+        " current commit and options",
+    )
+    parser.add_argument(
+        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
+    )
     parser.add_argument("--trace", action="store_true", help="print every event (requires --seed)")
     parser.add_argument(
         "--history", type=Path, help="write the history to this file (requires --seed)"
@@ -209,6 +221,10 @@ def command(arguments: argparse.Namespace) -> int:
         explicit_options(arguments)
     except ValueError as error:
         return _usage_error(str(error))
+    if arguments.summary and arguments.record is None:
+        return _usage_error("--summary requires --record")
+    if arguments.seed is not None and arguments.record is not None:
+        return _usage_error("--record requires a range of seeds; use --start and --seeds")
     if arguments.seed is not None:
         options = options_for(arguments.seed, arguments)
         try:
@@ -225,7 +241,34 @@ def command(arguments: argparse.Namespace) -> int:
         return _run_one(arguments, options, faults)
     if arguments.shrink or arguments.schedule is not None or arguments.branch is not None:
         return _usage_error("--shrink, --schedule and --branch require --seed")
-    seeds = range(arguments.start, arguments.start + arguments.seeds)
+    try:
+        if arguments.summary:
+            print(summarize(load(arguments.record)))
+            return 0
+        record = arguments.record and Record(arguments.record, _format_flags(arguments))
+    except OSError as error:
+        return _usage_error(f"--record: {error}")
+    return _run_range(arguments, record)
+
+
+def _format_flags(arguments: argparse.Namespace) -> str:
+    """Return the flags that affect what each seed does, in a canonical form."""
+    explicit = explicit_options(arguments)
+    flags = [flag(explicit[name]) for name, flag in FLAGS.items() if name in explicit]
+    flags += [f"--setting {setting}" for setting in sorted(arguments.setting)]
+    return " ".join(flags + [f"--without {arguments.without}"] * bool(arguments.without))
+
+
+def _run_range(arguments: argparse.Namespace, record: Record | None) -> int:
+    """Run the requested seeds that ``record`` lacks, and return the exit status for all of them."""
+    requested = range(arguments.start, arguments.start + arguments.seeds)
+    recorded = [run for run in record.results if run["seed"] in requested] if record else []
+    seeds = sorted({*requested} - {run["seed"] for run in recorded if not run["branch"]})
+    if recorded:
+        print(f"skipping {len(requested) - len(seeds)} seeds that are already recorded")
+    failures = [run for run in recorded if "failure" in run]
+    for failure in failures:
+        print(f"seed {failure['seed']}: {failure['failure']} (recorded)  [{failure['replay']}]")
     guide = CoverageGuide((seed, options_for(seed, arguments)) for seed in seeds)
     started, total = time.monotonic(), _Totals(len(seeds))
     progress = ProgressLine()
@@ -234,6 +277,8 @@ def command(arguments: argparse.Namespace) -> int:
             total.add(outcome, options)
             progress.clear()
             report(outcome, options)
+            if record is not None:
+                record_run(record, outcome, options)
             progress.show(total.progress, total.seeds / total.requested)
     except KeyboardInterrupt:
         pass  # the summary reports how many seeds completed
@@ -241,7 +286,9 @@ def command(arguments: argparse.Namespace) -> int:
     if arguments.coverage:
         print("\n".join(marks_reached(total.counts)))
     print(total.format_summary(time.monotonic() - started))
-    return total.status
+    if any(failure["failure"] != "undecided" for failure in failures):
+        return 1
+    return total.status or 2 * bool(failures)
 
 
 @dataclass

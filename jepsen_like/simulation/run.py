@@ -138,6 +138,8 @@ class RunResult:
     """CPU time of the simulation, in seconds."""
     check_s: float = 0.0
     """CPU time of the history checkers, in seconds."""
+    total_cpu_s: float = 0.0
+    """CPU time of the whole run, including the checkers and freeing its memory, in seconds."""
     undecided: bool = False
     """Whether the linearizability checker timed out."""
     marks: dict[str, float] = field(default_factory=dict)
@@ -529,8 +531,10 @@ def run(
         faults: Fault schedule to use instead of the generated one.
         trace: Callback that receives one line per event.
     """
+    started = time.process_time()
     with guards.without(*options.without), NativeMemoryTracker() as memory:
         outcome = _run(seed, options, faults, trace, check_seconds, memory)
+    outcome.total_cpu_s = time.process_time() - started
     outcome.counts["native leak checks"] = memory.leaked_blocks is not None
     if memory.leaked_blocks:
         details = (
