@@ -1,10 +1,10 @@
 """Guards: safety mechanisms in raftcache that can be disabled to show that they are necessary.
 
 Production code has no switches. ``without`` monkeypatches a method with the behavior of PySyncObj
-or basic Raft. For each guard, ``tests/guards`` has a scenario that runs twice: the guarantee holds
-with the guard and is violated without it. ``sim --without NAME`` searches for the violation in
-randomized runs. Enter ``without`` before creating a cluster, because groups bind their handlers at
-construction.
+or basic Raft, or injects a mutant. For each guard, ``tests/guards`` has a scenario that runs twice:
+the guarantee holds with the guard and is violated without it. ``sim --without NAME`` searches for
+the violation in randomized runs. Enter ``without`` before creating a cluster, because groups bind
+their handlers at construction.
 
 - ``catalog``: PySyncObj's defects, raftcache's guarantees, and the defects avoided by design.
 - ``replication``: guards for appends, acknowledgments, durability and snapshots.
@@ -19,10 +19,20 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import cache
 from typing import Any, Final
 
 from jepsen_like.guards import disk, elections, members, peers, replication, service
-from jepsen_like.guards.catalog import AVOIDED_DEFECTS, DEFECTS, GUARANTEES, AvoidedDefect, Guard
+from jepsen_like.guards.catalog import (
+    AVOIDED_DEFECTS,
+    DEFECTS,
+    GUARANTEES,
+    AvoidedDefect,
+    Guard,
+    Patch,
+)
+from jepsen_like.mutants.in_process import mutated_methods
+from jepsen_like.mutants.mutant import load_mutants
 
 __all__ = [
     "AVOIDED_DEFECTS",
@@ -34,6 +44,7 @@ __all__ = [
     "UnknownGuardError",
     "format_table",
     "get_guards",
+    "patches_of",
     "without",
 ]
 
@@ -60,6 +71,15 @@ def get_guards(*names: str) -> list[Guard]:
     return [GUARDS[name] for name in names]
 
 
+@cache
+def patches_of(name: str) -> tuple[Patch, ...]:
+    """Return the monkeypatches that disable the guard ``name``."""
+    if not (guard := GUARDS[name]).mutant:
+        return guard.patches
+    methods = mutated_methods(load_mutants()[guard.mutant])
+    return tuple((method, "__code__", code) for method, code in methods)
+
+
 @contextlib.contextmanager
 def without(*names: str) -> Iterator[None]:
     """Disable the named guards (safety mechanisms in raftcache) within the context.
@@ -67,8 +87,10 @@ def without(*names: str) -> Iterator[None]:
     Raises:
         UnknownGuardError: A name is unknown.
     """
-    patches = [patch for guard in get_guards(*names) for patch in guard.patches]
-    originals: list[Any] = [vars(owner)[name] for owner, name, _ in patches]
+    patches = [patch for guard in get_guards(*names) for patch in patches_of(guard.name)]
+    originals: list[Any] = [
+        vars(owner).get(name) or getattr(owner, name) for owner, name, _ in patches
+    ]
     try:
         for owner, name, replacement in patches:
             setattr(owner, name, replacement)

@@ -100,8 +100,10 @@ class Guard:
     guarantees: tuple[int, ...]
     failure: str
     """Description of the failure that occurs without the guard."""
-    patches: tuple[Patch, ...]
-    """Monkeypatches that disable this safety mechanism."""
+    patches: tuple[Patch, ...] = ()
+    """Monkeypatches that disable this safety mechanism, unless a mutant does."""
+    mutant: str = ""
+    """Name of the mutant (see ``jepsen_like.mutants``) that disables this safety mechanism."""
 
 
 @dataclass(frozen=True, slots=True)

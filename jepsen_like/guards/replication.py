@@ -10,23 +10,10 @@ from typing import Any, Final
 from jepsen_like.guards.catalog import Guard
 from raftcache.raft import messages as wire
 from raftcache.raft.election import Election
-from raftcache.raft.pysyncobj.engine import Engine
-from raftcache.raft.pysyncobj.journal import Journal
 from raftcache.raft.replication import Replication
 from raftcache.raft.snapshot_transfer import SnapshotTransfer, _Incoming
 
 _on_chunk = SnapshotTransfer.on_chunk
-
-
-def _always_truncate(self: Journal, command: bytes, idx: int, term: int) -> None:
-    if idx <= self._log.last_index:
-        self._log.truncate(idx)
-    self._log.append(command, term)
-
-
-def _count_unsynced_log(self: Engine) -> None:
-    self.match_index[self._host.node] = self._log.last_index
-    self.doTick()
 
 
 def _commit_on_chunk(self: SnapshotTransfer, node: str, message: wire.SnapshotChunk) -> None:
@@ -75,7 +62,7 @@ GUARDS: Final = (
         ("truncating-appends",),
         (2,),
         "a delayed append truncates acknowledged entries even though they match",
-        ((Journal, "add", _always_truncate),),
+        mutant="engine-truncates-matching-entries",
     ),
     Guard(
         "committed-entries",
@@ -111,7 +98,7 @@ GUARDS: Final = (
         ("unsynced-entries",),
         (4,),
         "a power failure on the leader loses entries that it counted toward the quorum",
-        ((Engine, "advance_commit", _count_unsynced_log),),
+        mutant="engine-counts-unsynced-log",
     ),
     Guard(
         "vote-durability",

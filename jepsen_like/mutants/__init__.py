@@ -9,6 +9,7 @@ reviewer could miss, and past bugs of this project.
 
 - ``patches/NAME.patch``: one mutant per file.
 - ``mutant``: parses and applies a patch.
+- ``in_process``: injection of a mutant into the running interpreter, for guards.
 - ``trial``: runs the simulator, with its default settings, against a mutant.
 - ``command``: ``python -m jepsen_like mutants``.
 """

@@ -15,6 +15,7 @@ from jepsen_like.guards import (
     GUARDS,
     UnknownGuardError,
     format_table,
+    patches_of,
     without,
 )
 from raftcache.raft.pysyncobj.journal import Journal
@@ -57,13 +58,15 @@ def test_names_are_unique() -> None:
 
 @pytest.mark.parametrize("name", GUARDS)
 def test_guard_is_restored_after_context(name: str) -> None:
-    targets = [(owner, attribute) for owner, attribute, _ in GUARDS[name].patches]
-    before = [vars(owner)[attribute] for owner, attribute in targets]
+    def current() -> list[object]:
+        return [vars(x).get(attribute) or getattr(x, attribute) for x, attribute, _ in patches]
+
+    patches = patches_of(name)
+    before = current()
     with pytest.raises(ZeroDivisionError), without(name):
-        for owner, attribute, replacement in GUARDS[name].patches:
-            assert vars(owner)[attribute] is replacement
+        assert current() == [replacement for _, _, replacement in patches] != before
         raise ZeroDivisionError
-    assert [vars(owner)[attribute] for owner, attribute in targets] == before
+    assert current() == before
 
 
 def test_unknown_guard_error_lists_valid_names() -> None:
