@@ -48,7 +48,7 @@ def test_simulator_page_names_existing_mutants() -> None:
     table = read(SIMULATOR).partition("### Known survivors")[2]
     survivors = {name for name, mutant in mutants.items() if mutant.survives}
     assert {*re.findall(r"^\| `(\S+)`", table, re.MULTILINE)} == survivors
-    assert {*re.findall(r"jepsen_like mutants (\S+)", read(SIMULATOR))} <= mutants.keys()
+    assert {*re.findall(r"jepsen_like mutants (\w\S+)", read(SIMULATOR))} <= mutants.keys()
 
 
 def test_bugs_page_cites_existing_tests() -> None:
@@ -59,8 +59,9 @@ def test_bugs_page_cites_existing_tests() -> None:
 @pytest.mark.integration
 def test_simulator_examples_run(cluster: LocalCluster, tmp_path: Path) -> None:
     for example in shell_examples(SIMULATOR):
-        # Mutants take minutes, and the single seed of a shortened run may not need a guard.
-        if not re.search(r"jepsen_like mutants|--without", example.line):
+        # Mutants take minutes, the single seed of a shortened run may not need a guard, and a
+        # record needs a Git checkout.
+        if not re.search(r"jepsen_like mutants|--without|--record", example.line):
             run_example(cluster, example, tmp_path, {})
 
 
