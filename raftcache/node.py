@@ -41,6 +41,7 @@ from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.control.shutdown import GracefulStop
 from raftcache.cluster.hint_file import HintFile
+from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import (
     BackupReply,
     BackupRequest,
@@ -254,13 +255,9 @@ class Node:
         self.metrics.sequencer = self.sequencer.counters
         if settings.peer_cert_file is not None:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
+        self.memory_pressure = MemoryPressure(runtime.now, self.replicas, self.group_metrics)
         self.overviews = OverviewCollector(
-            runtime,
-            peers,
-            topology,
-            self.replicas,
-            self.not_ready_reason,
-            self.metrics.traffic_summary,
+            self, self._status, self.memory_pressure, self.metrics.traffic_summary
         )
         self.graceful_stop = GracefulStop(
             settings,
@@ -888,9 +885,7 @@ class Node:
         return (have_leaders or moving) and self.agreement.memory_conflict() is None
 
     def overview(self) -> Overview:
-        return self.overviews.overview(
-            self.controller.plan.move, self._status.rebalance_blocked_reason()
-        )
+        return self.overviews.overview()
 
     def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:
         future, finish = self._future()

@@ -51,6 +51,39 @@ groups:
           summary: "Node {{ $labels.instance }} cannot write group {{ $labels.group }} to disk"
           description: "The disk is full or failing. The group rejects writes if a majority of its replicas is affected."
 
+      - alert: RaftcacheWritesRejected
+        expr: sum by (group) (increase(raftcache_group_rejected_writes_total[5m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.group }} is rejecting writes for lack of memory"
+          description: "It is full of keys that cannot be evicted, or one key has outgrown it. Delete keys, raise max_memory or add nodes."
+
+      - alert: RaftcacheGroupNearlyFull
+        expr: max by (group) (raftcache_memory_group_non_evictable_bytes / raftcache_memory_group_limit_bytes) >= 0.9
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Keys that cannot be evicted use {{ $value | humanizePercentage }} of the memory that group {{ $labels.group }} can get"
+          description: "The group will soon reject writes. Delete keys, raise max_memory or add nodes."
+
+      - alert: RaftcacheHighEvictionRate
+        expr: >-
+          max by (group) (increase(raftcache_group_evictions_total[5m]))
+          > max by (group) (raftcache_group_keys)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Group {{ $labels.group }} evicts more keys in 5 minutes than it holds"
+          description: "Keys may be evicted before they are read again. If the hit rate is too low, raise max_memory or add nodes."
+
+      - alert: RaftcacheMemoryAboveBound
+        expr: process_resident_memory_bytes > (raftcache_memory_resident_bound_bytes > 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.instance }} uses more memory than its settings account for"
+          description: "The process may be killed if it has a memory limit. Check for very large commands and scripts."
+
       - alert: RaftcacheReplicaStopped
         expr: raftcache_cluster_stopped_replicas > 0
         for: 1m

@@ -69,6 +69,64 @@ tests:
               summary: "Under-replicated groups: 2"
               description: "These groups have fewer live, caught-up replicas than the replication factor. Do not stop another node."
 
+  - name: a queue fills group 1, while group 0 evicts normally
+    interval: 1m
+    input_series:
+      - { series: 'raftcache_memory_group_non_evictable_bytes{instance="n4", group="0"}', values: "10x30" }
+      - { series: 'raftcache_memory_group_non_evictable_bytes{instance="n4", group="1"}', values: "50 85x4 95x25" }
+      - { series: 'raftcache_memory_group_limit_bytes{instance="n4", group="0"}', values: "100x30" }
+      - { series: 'raftcache_memory_group_limit_bytes{instance="n4", group="1"}', values: "100x30" }
+      - { series: 'raftcache_group_rejected_writes_total{instance="n4", group="0"}', values: "0x30" }
+      - { series: 'raftcache_group_rejected_writes_total{instance="n4", group="1"}', values: "0x9 1x20" }
+      - { series: 'raftcache_group_evictions_total{instance="n1", group="0"}', values: "0+100x30" }
+      - { series: 'raftcache_group_keys{instance="n1", group="0"}', values: "1000x30" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RaftcacheGroupNearlyFull }
+      - eval_time: 8m
+        alertname: RaftcacheGroupNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, group: "1" }
+            exp_annotations:
+              summary: "Keys that cannot be evicted use 95% of the memory that group 1 can get"
+              description: "The group will soon reject writes. Delete keys, raise max_memory or add nodes."
+      - { eval_time: 8m, alertname: RaftcacheWritesRejected }
+      - eval_time: 11m
+        alertname: RaftcacheWritesRejected
+        exp_alerts:
+          - exp_labels: { severity: critical, group: "1" }
+            exp_annotations:
+              summary: "Group 1 is rejecting writes for lack of memory"
+              description: "It is full of keys that cannot be evicted, or one key has outgrown it. Delete keys, raise max_memory or add nodes."
+      - { eval_time: 20m, alertname: RaftcacheWritesRejected }
+      - { eval_time: 25m, alertname: RaftcacheHighEvictionRate }
+
+  - name: the cache is far too small, and one node exceeds its memory bound
+    interval: 1m
+    input_series:
+      - { series: 'raftcache_group_evictions_total{instance="n1", group="0"}', values: "0+1000x30" }
+      - { series: 'raftcache_group_keys{instance="n1", group="0"}', values: "1000x30" }
+      - { series: 'process_resident_memory_bytes{instance="n1"}', values: "90 110x29" }
+      - { series: 'process_resident_memory_bytes{instance="n2"}', values: "90x30" }
+      - { series: 'raftcache_memory_resident_bound_bytes{instance="n1"}', values: "100x30" }
+      - { series: 'raftcache_memory_resident_bound_bytes{instance="n2"}', values: "100x30" }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: RaftcacheHighEvictionRate }
+      - eval_time: 20m
+        alertname: RaftcacheHighEvictionRate
+        exp_alerts:
+          - exp_labels: { severity: warning, group: "0" }
+            exp_annotations:
+              summary: "Group 0 evicts more keys in 5 minutes than it holds"
+              description: "Keys may be evicted before they are read again. If the hit rate is too low, raise max_memory or add nodes."
+      - { eval_time: 3m, alertname: RaftcacheMemoryAboveBound }
+      - eval_time: 7m
+        alertname: RaftcacheMemoryAboveBound
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: n1 }
+            exp_annotations:
+              summary: "Node n1 uses more memory than its settings account for"
+              description: "The process may be killed if it has a memory limit. Check for very large commands and scripts."
+
   - name: max_memory differs on one node
     interval: 1m
     input_series:

@@ -35,13 +35,6 @@ leader for a few milliseconds.
 """
 MAX_CLOCK_SKEW_S = 1.0
 """Clock skew above which a warning is shown."""
-OUT_OF_MEMORY = (
-    "writes that need memory are rejected, because the remaining keys cannot be evicted. They"
-    " are protected by the eviction policy or by no_evict_prefixes; cache-lru protects sessions,"
-    " locks and job queues. Delete keys, raise max_memory (a group's budget is set by its node"
-    " with the least memory), add nodes, or choose a policy that evicts these keys, such as"
-    " allkeys-lru."
-)
 
 
 def add_to(app: typer.Typer) -> None:
@@ -68,8 +61,8 @@ def status(
 
     The command fetches the membership list from one node, then queries each member. The cluster is
     healthy if every member is ready, every group has a leader and is fully replicated, no group is
-    full of keys that cannot be evicted, and rebalancing is not blocked. With --wait, rebalancing
-    must also have finished.
+    nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
+    last minute, and rebalancing is not blocked. With --wait, rebalancing must also have finished.
 
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
@@ -93,7 +86,9 @@ def status(
         for line in failure.splitlines():
             typer.echo(f"raftcache status: {line}", err=True)
     elif as_json:
-        typer.echo(json.dumps({"cluster": queried["cluster"], "nodes": nodes}, indent=2))
+        memory = memory_of(queried, nodes)
+        report = {"cluster": queried["cluster"], "memory": memory, "nodes": nodes}
+        typer.echo(json.dumps(report, indent=2))
     else:
         print_status(queried, nodes, errors)
     raise typer.Exit(code)
@@ -113,19 +108,31 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     """Return whether the cluster is healthy.
 
     Every group must have a leader and be fully replicated, and every node must be ready.
-    Rebalancing must not be blocked, no group may be full of keys that cannot be evicted, and no
-    group's replicas may have conflicting state digests (hashes of their data).
+    Rebalancing must not be blocked, no group may be short of memory, and no group's
+    replicas may have conflicting state digests (hashes of their data).
     """
     has_leaders = all(group["leader"] is not None for group in queried["placement"])
     if queried["under_replicated"]:
         return False
     all_views = (queried, *nodes.values())
-    if groups_with("state_conflict", nodes) or groups_with("full", nodes):
+    if groups_with("state_conflict", nodes) or memory_of(queried, nodes)["alarm"]:
         return False
     return has_leaders and all(
         x is not None and x["ready"] and not (x["rebalance_blocked_reason"] or x.get("conflict"))
         for x in all_views
     )
+
+
+def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
+    """Return the memory state of the groups from the node that reports the most problems.
+
+    A node learns of the writes that other nodes have rejected with a delay of a few seconds.
+    """
+    reports = [view["memory"] for view in (queried, *nodes.values()) if view is not None]
+    worst = max(
+        reports, key=lambda x: (bool(x["alarm"]), sum(g["rejected_writes"] for g in x["groups"]))
+    )
+    return {name: worst[name] for name in ("alarm", "fullest_group", "groups")}
 
 
 def groups_with(flag: str, nodes: Mapping[str, ClusterView | None]) -> list[int]:
@@ -196,8 +203,9 @@ def print_status(
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 160
+    wide, memory = console.width >= 130, memory_of(queried, nodes)
     console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
-    console.print(members_table(queried, nodes))
+    console.print(members_table(queried, nodes, wide=wide))
     for name, view in {queried["node"]: queried, **nodes}.items():
         if view is not None and view.get("not_ready_reason"):
             reason = escape(view["not_ready_reason"])
@@ -215,6 +223,14 @@ def print_status(
                 f"[yellow]{name} has clock skew[/yellow]: {abs(ahead_s):,.1f} s {direction}"
                 " cluster time\n"
             )
+        if (
+            view is not None
+            and 0 < view["memory"]["resident_bound_bytes"] < view["memory"]["resident_bytes"]
+        ):
+            console.print(
+                f"[yellow]{name} exceeds its memory bound[/yellow]: {_format_resident(view)}."
+                " Check for very large commands and scripts.\n"
+            )
         if view is not None and (pending := view["pending_settings"]):
             console.print(
                 f"[yellow]{name} has settings that are not in effect[/yellow]:"
@@ -225,14 +241,31 @@ def print_status(
             f"[red]Group {group} has diverged[/red]: the state digests of its replicas differ and"
             " none has a majority\n"
         )
-    if full := groups_with("full", nodes):
-        subject = f"Groups {format_list(full)} are" if full[1:] else f"Group {full[0]} is"
-        console.print(f"[red]{subject} out of memory[/red]: {OUT_OF_MEMORY}\n")
+    if memory["alarm"]:
+        console.print(f"[red]Memory is short[/red]: {escape(memory['alarm'])}\n")
     for name, reason in errors.items():
         console.print(f"[red]{name} is unreachable[/red]: {escape(reason)}\n")
-    console.print(groups_table(queried, nodes, wide=console.width >= 110))
-    for note in placement_notes(queried):
+    console.print(groups_table(queried, nodes, wide=wide))
+    for note in (*memory_notes(memory), *placement_notes(queried)):
         console.print(note, markup=False, soft_wrap=True)
+
+
+def memory_notes(memory: ClusterView) -> list[str]:
+    """Return a summary of the fullest group, evictions and rejected writes."""
+    if not (groups := memory["groups"]):
+        return []
+    group = groups[memory["fullest_group"]]
+    limit, pinned = group["limit_bytes"], group["pinned_bytes"]
+    evicted, rejected = (
+        sum(each[field] for each in groups)
+        for field in ("recent_evictions", "recent_rejected_writes")
+    )
+    return [
+        f"Fullest group: {group['id']}, at {format_percent(group['bytes'], limit)} of the"
+        f" {format_bytes(limit)} that it can get ({format_bytes(pinned)} cannot be evicted).",
+        f"Last minute: {pluralize(evicted, 'key')} evicted, {pluralize(rejected, 'write')} rejected"
+        " for lack of memory.",
+    ]
 
 
 def placement_notes(queried: ClusterView) -> list[str]:
@@ -304,15 +337,19 @@ def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
     return table
 
 
-def members_table(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> Table:
-    """Build the table of members."""
+def members_table(
+    queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool = True
+) -> Table:
+    """Build the table of members. Only a ``wide`` table has the capacity and resident memory."""
     from rich.markup import escape
 
     detail_columns = (
         ["zone", "release"] if any(x["zone"] for x in queried["members"]) else ["release"]
     )
     left = ("member", "http", "state", *detail_columns, "leader of")
-    table = new_table("Members", left, ("replicas", "keys", "memory"))
+    table = new_table(
+        "Members", left, ("replicas", "keys", "memory", *(["resident"] if wide else ()))
+    )
     for member in queried["members"]:
         name = member["id"]
         view, http = nodes[name], escape(member["http"])
@@ -326,6 +363,7 @@ def members_table(queried: ClusterView, nodes: Mapping[str, ClusterView | None])
             table.add_row(name, http, state, *details, leads)
             continue
         hosted = [group for group in view["groups"] if name in group["replicas"]]
+        used = format_bytes(sum(group["bytes"] for group in hosted))
         table.add_row(
             name,
             http,
@@ -334,9 +372,19 @@ def members_table(queried: ClusterView, nodes: Mapping[str, ClusterView | None])
             leads or "-",
             str(len(hosted)),
             f"{sum(group['entries'] for group in hosted):,}",
-            format_bytes(sum(group["bytes"] for group in hosted)),
+            *(
+                (f"{used} of {format_bytes(view['capacity_bytes'])}", _format_resident(view))
+                if wide
+                else (used,)
+            ),
         )
     return table
+
+
+def _format_resident(view: ClusterView) -> str:
+    """Format a node's resident memory and its bound."""
+    size, bound = view["memory"]["resident_bytes"], view["memory"]["resident_bound_bytes"]
+    return f"{format_bytes(size)} of {format_bytes(bound)}" if size else "-"
 
 
 def _format_state(view: ClusterView | None) -> str:
@@ -355,9 +403,11 @@ def groups_table(
     A group's statistics come from its leader, or from another replica if the leader's are
     unavailable.
     """
-    log_columns = ("commit", "slots") if wide else ()
-    removal_columns = ("evicted", "expired") if wide else ("evicted",)
-    right = ("term", *log_columns, "keys", "memory", *removal_columns, "hit rate")
+    log_columns = ("term", "commit", "slots") if wide else ()
+    removal_columns = ("evicted", "rejected", "expired") if wide else ("evicted", "rejected")
+    memory_columns = ("memory", "protected") if wide else ("memory",)
+    right = (*log_columns, "keys", *memory_columns, *removal_columns, "hit rate")
+    memory = memory_of(queried, nodes)["groups"]
     hosted = [group for view in (queried, *nodes.values()) if view for group in view["groups"]]
     policies = ", ".join(sorted({group["policy"] for group in hosted})) or "unknown"
     table = new_table(
@@ -371,17 +421,23 @@ def groups_table(
         if (group := next(filter(None, candidates), None)) is None:
             table.add_row(*leading_cells)
             continue
-        reads = group["hits"] + group["misses"]
+        reads, usage = group["hits"] + group["misses"], memory[number]
+        limit = usage["limit_bytes"]
         table.add_row(
             *leading_cells,
-            str(group["term"]),
-            *([f"{group['commit_index']:,}", f"{group['slots']:,}"] if wide else ()),
+            *(
+                [str(group["term"]), f"{group['commit_index']:,}", f"{group['slots']:,}"]
+                if wide
+                else ()
+            ),
             f"{group['entries']:,}",
-            f"{format_percent(group['bytes'], group['budget_bytes'])} of"
-            f" {format_bytes(group['budget_bytes'])}",
+            f"{format_percent(group['bytes'], limit)} of {format_bytes(limit)}",
+            *([format_percent(usage["pinned_bytes"], limit)] if wide else ()),
             _format_evictions(group),
+            f"{usage['rejected_writes']:,}",
             *([f"{group['expirations']:,}"] if wide else ()),
             format_percent(group["hits"], reads),
+            style="red" if usage["state"] in ("rejecting", "nearly_full") else None,
         )
     return table
 

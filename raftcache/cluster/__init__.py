@@ -4,6 +4,7 @@ Layers, each of which may import only those listed after it:
 
 - ``status``, ``overview``: readiness, ``GET /v1/cluster``, and statistics of the whole cluster.
   ``prefix_deletion``: deletes all keys that start with a prefix.
+- ``memory_pressure``: the fullest group, evictions and rejected writes of the whole cluster.
 - ``service``: ``Service``, the interface for the front ends. ``raftcache.node`` implements it.
 - ``backup``: point-in-time snapshots of all groups. ``watch``: resumable streams of key changes.
 - ``txn``, ``pubsub``, ``blocking``, ``metadata``: features that span groups or nodes.

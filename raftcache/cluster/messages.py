@@ -165,8 +165,29 @@ class GroupStatistics(msgspec.Struct, array_like=True, gc=False):
     entries: int
     bytes: int
     budget_bytes: int
-    evictions: int
     policy: str
+
+
+class EventCount(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The number of events since a node started, and within ``memory_pressure.RECENT_S``."""
+
+    total: int
+    recent: int
+
+
+class MemoryStatistics(msgspec.Struct, array_like=True, gc=False):
+    """The sender's memory use, and the effects of a lack of memory.
+
+    Attributes:
+        resident_bytes: Resident memory of the process, or 0 if unknown.
+        evictions: Evicted keys of the groups that the sender leads, by group.
+        rejected_writes: Rejected writes that the sender has counted, by group.
+    """
+
+    resident_bytes: int
+    resident_bound_bytes: int
+    evictions: dict[int, EventCount]
+    rejected_writes: dict[int, EventCount]
 
 
 class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
@@ -184,11 +205,11 @@ class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
     latencies: list[int]
     clients: int
     bytes: int
-    budget_bytes: int
     hits: int
     misses: int
     not_ready_reason: str | None
     led_groups: list[GroupStatistics]
+    memory: MemoryStatistics
 
 
 class PinLeader(msgspec.Struct, array_like=True, gc=False, tag=6):

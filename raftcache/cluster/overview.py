@@ -8,17 +8,15 @@ broadcasts its request statistics and the state of the groups that it leads
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 
 from raftcache import __version__
-from raftcache.cluster.messages import GroupStatistics, MoveStatus, NodeStatistics, broadcast
-from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.service import GroupOverview, History, NodeOverview, Overview
-from raftcache.cluster.topology import Topology
-from raftcache.raft.transport.peers import Peers
+from raftcache.cluster.memory_pressure import MemoryPressure
+from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
+from raftcache.cluster.replica.manager import ReplicaOwner
+from raftcache.cluster.service import ClusterStatus, GroupOverview, History, NodeOverview, Overview
 from raftcache.runtime.counters import SECONDS, quantile
-from raftcache.runtime.effects import Runtime
 
 STEP_S: Final = 2.0
 STEPS: Final = 150
@@ -35,32 +33,45 @@ def quantile_ms(latencies: Sequence[int], fraction: float) -> float | None:
     return round(1000 * quantile(SECONDS, latencies, fraction), 3) if any(latencies) else None
 
 
+class StatusSource(Protocol):
+    """The parts of a node's status that an overview includes."""
+
+    def not_ready_reason(self) -> str | None:
+        """Return why this node should receive no traffic, or None if it is ready."""
+        ...
+
+    def capacity_bytes(self, node: str) -> int:
+        """Return the memory in bytes that the replicas on the member ``node`` share."""
+        ...
+
+    def status(self) -> ClusterStatus:
+        """Return the response body of ``GET /v1/cluster``."""
+        ...
+
+
 class OverviewCollector:
     """Collector of the statistics of all nodes.
 
     Args:
-        replicas: The local replicas, by group.
-        not_ready_reason: Returns why this node is not ready, or None.
         clients: Returns the latency histogram of all requests since startup, and the number of
             connected clients.
     """
 
     def __init__(
         self,
-        runtime: Runtime,
-        peers: Peers,
-        topology: Topology,
-        replicas: Mapping[int, Replica],
-        not_ready_reason: Callable[[], str | None],
+        node: ReplicaOwner,
+        status: StatusSource,
+        memory: MemoryPressure,
         clients: Callable[[], tuple[Sequence[int], int]],
     ) -> None:
-        self._now = runtime.now
-        self._peers = peers
-        self._topology = topology
-        self._replicas = replicas
-        self._not_ready_reason = not_ready_reason
+        self._now = node.runtime.now
+        self._peers = node.peers
+        self._topology = node.topology
+        self._replicas = node.replicas
+        self._status, self._memory = status, memory
+        self._not_ready_reason = status.not_ready_reason
         self._clients = clients
-        self._next_report_at = runtime.now() + STEP_S
+        self._next_report_at = self._now() + STEP_S
         self._reported_counts: Sequence[int] = ()
         """Cumulative request count of each latency bucket at the time of the previous report."""
         self._loads: dict[str, NodeStatistics] = {}
@@ -97,7 +108,6 @@ class OverviewCollector:
             [max(0, count - old) for count, old in zip(counts, before, strict=True)],
             clients,
             sum(machine.stats.bytes for machine in machines),
-            sum(machine.settings.budget_bytes for machine in machines),
             sum(machine.stats.hits for machine in machines),
             sum(machine.stats.misses for machine in machines),
             self._not_ready_reason(),
@@ -108,17 +118,19 @@ class OverviewCollector:
                     replica.machine.stats.entries,
                     replica.machine.stats.bytes,
                     replica.machine.settings.budget_bytes,
-                    replica.machine.stats.evictions,
                     replica.machine.settings.policy,
                 )
                 for group, replica in self._replicas.items()
                 if replica.raft.is_leader
             ],
+            self._memory.measure(),
         )
 
     def on_load(self, node: str, load: NodeStatistics) -> None:
         """Record the statistics reported by ``node``."""
         self._loads[node] = load
+        if node != self._topology.node:
+            self._memory.on_statistics(node, load.memory)
         for group in load.led_groups:
             last = self._groups.get(group.id)
             if last is None or last.term <= group.term:
@@ -127,10 +139,11 @@ class OverviewCollector:
     def on_down(self, node: str) -> None:
         """Discard the statistics of a disconnected peer."""
         self._loads.pop(node, None)
+        self._memory.on_down(node)
 
-    def overview(self, move: MoveStatus | None, rebalance_blocked_reason: str | None) -> Overview:
+    def overview(self) -> Overview:
         """Return the cluster overview for ``Service.overview``."""
-        topology = self._topology
+        topology, status = self._topology, self._status.status()
         rates, medians, p99s = zip(*self._history, strict=True) if self._history else ((),) * 3
         return Overview(
             cluster=self._peers.options.cluster,
@@ -141,8 +154,9 @@ class OverviewCollector:
             ),
             groups=tuple(map(self._group_overview, range(topology.groups))),
             history=History(STEP_S, STEPS, rates, medians, p99s),
-            move=move,
-            rebalance_blocked_reason=rebalance_blocked_reason,
+            move=status.move,
+            rebalance_blocked_reason=status.rebalance_blocked_reason,
+            memory=status.memory,
         )
 
     def _node_overview(self, name: str, http: str) -> NodeOverview:
@@ -164,15 +178,17 @@ class OverviewCollector:
             requests_per_s=sum(load.latencies) / STEP_S if load else 0.0,
             clients=load.clients if load else 0,
             bytes=load.bytes if load else 0,
-            budget_bytes=load.budget_bytes if load else 0,
+            capacity_bytes=self._status.capacity_bytes(name),
             hits=load.hits if load else 0,
             misses=load.misses if load else 0,
             zone=self._topology.members[name].zone or None,
             leaving=self._topology.listed[name].remove_up_to > 0,
+            resident_bytes=load.memory.resident_bytes if load else 0,
+            resident_bound_bytes=load.memory.resident_bound_bytes if load else 0,
         )
 
     def _group_overview(self, group: int) -> GroupOverview:
-        stats = self._groups.get(group) or GroupStatistics(group, 0, 0, 0, 0, 0, "")
+        stats = self._groups.get(group) or GroupStatistics(group, 0, 0, 0, 0, "")
         return GroupOverview(
             id=group,
             replicas=self._topology.placement[group],
@@ -180,7 +196,6 @@ class OverviewCollector:
             entries=stats.entries,
             bytes=stats.bytes,
             budget_bytes=stats.budget_bytes,
-            evictions=stats.evictions,
             policy=stats.policy,
         )
 

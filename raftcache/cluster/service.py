@@ -12,7 +12,7 @@ import asyncio
 import enum
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -99,6 +99,12 @@ class Placement(msgspec.Struct, frozen=True):
     """Memory budget of the group, in bytes."""
     policy: str = DEFAULT_POLICY
     """The eviction policy."""
+    pinned_bytes: int = 0
+    """Memory used by the group's keys that cannot be evicted, in bytes."""
+    limit_bytes: int = 0
+    """The largest memory budget that the group can get, in bytes."""
+    limiting_node: str = ""
+    """The node whose memory determines ``limit_bytes``."""
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
@@ -188,6 +194,60 @@ class StoppedReplica(msgspec.Struct, frozen=True):
     """
 
 
+MemoryState = Literal["ok", "evicting", "nearly_full", "rejecting"]
+
+
+class GroupMemory(msgspec.Struct, frozen=True):
+    """The memory use of a group, at most a few seconds old. Every node reports every group."""
+
+    id: int
+    """Group ID."""
+    state: MemoryState
+    """``rejecting`` if the group has rejected a write for lack of memory within the last minute,
+    ``nearly_full`` if keys that cannot be evicted use 90% of its limit, ``evicting`` if it has
+    evicted a key within the last minute, and otherwise ``ok``. The first two raise an alarm.
+    """
+    bytes: int
+    """Memory used by the keys, in bytes."""
+    pinned_bytes: int
+    """Memory used by the keys that cannot be evicted, in bytes."""
+    limit_bytes: int
+    """Memory that the group can get if the other groups evict all that they can, in bytes."""
+    limiting_node: str
+    """The node whose memory determines ``limit_bytes``."""
+    evictions: int
+    """Number of keys evicted to free memory, as counted by the leader."""
+    recent_evictions: int
+    """Number of keys evicted within the last minute."""
+    rejected_writes: int
+    """Number of commands and transactions rejected for lack of memory, as counted by the connected
+    nodes since they started.
+    """
+    recent_rejected_writes: int
+    """Number of commands and transactions rejected within the last minute."""
+
+
+class MemoryStatus(msgspec.Struct, frozen=True):
+    """The memory state of all groups, and of the responding node's process."""
+
+    groups: tuple[GroupMemory, ...] = ()
+    """The memory use of each group."""
+    fullest_group: int = 0
+    """ID of the largest group that is rejecting writes or nearly full. If there is none, the ID of
+    the group that uses the largest fraction of its limit.
+    """
+    alarm: str | None = None
+    """The problem and the remedy if a group is rejecting writes or nearly full; otherwise
+    ``null``.
+    """
+    node_rejected_writes: int = 0
+    """The responding node's part of the ``rejected_writes`` of all groups."""
+    resident_bytes: int = 0
+    """Resident memory of the node's process in bytes, or 0 if unknown."""
+    resident_bound_bytes: int = 0
+    """The bound on ``resident_bytes`` that follows from the node's settings, or 0 if unknown."""
+
+
 class ClusterStatus(msgspec.Struct, frozen=True):
     """The response body of ``GET /v1/cluster``."""
 
@@ -244,6 +304,10 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     the form ``GROUP.STATE``. It becomes invalid when the node restarts or the node's log of the
     group changes.
     """
+    capacity_bytes: int = 0
+    """The memory that the node's replicas share, in bytes."""
+    memory: MemoryStatus = MemoryStatus()
+    """The fullest group, evictions and rejected writes of the whole cluster."""
 
     @property
     def policy(self) -> str:
@@ -270,8 +334,8 @@ class NodeOverview(msgspec.Struct, frozen=True):
     """Number of connected clients."""
     bytes: int
     """Memory used by the node's replicas, in bytes."""
-    budget_bytes: int
-    """Total memory budget of the node's replicas, in bytes."""
+    capacity_bytes: int
+    """The memory that the node's replicas share, in bytes."""
     hits: int
     """Number of reads of a key that exists."""
     misses: int
@@ -284,6 +348,10 @@ class NodeOverview(msgspec.Struct, frozen=True):
     """The node's base URL. If it serves both HTTP and HTTPS, the scheme matches that of the
     request.
     """
+    resident_bytes: int = 0
+    """Resident memory of the node's process, in bytes."""
+    resident_bound_bytes: int = 0
+    """The bound on ``resident_bytes`` that follows from the node's settings."""
 
 
 class GroupOverview(msgspec.Struct, frozen=True):
@@ -301,8 +369,6 @@ class GroupOverview(msgspec.Struct, frozen=True):
     """Memory used by the keys, in bytes."""
     budget_bytes: int
     """Memory budget of the group, in bytes."""
-    evictions: int
-    """Number of keys evicted to free memory."""
     policy: str
     """The eviction policy; empty until a leader has reported it."""
 
@@ -345,6 +411,8 @@ class Overview(msgspec.Struct, frozen=True):
     """The replica move in progress, if any."""
     rebalance_blocked_reason: str | None = None
     """Why pending replica moves cannot proceed."""
+    memory: MemoryStatus = MemoryStatus()
+    """The fullest group, evictions and rejected writes."""
 
 
 class Service(Protocol):

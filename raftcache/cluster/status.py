@@ -17,6 +17,7 @@ from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.planner import zone_conflicts
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.replica.manager import ReplicaManager, ReplicaOwner
@@ -39,6 +40,7 @@ class StatusSources(ReplicaOwner, Protocol):
     bootstrapper: Bootstrap
     clock: ClusterClock
     controller: Controller
+    memory_pressure: MemoryPressure
     replica_manager: ReplicaManager
     graceful_stop: GracefulStop
     removals: RemovalClient
@@ -250,6 +252,7 @@ class StatusReporter:
             for member in self._topology.members.values()
         )
         reason = self.not_ready_reason()
+        placement = tuple(map(self._placement, range(self._topology.groups)))
         return ClusterStatus(
             cluster=self._peers.options.cluster,
             node=node,
@@ -260,7 +263,7 @@ class StatusReporter:
             groups=tuple(self._group_status(group) for group in self._node.replica_manager.voters),
             clock_error_s=round(self._clock.error_s(), 3),
             slot_ranges=self._topology.slots.ranges(),
-            placement=tuple(map(self._placement, range(self._topology.groups))),
+            placement=placement,
             replication=self._topology.member_list.replication,
             cluster_version=self._topology.member_list.cluster_version,
             cluster_id=self._peers.membership.cluster_id,
@@ -275,7 +278,13 @@ class StatusReporter:
             under_replicated=self._groups_below(self._effective_replication()),
             pending_settings=self._node.agreement.pending(),
             recovery_tokens=(*self.recovery_tokens(),),
+            capacity_bytes=self.capacity_bytes(node),
+            memory=self._node.memory_pressure.status(placement),
         )
+
+    def capacity_bytes(self, node: str) -> int:
+        """Return the memory in bytes that the replicas on the member ``node`` share."""
+        return self._topology.memory_bytes(node)
 
     def recovery_tokens(self) -> dict[str, int]:
         """Return a mapping from each of ``ClusterStatus.recovery_tokens`` to its group."""
@@ -304,6 +313,8 @@ class StatusReporter:
         known = reports.last(group) if replica is None else replica.machine.settings
         if known is None:
             return found
+        pinned = 0 if replica is None else replica.machine.cache.table.pinned_bytes
+        found = replace(found, pinned_bytes=pinned, limit_bytes=known.budget_bytes)
         return replace(found, budget_bytes=known.budget_bytes, policy=known.policy)
 
     def _group_status(self, group: int) -> GroupStatus:

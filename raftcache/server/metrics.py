@@ -26,7 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from raftcache.cluster.service import ClusterStatus, GroupStatus
+from raftcache.cluster.service import ClusterStatus, GroupMemory, GroupStatus, MemoryStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
     RECACHE_OUTCOMES,
@@ -167,7 +167,7 @@ _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]],
     (
         "budget_bytes",
         _Gauge,
-        "Memory budget of the group. Keys are evicted when usage would exceed it.",
+        "Current memory budget of the group, which follows its demand.",
         lambda g: g.budget_bytes,
     ),
     ("hits", _Counter, "Total number of reads of a key that exists.", lambda g: g.hits),
@@ -187,11 +187,41 @@ _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]],
     ),
 )
 
+_MEMORY: Final[tuple[tuple[str, str, Callable[[GroupMemory], float]], ...]] = (
+    ("used_bytes", "Memory used by the group's keys.", lambda g: g.bytes),
+    (
+        "non_evictable_bytes",
+        "Memory used by the group's keys that cannot be evicted.",
+        lambda g: g.pinned_bytes,
+    ),
+    (
+        "limit_bytes",
+        "Memory that the group can get if the other groups evict all that they can.",
+        lambda g: g.limit_bytes,
+    ),
+    (
+        "recent_evictions",
+        "Number of keys that the group evicted within the last minute.",
+        lambda g: g.recent_evictions,
+    ),
+    (
+        "recent_rejected_writes",
+        "Number of writes that the group rejected for lack of memory within the last minute.",
+        lambda g: g.recent_rejected_writes,
+    ),
+)
+
 _COUNTS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], float]], ...]] = (
     (
         "forwarded_operations",
         "Total number of operations forwarded to the group's leader.",
         lambda m: m.forwarded,
+    ),
+    (
+        "rejected_writes",
+        "Total number of commands and transactions that the group rejected for lack of memory."
+        " Each is counted by one node, which need not host a replica.",
+        lambda m: m.rejected_writes,
     ),
     (
         "evaluated_operations",
@@ -343,6 +373,7 @@ class Metrics(Collector):
         yield from _node_metrics(status)
         yield from _group_status_metrics(status)
         yield from _group_counter_metrics(self._groups)
+        yield from _memory_metrics(status)
         yield from _request_metrics(self.front_ends)
         yield from _resp_metrics(self.resp)
         yield from _watch_metrics(self.watch)
@@ -443,6 +474,57 @@ def _group_status_metrics(status: ClusterStatus) -> Iterable[Metric]:
     for group in status.groups:
         policy.add_metric([str(group.id)], {"policy": group.policy})
     yield policy
+
+
+def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
+    memory = status.memory
+    yield _Gauge(
+        "raftcache_memory_capacity_bytes",
+        "Memory that this node's replicas share.",
+        value=status.capacity_bytes,
+    )
+    yield _Gauge(
+        "raftcache_memory_resident_bound_bytes",
+        "Bound on `process_resident_memory_bytes` that follows from this node's settings.",
+        value=memory.resident_bound_bytes,
+    )
+    yield _Gauge(
+        "raftcache_memory_fullest_group",
+        "ID of the largest group that is rejecting writes or nearly full, or else of the group that"
+        " uses the largest fraction of its limit.",
+        value=memory.fullest_group,
+    )
+    for name, text, read in _MEMORY:
+        metric = _Gauge(
+            f"raftcache_memory_group_{name}", f"{text} Reported by every node.", labels=["group"]
+        )
+        for group in memory.groups:
+            if group.limit_bytes:  # otherwise no leader has reported the group yet
+                metric.add_metric([str(group.id)], read(group))
+        yield metric
+
+
+def fullest_group_fields(memory: MemoryStatus) -> dict[str, str | int]:
+    """Return the fields of ``INFO`` and memcached's ``stats`` that describe the fullest group."""
+    group = memory.groups[memory.fullest_group]
+    return {
+        "fullest_group": group.id,
+        "fullest_group_state": group.state,
+        "fullest_group_used_bytes": group.bytes,
+        "fullest_group_non_evictable_bytes": group.pinned_bytes,
+        "fullest_group_limit_bytes": group.limit_bytes,
+    }
+
+
+def memory_event_fields(memory: MemoryStatus) -> dict[str, int]:
+    """Return the fields of ``INFO`` and of memcached's ``stats`` that count evictions and writes
+    rejected for lack of memory.
+    """
+    return {
+        "oom_rejected_writes": memory.node_rejected_writes,
+        "cluster_oom_rejected_writes": sum(group.rejected_writes for group in memory.groups),
+        "cluster_evicted_keys": sum(group.evictions for group in memory.groups),
+    }
 
 
 def _group_counter_metrics(groups: Mapping[int, GroupMetrics]) -> Iterable[Metric]:

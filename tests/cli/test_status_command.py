@@ -156,16 +156,30 @@ def test_status_wait_continues_while_any_node_reports_a_change(change: dict[str,
     assert is_changing(nodes) and is_healthy(nodes["n1"], nodes)
 
 
-def test_status_fails_and_suggests_remedy_for_full_group(
+def test_status_fails_if_any_node_reports_memory_alarm(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     view = view_of("n1", ["n1"], members="n1", groups=[replica(0, "n1")])
     assert is_healthy(view, {"n1": view})
-    view["groups"][0]["full"] = True
-    assert not is_healthy(view, {"n1": view})
-    print_status(view, {"n1": view}, {})
+    other = view_of("n2", ["n1"])
+    other["memory"] |= {
+        "alarm": "Group 0 is nearly full.",
+        "resident_bytes": 2048,
+        "resident_bound_bytes": 1024,
+    }
+    other["memory"]["groups"][0] |= {
+        "bytes": 950,
+        "pinned_bytes": 900,
+        "limit_bytes": 1000,
+        "recent_evictions": 2,
+    }
+    assert not is_healthy(view, {"n1": view, "n2": other})
+    print_status(view, {"n1": view, "n2": other}, {})
     output = " ".join(capsys.readouterr().out.split())
-    assert "Group 0 is out of memory" in output and "raise max_memory" in output
+    assert "Memory is short: Group 0 is nearly full." in output
+    assert "Fullest group: 0, at 95.0% of the 1000 B that it can get (900 B cannot be" in output
+    assert "Last minute: 2 keys evicted, 0 writes rejected" in output
+    assert "n2 exceeds its memory bound: 2.0 KiB of 1.0 KiB" in output
 
 
 @pytest.mark.parametrize(("unhealthy_polls", "exit_code"), [(1, 0), (1_000, 1)])

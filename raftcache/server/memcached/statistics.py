@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.server.memcached.backend import MemcachedBackend
+from raftcache.server.metrics import fullest_group_fields, memory_event_fields
 from raftcache.server.net.connection import ClientConnection
 
 VERSION: Final = "1.6.18"
@@ -29,7 +30,8 @@ def general(backend: MemcachedBackend) -> Statistics:
     """Return the statistics for ``stats`` without an argument."""
     service, clients, counters = backend.service, backend.context.clients, backend.counters
     counters.collect_bytes()
-    groups, calls, lookups = service.status().groups, counters.calls, counters.lookups
+    status, calls, lookups = service.status(), counters.calls, counters.lookups
+    groups, memory = status.groups, status.memory
     user, system, *_ = os.times()
     return {
         "pid": os.getpid(),
@@ -68,6 +70,9 @@ def general(backend: MemcachedBackend) -> Statistics:
         "total_items": counters.stored,
         "evictions": sum(group.evictions for group in groups),
         "reclaimed": sum(group.expirations for group in groups),
+        "store_no_memory": memory.node_rejected_writes,
+        **memory_event_fields(memory),
+        **fullest_group_fields(memory),
     }
 
 

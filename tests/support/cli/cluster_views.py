@@ -8,7 +8,14 @@ from typing import Any
 import msgspec
 
 from raftcache.cluster.messages import MoveStatus
-from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus, Placement
+from raftcache.cluster.service import (
+    ClusterStatus,
+    GroupMemory,
+    GroupStatus,
+    MemberStatus,
+    MemoryStatus,
+    Placement,
+)
 
 MOVE = msgspec.to_builtins(MoveStatus(2, "n1", "n4", "n2", 61 << 20, 170 << 20, 3, 4, 8.2))
 
@@ -31,8 +38,20 @@ def view_of(
         Placement(group, (*replicas.split(),), replicas.split()[0], 0, False)
         for group, replicas in enumerate(placement)
     )
+    memory = tuple(GroupMemory(x.group, "ok", 0, 0, 0, "", 0, 0, 0, 0) for x in placements)
     status = ClusterStatus(
-        "c", node, "0.1.0", True, None, member_statuses, (), (), 0.0, placements, 3
+        "c",
+        node,
+        "0.1.0",
+        True,
+        None,
+        member_statuses,
+        (),
+        (),
+        0.0,
+        placements,
+        3,
+        memory=MemoryStatus(memory),
     )
     view: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(status))
     return view | overrides

@@ -239,9 +239,7 @@ class FakeService:
             for m in status.members
         )
         groups = (
-            GroupOverview(
-                g.id, g.replicas, g.leader, g.entries, g.bytes, g.budget_bytes, 0, g.policy
-            )
+            GroupOverview(g.id, g.replicas, g.leader, g.entries, g.bytes, g.budget_bytes, g.policy)
             for g in status.groups
         )
         history = History(2.0, 150, (0.0, 201.0), (None, 0.2), (None, 1.5))

@@ -43,7 +43,7 @@ const errorDetail = async response =>
 // -- cluster health
 
 // Returns the severity, summary and details for the status banner.
-function assessHealth({node: localId, nodes, groups}) {
+function assessHealth({node: localId, nodes, groups, memory}) {
   const down = nodes.filter(node => !node.connected).map(node => node.id);
   const notReady = nodes.filter(node => node.not_ready_reason);
   const leaderless = groups.filter(group => group.leader === null);
@@ -60,6 +60,11 @@ function assessHealth({node: localId, nodes, groups}) {
       `${leaderless.length === groups.length ? "All" : "Some"} keys are unavailable.`,
       tolerance < 0 ? `Quorum is lost. Restart the unreachable nodes: ${formatList(down)}.`
         : reason];
+  }
+  if (memory.alarm && !down.length && !notReady.length) {
+    const rejecting = memory.groups[memory.fullest_group].state === "rejecting";
+    return rejecting ? ["bad", "Writes are being rejected.", memory.alarm]
+      : ["warn", "Memory is nearly full.", memory.alarm];
   }
   if (down.length) {
     return ["warn", `${formatList(down)} ${down.length === 1 ? "is" : "are"} unreachable.`,
@@ -196,7 +201,7 @@ function renderNodes({node: localId, nodes, groups}) {
     createCell(id + " card", "li", "card").append(
       create("h3", {}, createCell(id + " link", "a"), " ", createCell(id, "span")),
       createCell(id + " zone"), createCell(id + " rate"), createCell(id + " clients"),
-      createCell(id + " leader"), createCell(id + " memory"),
+      createCell(id + " leader"), createCell(id + " resident"), createCell(id + " memory"),
       create("div", {className: "bar", ariaHidden: "true"}, createCell(id + " bar")));
   }
   syncChildren(byId("nodes"), nodes.map(({id}) => cells.get(id + " card")));
@@ -217,15 +222,39 @@ function renderNodes({node: localId, nodes, groups}) {
     setField("leader", !up ? "" : !ledGroups.length ? "leads no groups"
       : ledGroups.length > 6 ? `leads ${ledGroups.length} groups`
       : `leads group${ledGroups.length > 1 ? "s" : ""} ${formatList(ledGroups)}`);
-    setField("memory", !up ? "" : !node.budget_bytes ? "no replicas"
-      : `memory ${formatUsage(node.bytes, node.budget_bytes)}`);
+    setField("resident", !up || !node.resident_bytes ? ""
+      : `process ${formatUsage(node.resident_bytes, node.resident_bound_bytes)}`);
+    cells.get(node.id + " resident").className =
+      node.resident_bytes > node.resident_bound_bytes ? "degraded" : "";
+    setField("memory", !up ? ""
+      : !groups.some(group => group.replicas.includes(node.id)) ? "no replicas"
+      : `keys ${formatUsage(node.bytes, node.capacity_bytes)}`);
     cells.get(node.id + " bar").parentNode.hidden = !up;
-    cells.get(node.id + " bar").style.width = 100 * node.bytes / (node.budget_bytes || 1) + "%";
+    cells.get(node.id + " bar").style.width = 100 * node.bytes / (node.capacity_bytes || 1) + "%";
   }
 }
 
-function renderGroups({nodes, groups, move}) {
-  const sum = (items, field) => items.reduce((total, each) => total + each[field], 0);
+const sum = (items, field) => items.reduce((total, each) => total + each[field], 0);
+// For each memory state of a group: its label and its class.
+const MEMORY_STATES = {
+  ok: ["ok", ""], evicting: ["evicting", ""], nearly_full: ["nearly full", "degraded"],
+  rejecting: ["rejecting writes", "down"],
+};
+
+function renderMemory({memory: {groups, fullest_group}}) {
+  const fullest = groups[fullest_group], [label, className] = MEMORY_STATES[fullest.state];
+  setText(byId("fullest-now"), `Group ${fullest.id}` + (className ? `: ${label}` : ""));
+  byId("fullest-now").className = "stat " + className;
+  setText(byId("fullest"), `Uses ${formatUsage(fullest.bytes, fullest.limit_bytes)} that it can` +
+    ` get. ${formatBytes(fullest.pinned_bytes)} cannot be evicted.`);
+  for (const [id, field] of [["evictions", "evictions"], ["rejected", "rejected_writes"]]) {
+    setText(byId(id + "-now"), formatInteger(sum(groups, "recent_" + field)));
+    setText(byId(id), `In the last minute. ${formatInteger(sum(groups, field))} in total.`);
+  }
+  byId("rejected-now").className = sum(groups, "recent_rejected_writes") ? "stat down" : "stat";
+}
+
+function renderGroups({nodes, groups, move, memory}) {
   const hits = sum(nodes, "hits"), reads = hits + sum(nodes, "misses");
   setText(byId("key-stats"), pluralize(sum(groups, "entries"), "key") +
     (reads ? ` · hit rate ${(100 * hits / reads).toFixed(1)}%` : ""));
@@ -240,8 +269,8 @@ function renderGroups({nodes, groups, move}) {
     if (cells.has(row + " keys")) continue;
     byId("groups").append(create("tr", {}, create("td", {}, id),
       createCell(row + " replicas", "td"), createCell(row + " keys", "td"),
-      createCell(row + " memory", "td"), createCell(row + " evictions", "td"),
-      createCell(row + " policy", "td")));
+      ...["memory", "protected", "evictions", "rejected", "state", "policy"]
+        .map(column => createCell(`${row} ${column}`, "td"))));
   }
   const ready = nodes.filter(node => node.connected && !node.not_ready_reason).map(node => node.id);
   for (const group of groups) {
@@ -263,8 +292,13 @@ function renderGroups({nodes, groups, move}) {
       return button;
     }));
     setText(cells.get(row + " keys"), formatInteger(group.entries));
-    setText(cells.get(row + " memory"), formatUsage(group.bytes, group.budget_bytes));
-    setText(cells.get(row + " evictions"), formatInteger(group.evictions));
+    const usage = memory.groups[group.id], [label, className] = MEMORY_STATES[usage.state];
+    setText(cells.get(row + " memory"), formatUsage(usage.bytes, usage.limit_bytes));
+    setText(cells.get(row + " protected"), formatBytes(usage.pinned_bytes));
+    setText(cells.get(row + " evictions"), formatInteger(usage.evictions));
+    setText(cells.get(row + " rejected"), formatInteger(usage.rejected_writes));
+    setText(cells.get(row + " state"), label);
+    cells.get(row + " state").className = className;
     setText(cells.get(row + " policy"), group.policy);
   }
 }
@@ -432,6 +466,7 @@ async function refresh() {
     renderRebalance(overview);
     renderCharts(overview);
     renderNodes(overview);
+    renderMemory(overview);
     renderGroups(overview);
   } catch (error) {
     document.body.className = "stale";

@@ -18,7 +18,7 @@ _INTRODUCTION: Final = """
 # Metrics
 
 Each node exports these metrics in the Prometheus text format at `GET /metrics` on its HTTP port.
-They describe that node only, so scrape every node.
+Most describe that node only, so scrape every node.
 [Monitoring and alerts](../operate/monitoring.md) explains how to set up Prometheus and Grafana.
 
 A histogram has the usual `_bucket`, `_sum` and `_count` series. Latency buckets range from 100 µs
@@ -30,6 +30,7 @@ _SECTIONS: Final = {
     "Requests": "request|recache|resp",
     "Watches": "watch",
     "Near cache": "near",
+    "Memory": "memory",
     "Raft groups": "group",
     "Cross-group transactions": "sequencer",
     "Security": "auth|certificate|logins|administrative|acl",

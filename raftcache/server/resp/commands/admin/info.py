@@ -13,10 +13,11 @@ from typing import Final
 from raftcache import __version__
 from raftcache.cache.commands.spec import CONNECTION, SERVER, CommandSpec
 from raftcache.cluster.messages import Topic
-from raftcache.cluster.service import GroupStatus
+from raftcache.cluster.service import GroupStatus, MemoryStatus
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import Histogram
 from raftcache.runtime.process import resident_bytes, system_bytes
+from raftcache.server.metrics import fullest_group_fields, memory_event_fields
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.admin.sentinel import role
 from raftcache.server.resp.plans import Plan
@@ -87,9 +88,9 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
             "uptime_in_days": uptime // 86400,
         },
         "Clients": _clients(session),
-        "Memory": _memory(backend, status.groups, status.policy),
+        "Memory": _memory(backend, status.groups, status.policy) | _memory_pressure(status.memory),
         "Persistence": _persistence(backend, status.groups),
-        "Stats": _statistics(backend, status.groups),
+        "Stats": _statistics(backend, status.groups) | memory_event_fields(status.memory),
         "Replication": _replication(session)
         | {
             "connected_slaves": 0,
@@ -169,6 +170,13 @@ def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dic
         "mem_clients_normal": backend.context.clients.memory.used_bytes,
         "number_of_cached_scripts": len(backend.service.scripts),
     }
+
+
+def _memory_pressure(memory: MemoryStatus) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    if bound := memory.resident_bound_bytes:
+        fields = {"used_memory_rss_bound": bound, "used_memory_rss_bound_human": format_size(bound)}
+    return fields | fullest_group_fields(memory)
 
 
 def format_size(size: int) -> str:

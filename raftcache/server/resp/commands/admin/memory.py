@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from raftcache.cache.commands.arguments import SYNTAX, integer_argument
 from raftcache.cache.commands.spec import KEY_OF_SUBCOMMAND, CommandSpec
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Get, Result, Status
-from raftcache.cluster.service import GroupStatus
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.plans import OpsPlan, Plan
 from raftcache.server.resp.replies import (
@@ -27,9 +25,6 @@ from raftcache.server.resp.replies import (
 from raftcache.server.resp.session import Session
 
 _command = partial(CommandSpec, "generic")
-
-FULL_THRESHOLD: Final = 0.95
-"""Fraction of a group's memory budget above which ``MEMORY DOCTOR`` reports it as full."""
 
 
 @_command(
@@ -87,17 +82,12 @@ def _statistics(backend: Backend) -> Reply:
 
 def _doctor_report(backend: Backend) -> str:
     """Return the report of ``MEMORY DOCTOR``."""
-
-    def is_full(group: GroupStatus) -> bool:
-        return group.bytes > FULL_THRESHOLD * group.budget_bytes
-
-    groups = [group for group in backend.service.status().groups if is_full(group)]
-    if not groups:
-        return "No memory issues found: usage is below maxmemory."
-    policy = groups[0].policy
-    evictions = sum(group.evictions for group in groups)
-    return (
-        f"Memory usage has reached maxmemory, and {evictions} keys have been evicted"
-        f" (maxmemory-policy {policy}). If too many keys are evicted or writes are rejected, use"
-        " shorter TTLs or raise the limit with CONFIG SET maxmemory."
-    )
+    memory = backend.service.status().memory
+    if memory.alarm is not None:
+        return memory.alarm
+    if evictions := sum(group.recent_evictions for group in memory.groups):
+        return (
+            f"Memory usage has reached maxmemory, and {evictions} keys were evicted in the last"
+            " minute. If the hit rate is too low, use shorter TTLs, raise max_memory or add nodes."
+        )
+    return "No memory issues found: usage is below maxmemory."

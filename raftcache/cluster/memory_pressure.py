@@ -1,0 +1,170 @@
+"""The memory state of all groups, as every node reports it to operators.
+
+A group's budget follows its demand, so the fraction of the budget in use says little. A group is
+compared with its *limit* instead, the largest budget that it can reach. Evictions are normal for a
+cache. Only rejected writes, and non-evictable data near the limit, raise an alarm.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from raftcache.cluster.messages import EventCount, MemoryStatistics
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.service import GroupMemory, MemoryState, MemoryStatus, Placement
+from raftcache.runtime.counters import GroupMetrics
+
+RECENT_S: Final = 60.0
+"""Time for which an eviction or a rejected write counts as recent."""
+NEARLY_FULL: Final = 0.9
+"""Fraction of a group's limit above which non-evictable data raises an alarm."""
+REMEDY: Final = (
+    "Delete keys, raise max_memory, add nodes, or protect fewer keys with the eviction policy and"
+    " no_evict_prefixes."
+)
+_SEVERITY: Final = {"nearly_full": 1, "rejecting": 2}
+_NEVER: Final = EventCount(0, 0)
+
+
+class _Window:
+    """The recent increase of a counter of each group."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, Mapping[int, int]]] = deque()
+
+    def add(self, now: float, totals: Mapping[int, int]) -> None:
+        """Record the counters at the monotonic time ``now``."""
+        self._samples.append((now, totals))
+        while self._samples[0][0] < now - RECENT_S:
+            self._samples.popleft()
+
+    def count(self, group: int, total: int) -> EventCount:
+        """Return ``total`` with its increase since the oldest sample that includes ``group``."""
+        before = next((totals[group] for _, totals in self._samples if group in totals), 0)
+        return EventCount(total, max(0, total - before))
+
+
+class MemoryPressure:
+    """Collector of the evictions and rejected writes of all nodes.
+
+    Args:
+        now: Returns the monotonic time in seconds.
+        replicas: The local replicas, by group.
+        metrics: The counters of every group, by group.
+    """
+
+    def __init__(
+        self,
+        now: Callable[[], float],
+        replicas: Mapping[int, Replica],
+        metrics: Mapping[int, GroupMetrics],
+    ) -> None:
+        self._now, self._replicas, self._metrics = now, replicas, metrics
+        self.resident: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """Returns the resident memory of the process and its bound in bytes, each 0 if unknown."""
+        self._evictions, self._rejections = _Window(), _Window()
+        self._rejections.add(now(), dict.fromkeys(metrics, 0))
+        self._peers: dict[str, MemoryStatistics] = {}
+        self._reported_evictions: dict[int, EventCount] = {}
+        """The evictions of each group, as last reported by a leader on another node."""
+
+    def measure(self) -> MemoryStatistics:
+        """Sample this node's counters, and return its statistics for the other nodes."""
+        now, replicas = self._now(), self._replicas.items()
+        self._evictions.add(now, {group: x.machine.cache.table.evictions for group, x in replicas})
+        self._rejections.add(now, {group: x.rejected_writes for group, x in self._metrics.items()})
+        evictions = {group: self._evictions_of(group) for group, x in replicas if x.raft.is_leader}
+        return MemoryStatistics(*self.resident(), evictions, self._local_rejections())
+
+    def on_statistics(self, node: str, statistics: MemoryStatistics) -> None:
+        """Record the statistics of the peer ``node``."""
+        self._peers[node] = statistics
+        self._reported_evictions |= statistics.evictions
+
+    def on_down(self, node: str) -> None:
+        """Discard the statistics of a disconnected peer."""
+        self._peers.pop(node, None)
+
+    def status(self, placement: Sequence[Placement]) -> MemoryStatus:
+        """Return the memory state of the groups in ``placement``."""
+        local = self._local_rejections()
+        rejections = [local, *(each.rejected_writes for each in self._peers.values())]
+        groups = tuple(self._group(each, rejections) for each in placement)
+        fullest = max(groups, key=_fullness)
+        alarms = sum(group.state in _SEVERITY for group in groups)
+        return MemoryStatus(
+            groups,
+            fullest.id,
+            _describe_alarm(fullest, alarms - 1) if alarms else None,
+            sum(count.total for count in local.values()),
+            *self.resident(),
+        )
+
+    def _local_rejections(self) -> dict[int, EventCount]:
+        return {
+            group: self._rejections.count(group, metrics.rejected_writes)
+            for group, metrics in self._metrics.items()
+            if metrics.rejected_writes
+        }
+
+    def _evictions_of(self, group: int) -> EventCount:
+        replica = self._replicas.get(group)
+        if replica is None or not replica.raft.is_leader:
+            return self._reported_evictions.get(group, _NEVER)
+        count = self._evictions.count(group, replica.machine.cache.table.evictions)
+        self._reported_evictions[group] = count
+        return count
+
+    def _group(
+        self, size: Placement, rejections: Sequence[Mapping[int, EventCount]]
+    ) -> GroupMemory:
+        evictions = self._evictions_of(size.group)
+        rejected = [each[size.group] for each in rejections if size.group in each]
+        recently_rejected = sum(count.recent for count in rejected)
+        state: MemoryState
+        if recently_rejected:
+            state = "rejecting"
+        elif size.pinned_bytes >= NEARLY_FULL * size.limit_bytes > 0:
+            state = "nearly_full"
+        else:
+            state = "evicting" if evictions.recent else "ok"
+        return GroupMemory(
+            id=size.group,
+            state=state,
+            bytes=size.bytes,
+            pinned_bytes=size.pinned_bytes,
+            limit_bytes=size.limit_bytes,
+            limiting_node=size.limiting_node,
+            evictions=evictions.total,
+            recent_evictions=evictions.recent,
+            rejected_writes=sum(count.total for count in rejected),
+            recent_rejected_writes=recently_rejected,
+        )
+
+
+def _fullness(group: GroupMemory) -> tuple[int, int, float]:
+    """Return a sort key by which groups with an alarm are fuller than all others."""
+    severity = _SEVERITY.get(group.state, 0)
+    return severity, group.bytes if severity else 0, group.bytes / max(1, group.limit_bytes)
+
+
+def _describe_alarm(group: GroupMemory, others: int) -> str:
+    """Return the problem of ``group`` and the remedy. ``others`` more groups have an alarm."""
+    count = group.recent_rejected_writes
+    problem = (
+        f"rejected {count:,} write{'s' * (count > 1)} for lack of memory in the last minute"
+        if count
+        else "is nearly full"
+    )
+    used, pinned, limit = (x / 2**20 for x in (group.bytes, group.pinned_bytes, group.limit_bytes))
+    return (
+        f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MiB that it can get"
+        f" on {group.limiting_node or 'its nodes'}, and {pinned:,.1f} MiB cannot be evicted."
+        + (
+            f" {others} other group{'s are' if others > 1 else ' is'} short of memory too."
+            * (others > 0)
+        )
+        + f" {REMEDY}"
+    )
