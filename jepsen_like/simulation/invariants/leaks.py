@@ -156,6 +156,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Log.bytes|GroupLog.bytes": _log_bytes,
     "Segments.retained|file log/journal-N": _unbounded,
     "Segments._reusable": _reusable_segments,
+    "timer WriteAheadLog._delete_surplus": lambda *_: 1,
     "Segments.spares": lambda _, log: len({spare.size for spare in log.spares}),
     "open log/journal-N": _open_segments,
     "file group-N/snapshot-N": _snapshot_files,
