@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from jepsen_like.clients.keys import Key, KeyKind, members
+from jepsen_like.clients.resp import Error, Map, Null, Simple
 
 Command = tuple[str, ...]
 
@@ -73,6 +74,90 @@ FIELD_TTL_COMMANDS: Final = (
 The collection workloads do not send these commands, because the checker's model of collections does
 not include time.
 """
+MORE_COMMANDS: Final = {
+    KeyKind.HASH: (
+        *("HMGET A M M", "HEXISTS A M", "HSTRLEN A M", "HLEN A", "HKEYS A", "HVALS A"),
+        *("HINCRBY A count Z", "HSET A M V M V"),
+    ),
+    KeyKind.LIST: (
+        *("RPUSH A D D D", "LPUSH A D D", "LPUSHX A D", "RPUSHX A D D", "LPOP A S", "RPOP A S"),
+        *("RPOPLPUSH A B", "LMPOP 2 B A E COUNT S", "LTRIM A Z Z", "LSET A Z D", "LREM A Z D"),
+        *("LINSERT A BEFORE|AFTER D V", "LPOS A D RANK|MAXLEN S", "LPOS A D RANK -1|-2 COUNT 0|2"),
+        *("LRANGE A Z Z", "LINDEX A Z", "LLEN A"),
+    ),
+    KeyKind.SET: (
+        *("SADD A D D N", "SMOVE A A M", "SUNION A B", "SDIFF A B C", "SUNIONSTORE C A B"),
+        *("SINTERSTORE C A B", "SINTERCARD 2 A B LIMIT 0|1|2", "SCARD A", "SISMEMBER A M"),
+        "SMISMEMBER A M N",
+    ),
+    KeyKind.SORTED_SET: (
+        *("ZADD A S M S M S M", "ZADD A NX|XX|GT|LT Z M", "ZADD A NX|XX|GT|LT CH S D S D"),
+        *("ZADD A NX|XX|GT|LT INCR Z D", "ZADD A 1.5 M", "ZCARD A", "ZSCORE A M", "ZMSCORE A M M"),
+        *("ZREVRANK A M", "ZPOPMIN A S", "ZPOPMAX A S", "ZMPOP 2 B A MIN|MAX COUNT S"),
+        *("ZRANGE A Z Z REV|WITHSCORES", "ZRANGE A L H BYSCORE LIMIT 0|1 -1|1|2", "ZCOUNT A L H"),
+        *(
+            "ZREVRANGE A Z Z",
+            "ZRANGEBYSCORE A L H WITHSCORES",
+            "ZREVRANGEBYSCORE A H L LIMIT 0|1 S",
+        ),
+        *("ZREMRANGEBYRANK A Z Z", "ZREMRANGEBYSCORE A L H", "ZRANGESTORE B A Z Z"),
+        *("ZUNION 2 A B WEIGHTS S Z WITHSCORES", "ZINTER 2 A B AGGREGATE SUM|MIN|MAX WITHSCORES"),
+        *("ZDIFF 2 A B", "ZINTERSTORE C 2 A B WEIGHTS S S", "ZDIFFSTORE C 2 A B"),
+    ),
+    KeyKind.STREAM: (
+        *("XADD A MAXLEN N 1-* field V", "XADD A NOMKSTREAM 1-* field V", "XTRIM A MINID I"),
+        *("XLEN A", "XRANGE A I + COUNT S", "XRANGE A (1-1 I", "XREVRANGE A + I COUNT S"),
+        *("XREAD COUNT S STREAMS A I", "XGROUP SETID A g 0|$|1-1", "XGROUP CREATE A h $"),
+        *("XGROUP CREATECONSUMER|DELCONSUMER A g W", "XGROUP DESTROY A h", "XPENDING A g"),
+        *("XREADGROUP GROUP g|h W COUNT 1 NOACK STREAMS A >", "XREADGROUP GROUP g W STREAMS A I"),
+        *("XCLAIM A g W 0 I I I", "XCLAIM A g W 0 I I FORCE|JUSTID", "XPENDING A g I + S W"),
+        *("XCLAIM A g W 0 I I RETRYCOUNT N", "XAUTOCLAIM A g W 0 I COUNT S JUSTID"),
+    ),
+}
+"""Further command templates, which are too many for the workloads of the linearizability checker.
+
+``D`` stands for one of 3 members, ``S`` for a number from 1 to 3, ``Z`` for one from -3 to 3, and
+``L`` and ``H`` for the bounds of a range of scores. ``x|y`` is either ``x`` or ``y``.
+"""
+TIMED_COMMANDS: Final = {
+    KeyKind.HASH: (
+        *("HPEXPIRE A T FIELDS 2 D D", "HPEXPIRE A T NX|XX|GT|LT FIELDS 2 D D"),
+        *(
+            "HPEXPIREAT A U NX|XX|GT|LT FIELDS 2 D count",
+            "HEXPIRE|HEXPIREAT A 0|1|2 FIELDS 2 D count",
+        ),
+        *("HPERSIST A FIELDS 2 D D", "HGETDEL A FIELDS 1 D", "HGETEX A PX T FIELDS 1 D"),
+        *("HTTL|HPTTL|HEXPIRETIME|HPEXPIRETIME A FIELDS 2 D D", "HGETEX A PERSIST FIELDS 1 D"),
+        *("HSETEX A FNX|FXX PX T FIELDS 2 D V D V", "HSETEX A KEEPTTL|FXX FIELDS 1 D V"),
+    ),
+    KeyKind.LIST: (
+        *("BLPOP|BRPOP B A 0", "BLMOVE A B E E 0", "BRPOPLPUSH A B 0", "BLMPOP 0 2 A B E COUNT S"),
+    ),
+    KeyKind.SET: ("SPOP A", "SPOP A S", "SRANDMEMBER A N"),
+    KeyKind.SORTED_SET: (
+        *("BZPOPMIN|BZPOPMAX B A 0", "BZMPOP 0 2 A B MIN|MAX COUNT S", "ZADD C 0 D 0 D"),
+        "ZRANGEBYLEX|ZLEXCOUNT|ZREMRANGEBYLEX C -|[p|(p +|[q|(r",
+    ),
+    KeyKind.STREAM: (
+        *("XADD C * field V", "XCLAIM A g W T I I I", "XCLAIM A g W 0 I I IDLE T"),
+        *("XAUTOCLAIM A g W T 0 COUNT S", "XPENDING A g IDLE T - + N"),
+    ),
+}
+"""Command templates whose replies a client cannot predict, or that may block.
+
+``T`` stands for a number of milliseconds, and ``U`` for a Unix time close to the current time.
+"""
+SEEDING_COMMANDS: Final = {
+    KeyKind.HASH: ("HSET A p V q V count 1", "HSETEX B PX 500 FIELDS 2 p V r V"),
+    KeyKind.LIST: ("RPUSH A D D D D D D", "RPUSH B D V"),
+    KeyKind.SET: ("SADD A D D M M N", "SADD B D N N"),
+    KeyKind.SORTED_SET: ("ZADD A S p S q Z r S M Z M", "ZADD B S D S D S M", "ZADD C 0 p 0 q 0 r"),
+    KeyKind.STREAM: (
+        *("XGROUP CREATE A g 0 MKSTREAM", *["XADD A 1-* field V"] * 4, "XADD B 1-* field V"),
+        "XREADGROUP GROUP g W COUNT 3 STREAMS A >",
+    ),
+}
+"""Command templates that fill the collections."""
 FULL_READS: Final = {
     KeyKind.HASH: ("HGETALL A",),
     KeyKind.LIST: ("LRANGE A 0 -1",),
@@ -119,6 +204,12 @@ class CommandGenerator:
             "E": lambda: rng.choice(("LEFT", "RIGHT")),
             "W": lambda: rng.choice(("alice", "bob")),
             "I": lambda: f"1-{rng.randrange(rng.choice((4, 16)))}",
+            "D": lambda: rng.choice(MEMBERS[:3]),
+            "S": lambda: str(rng.randint(1, 3)),
+            "Z": lambda: str(rng.randint(-3, 3)),
+            "L": lambda: rng.choice(("-inf", "1", "(1", "2")),
+            "H": lambda: rng.choice(("+inf", "2", "(3", "3")),
+            "T": lambda: rng.choice(("1", "5", "50", "500")),
         }
 
     def commands(self, key: Key) -> tuple[Command, ...]:
@@ -140,10 +231,38 @@ class CommandGenerator:
         pattern = rng.choice(KEY_COMMANDS if is_key_command else COMMANDS[kind] + FULL_READS[kind])
         return self.expand(pattern, keys)
 
-    def expand(self, pattern: str, keys: Sequence[str]) -> Command:
-        """Return a command with the placeholders of ``pattern`` replaced by random values."""
-        names = dict(zip("ABC", self._rng.sample(keys, 3), strict=True))
-        return tuple(
-            self._placeholders[token]() if token in self._placeholders else names.get(token, token)
-            for token in pattern.split()
-        )
+    def expand(
+        self, pattern: str, keys: Sequence[str], unix_ms: int = 0, *, shuffle: bool = True
+    ) -> Command:
+        """Return a command with the placeholders of ``pattern`` replaced by random values.
+
+        Args:
+            unix_ms: The current Unix time, for the placeholder ``U``.
+            shuffle: Whether to choose the keys at random, instead of in the order of ``keys``.
+        """
+        rng = self._rng
+        names = dict(zip("ABC", rng.sample(keys, 3) if shuffle else keys, strict=True))
+
+        def replace(token: str) -> str:
+            if token == "U":
+                return str(unix_ms + rng.choice((0, 1, 50, 500)))
+            if token in self._placeholders:
+                return self._placeholders[token]()
+            chosen = rng.choice(token.split("|")) if "|" in token else token
+            return names.get(chosen, chosen)
+
+        return tuple(map(replace, pattern.split()))
+
+
+def plain_reply(reply: Any) -> Any:
+    """Convert a parsed reply to the RESP2 form in which ``checkers.collections`` predicts it."""
+    match reply:
+        case list():
+            return [*map(plain_reply, reply)]
+        case Map(items):
+            return [*map(plain_reply, items)]
+        case Error():
+            return {"error": reply.code.decode()}
+        case Simple(data) | (bytes() as data):
+            return data.decode("latin-1")
+    return None if isinstance(reply, Null) else reply

@@ -3,6 +3,11 @@
 Comparing replicas only with each other misses bugs that affect all of them. The model specifies
 each operation (``raftcache.cache.ops``) as simply as possible, using a dict of entries that is
 modified in place and rolled back when an operation fails.
+
+- ``model``: the state of a group, and the effect of each operation.
+- ``calls``, ``effects``, ``sizes``: Redis commands, logged effects and memory accounting.
+- ``semantics``: comparison of the code for collections with an independent model.
+- ``generator``: random log entries.
 """
 
 from jepsen_like.reference.model import (

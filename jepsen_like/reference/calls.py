@@ -2,9 +2,9 @@
 ``raftcache.cache.commands``.
 
 The model calls each command's production handler, and implements only the step that applies the
-handler's result to the keyspace. The handlers are tested separately, by comparison with Valkey and
-by the simulator's test clients. The model's collections are pure Python and share no memory with
-any other collection. This exposes both aliasing bugs in copies and bugs in the C containers.
+handler's result to the keyspace. The ``semantics`` module compares the handlers with an independent
+model. The model's collections are pure Python and share no memory with any other collection.
+This exposes both aliasing bugs in copies and bugs in the C containers.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ class CallResult(NamedTuple):
     """
     expiries: Mapping[bytes, Expiry] = {}
     """The new expirations of changed keys."""
+    events: Sequence[tuple[str, bytes]] = ()
+    """The keyspace notifications that the handler recorded, as (event, key)."""
 
 
 def declaration_of(op: Call) -> CommandSpec | None:
@@ -95,6 +97,12 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     if spec.find_keys is not None:
         spec.find_keys(op.args)
     parsed = () if spec.parse is None else (spec.parse(args),)
+
+    def result(reply: Any, changes: Any, expiries: Mapping[bytes, Expiry]) -> CallResult:
+        prefix = PREFIXES[database_of(op.key)]
+        events = [(event, op.key if x is None else prefix + x) for event, x in args.events]
+        return CallResult(reply, changes, expiries, events)
+
     if spec.kind is Keys:
 
         @cache
@@ -103,16 +111,16 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
             return None if value is None else Entry(deep_copy(value), 0)
 
         keys = Keys(live, keys_of_call(op))
-        return CallResult(spec.handler(keys, args, *parsed), [*keys.changes()], keys.expiries)
+        return result(spec.handler(keys, args, *parsed), [*keys.changes()], keys.expiries)
     if old is not None and type(old) is not spec.kind:
         raise RedisError(WRONG_TYPE)
     if spec.kind is bytes:
         outcome = spec.handler(old, args, *parsed)
-        return CallResult(_bitfield(old or b"", op.args) if op.name == "bitfield" else outcome, [])
+        return result(_bitfield(old or b"", op.args) if op.name == "bitfield" else outcome, [], {})
     assert spec.kind is not None
     new = deep_copy(spec.kind() if old is None else old)
     reply = spec.handler(new, args, *parsed)
-    return CallResult(reply, [(op.key, new if new.exists else None, True)] if new.changed else [])
+    return result(reply, [(op.key, new if new.exists else None, True)] if new.changed else [], {})
 
 
 def _bitfield(old: bytes, args: Sequence[bytes]) -> list[int | None] | StringUpdate:

@@ -17,10 +17,18 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec.structs import replace
 
-from jepsen_like.clients.collections import FIELD_TTL_COMMANDS, CommandGenerator
+from jepsen_like.clients.collections import (
+    COMMANDS,
+    FIELD_TTL_COMMANDS,
+    MORE_COMMANDS,
+    SEEDING_COMMANDS,
+    TIMED_COMMANDS,
+    CommandGenerator,
+)
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, ReferenceModel
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     Atomic,
@@ -46,6 +54,7 @@ from raftcache.cache.ops import (
     Match,
     Op,
     ReadUnchanged,
+    Restore,
     Scan,
     Set,
     Stage,
@@ -67,6 +76,9 @@ STEPS_MS: Final = (0, 0, 1, 5, 50, 500)
 """Possible intervals in milliseconds between the timestamps of consecutive log entries. One is
 picked at random for each entry.
 """
+SERIES_PROBABILITY: Final = 0.2
+SERIES_COMMANDS: Final = 8
+"""Number of commands on collections of one type with which a log entry may start."""
 # The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
 _NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
@@ -87,6 +99,9 @@ class EntryGenerator:
         self._rng = rng
         self._model = model
         self._collections = CommandGenerator(rng, lambda: f"v{rng.randrange(100)}")
+        self._kind = rng.choice(COLLECTIONS)
+        self.series_keys = [f"series-{name}" for name in KEYS]
+        """The keys of the collections that the longer series of commands access."""
 
     def command(self) -> LogCommand:
         """Generate the next log entry."""
@@ -107,7 +122,35 @@ class EntryGenerator:
         min_version = rng.choice((0, 0, 0, 1, model.version + 1000))
         if rng.random() < 0.2:
             ops[:0] = self._recipe(max(model.version, min_version) + 1)
+        if rng.random() < SERIES_PROBABILITY:
+            ops[:0] = self._series(now_ms + epoch_ms)
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
+
+    def _series(self, unix_ms: int) -> Sequence[Op]:
+        """Generate valid commands on collections of one type, which no other operation accesses.
+
+        These collections reach the states that need several commands, such as pending entries.
+        """
+        rng, kind, keys = self._rng, self._kind, self.series_keys
+        existing = sum(key.encode() in self._model.entries for key in keys)
+        patterns = [*SEEDING_COMMANDS[kind]] * (existing < 2)
+        choices = (
+            COMMANDS[kind],
+            MORE_COMMANDS[kind],
+            MORE_COMMANDS[kind] + TIMED_COMMANDS[kind] * 2,
+        )
+        patterns += [rng.choice(rng.choice(choices)) for _ in range(SERIES_COMMANDS)]
+        ops: list[Op] = []
+        for pattern in patterns:
+            ordered = keys if rng.random() < 0.7 else rng.sample(keys, len(keys))
+            name, *args = self._collections.expand(pattern, ordered, unix_ms, shuffle=False)
+            spec = COMMANDS_BY_NAME[name.lower()]
+            ops.append(operation_for(spec, [arg.encode() for arg in args], resp3=False))
+        entry = self._model.entries.get(rng.choice(keys).encode())
+        if entry is not None and rng.random() < 0.2:
+            key, expires_ms = rng.choice(keys).encode(), rng.choice((0, 0, unix_ms + 500))
+            ops += [Restore(key, page) for page in pages([(key, entry.value, expires_ms, 0)])]
+        return ops
 
     def _recipe(self, token: int) -> Sequence[Op]:
         """Generate the steps of a lock, a rate limit, a recomputation or a partial overwrite, which

@@ -16,16 +16,26 @@ entry (``engine.reply_limit``).
 
 from __future__ import annotations
 
+import enum
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 import mmh3
 from msgspec.structs import astuple, replace
 
-from jepsen_like.reference.calls import call, declaration_of, deep_copy, edited_string, keys_of_call
+from jepsen_like.reference.calls import (
+    CallResult,
+    call,
+    declaration_of,
+    deep_copy,
+    edited_string,
+    keys_of_call,
+)
 from jepsen_like.reference.effects import joined, new_value
+from jepsen_like.reference.semantics import Event, check_call, check_expiration
 from jepsen_like.reference.sizes import (
     entry_bytes,
     max_ahead_ms,
@@ -37,6 +47,7 @@ from raftcache.cache.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
 from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.engine.execute import HANDLER_BUGS
+from raftcache.cache.engine.records import Record, StringRecord, decode_page
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.engine.sessions import fingerprint
@@ -82,6 +93,7 @@ from raftcache.cache.ops import (
     RaiseVersion,
     RandomKey,
     ReadLibraries,
+    Restore,
     Result,
     RevokeRefreshLeases,
     Set,
@@ -110,7 +122,16 @@ RULES: Final = (
 _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
 _EDITS: Final = (Incr, Append)
-_GROWING_TYPES: Final = (Set, Import, SetMany, *_EDITS)
+_GROWING_TYPES: Final = (Set, Import, SetMany, Restore, *_EDITS)
+_EVENTS: Final[dict[type, str]] = {
+    Set: "set",
+    SetMany: "set",
+    Incr: "incrby",
+    Append: "append",
+    Import: "restore",
+    Restore: "restore",
+}
+"""The keyspace notification for each key that an operation of these types stores."""
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire)
@@ -143,6 +164,32 @@ class ReferenceEntry(NamedTuple):
     """The fencing token if it differs from ``version``, otherwise 0."""
 
 
+class Cause(enum.Enum):
+    """The reason why keys changed."""
+
+    WRITE = enum.auto()
+    COMMIT = enum.auto()
+    """The second phase of a cross-group transaction."""
+    FLUSH = enum.auto()
+    EXPIRATION = enum.auto()
+    """The expiration of a key or of hash fields."""
+    EVICTION = enum.auto()
+
+
+class Step(NamedTuple):
+    """An atomic change of the keys of one group."""
+
+    cause: Cause
+    entries: dict[bytes, ReferenceEntry | None]
+    """The new entry of each changed key, or None if the key was removed."""
+    events: Sequence[Event]
+    """The keyspace notifications of all classes. Effects have none unless they are enabled."""
+    position: int
+    """Number of the log entry's operations that were complete before the change."""
+    unix_ms: int
+    """The Unix time at which the change was made or evaluated."""
+
+
 class ReferenceSession(NamedTuple):
     """An idempotency session, which stores a client's latest idempotent write and its result.
 
@@ -164,6 +211,7 @@ class PreparedTransaction(NamedTuple):
     result: Result
     writes: dict[bytes, ReferenceEntry | None]
     """Entries to install on commit, by key. None removes the key."""
+    events: Sequence[Event]
     committed: bool = False
 
     @property
@@ -254,6 +302,10 @@ class ReferenceModel:
         a ``Prepare`` (the first phase of two-phase commit), the item holds the writes that take
         effect if the transaction commits, or is None if the group voted to abort.
         """
+        self.steps: list[Step] = []
+        """All changes of keys by the last log entry, in order."""
+        self._events: list[Event] = []
+        """The keyspace notifications of the current operation."""
         self.used = 0
         """Total size of all entries in bytes."""
         self._protected: dict[bytes, None] = {}
@@ -305,9 +357,10 @@ class ReferenceModel:
 
         Raises:
             EvictionError: ``victims`` violates the eviction rules.
+            SemanticsError: The server's code for collections contradicts the independent model.
         """
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
-        self.late_retries, self.shrunk = [], []
+        self.late_retries, self.shrunk, self.steps = [], [], []
         self._victims = iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
@@ -364,6 +417,15 @@ class ReferenceModel:
         if type(op) is Prepare:
             return self.prepared[op.txn].writes if op.txn in self.prepared else None
         return {key: self.entries.get(key) for key in self._writes if self.version != version}
+
+    def _step(
+        self, cause: Cause, keys: Iterable[bytes], events: Sequence[Event], unix_ms: int = 0
+    ) -> None:
+        """Record in ``steps`` that ``keys`` have just changed."""
+        entries = {key: self.entries.get(key) for key in keys}
+        if entries or events or cause is Cause.FLUSH:
+            unix_ms = unix_ms or self.time_ms + self.epoch_ms
+            self.steps.append(Step(cause, entries, events, len(self.changes), unix_ms))
 
     def copy(self) -> ReferenceModel:
         """Return an independent copy of the model."""
@@ -424,6 +486,7 @@ class ReferenceModel:
             if entry.deadline <= self.time_ms:
                 del self.entries[key]
                 self._account(key, entry)
+                self._step(Cause.EXPIRATION, [key], [("expired", key)])
         future_deadlines = [x.deadline for x in volatile.values() if x.deadline > self.time_ms]
         self._next_deadline = min(future_deadlines, default=0)
 
@@ -436,6 +499,7 @@ class ReferenceModel:
             old = self.entries.pop(key)
             rest = deep_copy(old.value)
             rest.expire(rest.expired(now_ms))
+            check_expiration(old.value, rest, now_ms)
             self.version += 1
             if rest.exists:
                 size = entry_bytes(key, rest)
@@ -444,6 +508,8 @@ class ReferenceModel:
                 )
                 self.shrunk.append((key, self.entries[key]))
             self._account(key, old)
+            events = ("hexpired",) if rest.exists else ("hexpired", "del")
+            self._step(Cause.EXPIRATION, [key], [(event, key) for event in events])
 
     def _evict(self) -> None:
         """Evict the keys that the real state machine evicted, until usage fits the memory budget or
@@ -469,6 +535,7 @@ class ReferenceModel:
                     f"wrong eviction order: expected {first!r} to be evicted, got {victim!r}"
                 )
             self._account(victim, self.entries.pop(victim))
+            self._step(Cause.EVICTION, [victim], [("evicted", victim)])
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that the eviction policy requires to be evicted next.
@@ -640,7 +707,7 @@ class ReferenceModel:
 
     def _run(self, op: Any, actual_result: Result | None) -> Result:
         """Apply one operation of a log entry."""
-        self._reads, self._writes = {}, {}
+        self._reads, self._writes, self._events = {}, {}, []
         self._invalidated = set()
         match op:
             case Prepare():
@@ -674,8 +741,9 @@ class ReferenceModel:
             case Clear():
                 if op.database >= 0 and {*map(database_of, self.entries)} - {op.database}:
                     return Result(Status.PRECONDITION_FAILED)
-                self.changed.update(dict.fromkeys(self.entries))
+                self.changed.update(flushed := dict.fromkeys(self.entries))
                 self.entries, self._order, self._protected, self._expiring = {}, {}, {}, {}
+                self._step(Cause.FLUSH, flushed, ())
                 self.used = self._protected_bytes = self._next_deadline = 0
                 self.version += 1
                 self.cleared, self.refresh_leases = self.version, {}
@@ -762,7 +830,7 @@ class ReferenceModel:
                 self._use(key)
         self._end_leases()
         del self.outcomes[op.txn]
-        self.prepared[op.txn] = PreparedTransaction(op, result, writes)
+        self.prepared[op.txn] = PreparedTransaction(op, result, writes, self._events)
         return result
 
     def _vote_on_effects(self, op: Effects, evaluated: tuple[Result, bytes] | None) -> Result:
@@ -833,6 +901,7 @@ class ReferenceModel:
             )
             self.stored.append((key, self.entries[key]))
         self.version += op.steps
+        self._events = [*op.events]
         self._invalidated.update(op.missed)
         self._reads = {key: None for key, token in op.reads if token > 0}
 
@@ -851,6 +920,7 @@ class ReferenceModel:
             self._use(key)
         for key in self._writes:
             self._account(key, before[key])
+        self._step(Cause.WRITE, self._writes, self._events, op.unix_ms)
         self._end_leases()
         for name, seq, digest, result in map(astuple, op.sessions):
             last = self.sessions.get(name)
@@ -884,6 +954,9 @@ class ReferenceModel:
                     self.entries[key] = new
             for key, old in before.items():
                 self._account(key, old)
+            expired = [x for x, new in transaction.writes.items() if new and x not in self.entries]
+            events = [*transaction.events, *(("expired", key) for key in expired)]
+            self._step(Cause.COMMIT, transaction.writes, events)
             self.prepared[op.txn] = transaction._replace(committed=True)
             if transaction.op.session is not None:
                 (name, seq), result = transaction.op.session, transaction.result
@@ -1017,6 +1090,7 @@ class ReferenceModel:
                     self._use(key)
             for key in self._writes:
                 self._account(key, before[key])
+            self._step(Cause.WRITE, self._writes, self._events)
             self._end_leases()
         return result
 
@@ -1048,14 +1122,45 @@ class ReferenceModel:
         """
         before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
         writes, invalidated = self._writes.copy(), self._invalidated.copy()
+        notified = len(self._events)
         result = self._apply_single(op)
+        events, self._events = self._events[notified:], self._events[:notified]
         if budget := self.settings.budget_bytes:
             written = [self.entries[k].size for k in self._writes if k in self.entries]
             if sum(written) > budget:
                 self._roll_back(before, version)
                 self._writes, self._invalidated = writes, invalidated
                 return Result(Status.TOO_LARGE)
+        if result.status <= Status.CREATED:
+            self._events += self._events_of(op, before, events)
         return result
+
+    def _events_of(
+        self, op: Any, before: dict[bytes, ReferenceEntry | None], recorded: list[Event]
+    ) -> Iterator[Event]:
+        """Yield the keyspace notifications of the successful ``op``, in order for each key.
+
+        Args:
+            before: The previous entries of the operation's keys.
+            recorded: The notifications of the command's handler, if any.
+        """
+        for key, old in before.items():
+            new, names = self.entries.get(key), [event for event, x in recorded if x == key]
+            if new is not old and type(op) is Move:
+                same_database = database_of(op.key) == database_of(op.to)
+                verb = "copy" if op.copy else "rename" if same_database else "move"
+                names = [f"{verb}_from"] if key == op.key else ["new", f"{verb}_to"]
+            elif new is None and old is not None:
+                names += [] if names[-1:] == ["del"] else ["del"]
+            elif new is not old:
+                names = ["new"] * (old is None) + names
+                times = [x for x, _ in op.items].count(key) if type(op) is SetMany else 1
+                names += [_EVENTS[type(op)]] * times if type(op) in _EVENTS else []
+                if type(op) in (Set, Expire) and (op.ttl_ms or op.at_ms):
+                    names.append("expire")
+                elif type(op) is Expire:
+                    names.append("persist")
+            yield from ((name, key) for name in names)
 
     def _roll_back(self, before: dict[bytes, ReferenceEntry | None], version: int) -> None:
         self.version = version
@@ -1175,6 +1280,8 @@ class ReferenceModel:
                 return self._delete_many(op)
             case Call():
                 return self._call(op, old)
+            case Restore():
+                return self._restore(op)
         return Result(Status.INVALID)
 
     def _call(self, op: Call, old: ReferenceEntry | None) -> Result:
@@ -1184,17 +1291,22 @@ class ReferenceModel:
             self._reads.update(dict.fromkeys(keys_of(op)))
         if spec is None:
             return Result(Status.INVALID)
+        unix_ms = self.time_ms + self.epoch_ms
         try:
-            outcome, changes, expiries = call(op, self._value, self.time_ms + self.epoch_ms)
+            outcome, changes, expiries, events = called = call(op, self._value, unix_ms)
             reply = encode_reply(
                 outcome.reply if type(outcome) is StringUpdate else outcome, not op.resp2
             )
         except LimitError as error:
             return Result(Status.LIMIT_EXCEEDED, value=str(error).encode(errors="replace"))
         except RedisError as error:
+            code = str(error).partition(" ")[0].encode()
+            check_call(op, self._value, unix_ms, b"-%b\r\n" % code, CallResult(None, []))
             return Result(Status.PRECONDITION_FAILED, value=str(error).encode(errors="replace"))
         except HANDLER_BUGS:
             return Result(Status.INVALID)
+        check_call(op, self._value, unix_ms, reply, called)
+        self._events += events
         if type(outcome) is StringUpdate and isinstance(outcome.value, Edit):
             edited = edited_string(op, b"" if old is None else old.value, outcome.value)
             return replace(self._edit(op.key, edited), status=Status.OK, value=reply)
@@ -1244,6 +1356,44 @@ class ReferenceModel:
             return Result(Status.INVALID)
         write = Set(op.key, value, op.ttl_ms, 0, op.condition, op.keep_ttl, at_ms=op.at_ms)
         return self._set(write, old)
+
+    def _restore(self, op: Restore) -> Result:
+        """Store the backup records in ``op``. ``semantics.check_backup`` checks their methods."""
+        now_ms, skipped = self.time_ms + self.epoch_ms, 0
+        restored: dict[bytes, tuple[Any, Record]] = {}
+        try:
+            for record in decode_page(op.value):
+                key = record.key
+                old = restored[key][0] if key in restored else self._value(key)
+                if 0 < record.expires_ms <= now_ms:
+                    continue
+                if isinstance(record, StringRecord):
+                    restored[key] = record.value, record
+                    continue
+                value = deep_copy(old if record.before and old is not None else record.kind())
+                same_type = type(value) is record.kind
+                if record.before and not (same_type and record.continues(value)):
+                    skipped += 1
+                    continue
+                record.add_to(value, now_ms)
+                if value.exists or old is not None:
+                    restored[key] = value if value.exists else None, record
+        except ValueError:
+            return Result(Status.INVALID)
+        needed = sum(entry_bytes(key, x) for key, (x, _) in restored.items() if x is not None)
+        needed -= sum(self.entries[key].size for key in restored if key in self.entries)
+        if not op.evict and needed > 0 and 0 < self.settings.budget_bytes < self.used + needed:
+            return Result(Status.OUT_OF_MEMORY)
+        version = self.version
+        for key, (value, record) in restored.items():
+            self.version, at_ms = version, record.expires_ms  # all writes share one version
+            if value is not None:
+                deadline = at_ms and self.time_ms + min(at_ms - now_ms, MAX_TTL_MS)
+                self._store(key, value, deadline, getattr(record, "flags", 0), at_ms)
+            elif key in self.entries:
+                self._remove(key)
+        self.version = version + bool(restored)
+        return Result(Status.OK, number=skipped)
 
     def _set(self, op: Set | Expire, old: ReferenceEntry | None) -> Result:
         """Apply a ``Set`` or an ``Expire``."""
@@ -1379,6 +1529,9 @@ def keys_of(op: Any) -> list[bytes]:
             return [op.key, op.to]
         case Call():
             return [*keys_of_call(op).values()]
+        case Restore():
+            with suppress(ValueError):
+                return [record.key for record in decode_page(op.value)]
     return [op.key]
 
 

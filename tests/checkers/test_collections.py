@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from contextlib import suppress
 from itertools import count
 from typing import Any
 
@@ -12,8 +13,8 @@ import pytest
 from jepsen_like.checkers import collections
 from jepsen_like.checkers.history import parse
 from jepsen_like.checkers.linearizability import Verdict, check
-from jepsen_like.clients.collections import CommandGenerator
-from jepsen_like.clients.keys import COLLECTIONS, Key
+from jepsen_like.clients.collections import MORE_COMMANDS, TIMED_COMMANDS, CommandGenerator
+from jepsen_like.clients.keys import COLLECTIONS, Key, members
 from tests.support.valkey import Reply, run_server
 
 
@@ -29,19 +30,24 @@ def to_python(reply: Reply) -> Any:
 
 
 def test_collections_model_matches_valkey_for_every_command() -> None:
-    values, covered, state = count(), set(), None
-    generator = CommandGenerator(random.Random(1), lambda: f"v{next(values)}")
+    """Commands that depend on the time are compared with the server instead, in the simulator."""
+    values, covered, state, rng = count(), set(), None, random.Random(1)
+    generator = CommandGenerator(rng, lambda: f"v{next(values)}")
     with run_server() as valkey:
         for kind in COLLECTIONS:
             key = Key(kind.prefix, kind, 0.0)
-            for command in (each for _ in range(250) for each in generator.commands(key)):
-                state, (expected,) = collections.run(state, (command,))
-                assert (
-                    collections.normalize_reply(command, to_python(valkey.send(*command)))
-                    == expected
-                )
-                covered.add(command[0])
-    assert covered == set(collections.COMMANDS)
+            for _ in range(250):
+                more = [
+                    generator.expand(x, members(key)) for x in rng.sample(MORE_COMMANDS[kind], 2)
+                ]
+                for command in (*generator.commands(key), *more):
+                    with suppress(collections.UnsupportedError):
+                        state, (expected,) = collections.run(state, (command,))
+                        found = to_python(valkey.send(*command))
+                        assert collections.normalize_reply(command, found) == expected, command
+                        covered.add(command[0])
+    timed = {y for each in TIMED_COMMANDS.values() for x in each for y in x.split()[0].split("|")}
+    assert covered | timed == set(collections.COMMANDS)
 
 
 READ = "XREADGROUP GROUP g {} COUNT 1 STREAMS k >"

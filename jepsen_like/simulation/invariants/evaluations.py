@@ -24,11 +24,13 @@ from msgspec.structs import replace
 from jepsen_like.reference.model import (
     ReferenceEntry,
     ReferenceModel,
+    Step,
     effects_in,
     keys_of,
     locks_of,
     shifted,
 )
+from jepsen_like.reference.semantics import Event, events_by_key
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
 from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
@@ -52,10 +54,21 @@ from raftcache.cluster.txn.overlay import UNCOMMITTED, ClusterOverlay
 class Evaluation(list[tuple[Any, Result]]):
     """The operations that one overlay has evaluated, each with its result."""
 
-    def __init__(self, evaluated: Iterable[tuple[Any, Result]] = (), reply_bytes: int = 0) -> None:
+    def __init__(
+        self, evaluated: Iterable[tuple[Any, Result]], notifies: bool, reply_bytes: int = 0
+    ) -> None:
         super().__init__(evaluated)
+        self.notifies = notifies
+        """Whether the overlay recorded keyspace notifications."""
         self.reply_bytes = reply_bytes
         """``Prepare.reply_bytes``, if the operation is the part of a cross-group transaction."""
+
+    def events_difference(self, found: Iterable[Event], steps: Iterable[Step]) -> str:
+        """Describe how the logged notifications differ from those of a replay, if they do."""
+        logged, expected = map(events_by_key, (found, (x for step in steps for x in step.events)))
+        if not self.notifies or logged == expected:
+            return ""
+        return f"the notifications of {self} are {logged}, expected {expected}"
 
 
 @dataclass
@@ -72,6 +85,7 @@ class _CrossGroupEvaluation:
         default_factory=dict
     )
     """Each key's entry before and after the installation of its part, and the group's time."""
+    events: list[Event] = field(default_factory=list)
 
     def add(self, model: ReferenceModel, part: Effects) -> str:
         """Record that ``part`` is valid in ``model``. If it is the last part, describe how the
@@ -82,6 +96,7 @@ class _CrossGroupEvaluation:
         installed.evaluate(part)
         for key in keys_of(part):
             self.keys[key] = model.entries.get(key), installed.entries.get(key), model.time_ms
+        self.events += part.events
         self.remaining -= 1
         return "" if self.remaining else self._replay()
 
@@ -116,7 +131,7 @@ class _CrossGroupEvaluation:
                     f"the effects of {self.evaluation} at Unix time {self.unix_ms} leave {key!r} as"
                     f" {found} at time {time_ms}, expected {entry}"
                 )
-        return ""
+        return self.evaluation.events_difference(self.events, model.steps)
 
 
 class Evaluations:
@@ -164,7 +179,9 @@ class Evaluations:
         class RecordingOverlay(Recorder):
             def effects(self, **options: Any) -> Effects:
                 effects = super().effects(**options)
-                evaluation = Evaluation(self.evaluated, self.reserved_reply_bytes)
+                evaluation = Evaluation(
+                    self.evaluated, self.cache.notifies, self.reserved_reply_bytes
+                )
                 pending.setdefault(_identity(effects), []).append(evaluation)
                 return effects
 
@@ -174,7 +191,10 @@ class Evaluations:
                 if not any(_has_script(op) for op, _ in self.evaluated):
                     used = [part for _, part in parts if keys_of(part)]
                     whole = _CrossGroupEvaluation(
-                        Evaluation(self.evaluated), self.cache.time_ms, read, len(used)
+                        Evaluation(self.evaluated, self.cache.notifies),
+                        self.cache.time_ms,
+                        read,
+                        len(used),
                     )
                     for part in used:
                         pending_parts.setdefault((_identity(part), part.reads), []).append(whole)
@@ -264,7 +284,7 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
         found, entry = installed.entries.get(key), replayed.entries.get(key)
         if found != entry:
             return f"the effects of {evaluation} leave {key!r} as {found}, expected {entry}"
-    return ""
+    return evaluation.events_difference(effects.events, replayed.steps[len(model.steps) :])
 
 
 def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:

@@ -30,6 +30,7 @@ from jepsen_like.reference import EvictionError, ReferenceEntry, ReferenceModel
 from jepsen_like.reference.calls import time_independent_reply
 from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.reference.model import effects_in, keys_of, read_result
+from jepsen_like.reference.semantics import SemanticsError, check_backup, events_by_key
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
 from jepsen_like.simulation.invariants.budgets import BudgetChecker
@@ -46,6 +47,7 @@ from raftcache.cache.ops import (
     Atomic,
     Call,
     Check,
+    ConfigOverride,
     Configure,
     Decide,
     Effects,
@@ -78,6 +80,9 @@ RANDOM_ENTRIES: Final = 20
 """Number of random log entries used to test a restored snapshot against the reference model."""
 LATE_EFFECTS_PROBABILITY: Final = 0.3
 """Fraction of the random log entries whose effects follow other writes, which may outdate them."""
+NOTIFY_PROBABILITY: Final = 0.3
+"""Fraction of the restored state machines whose keyspace notifications are checked."""
+_NOTIFY: Final = ConfigOverride(events="KEAn")
 MAX_KEYS: Final = 1000
 """Maximum size of a restored state machine that is tested with random log entries.
 
@@ -387,7 +392,7 @@ class _GroupChecker:
             self.index = index
             try:
                 problem = self._apply_new_entry(node, data, found)
-            except EvictionError as error:
+            except (EvictionError, SemanticsError) as error:
                 problem = str(error)
         else:
             problem = effects_difference(found, self._effects.get(index, found))
@@ -570,20 +575,30 @@ class _GroupChecker:
             if type(last.op) is not bytes
         )
         command = LogCommand(model.time_ms, (), retries)
+        # A snapshot omits the notifications of undecided transactions.
+        notifies = self._rng.random() < NOTIFY_PROBABILITY and not model.prepared
+        if notifies:
+            command = replace(command, ops=(_NOTIFY, *retries))
         for _ in range(RANDOM_ENTRIES):
             late = self._rng.random() < LATE_EFFECTS_PROBABILITY
             # Validation does not cover the settings, so late effects may differ from a replay.
             model.on_valid_effects = None if late else partial(self._replay, model)
             machine.cache.table.evicted, command = [], as_logged(machine, command, late=late)
+            notifies = notifies and (machine.cache.notifies or command.ops[:1] == (_NOTIFY,))
+            machine.cache.table.events = [] if notifies else None
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
             for op, result in zip(command.ops, found.results, strict=True):
                 self._evaluations.take(op, result)
-            if problem := self._replayed or effects_difference(found, expected):
+            problem = self._replayed or effects_difference(found, expected)
+            if problem := problem or events_difference(machine, model):
                 return f"a state machine restored from a snapshot applied {command.ops}: {problem}"
             command = generator.command()
         model.on_valid_effects = None  # a reference cycle
+        for key in generator.series_keys:
+            if (entry := model.entries.get(key.encode())) is not None:
+                check_backup(entry.value, model.time_ms + model.epoch_ms + self._rng.randrange(100))
         return eviction_difference(machine)
 
     # -- client replies
@@ -883,6 +898,17 @@ def eviction_difference(machine: Machine) -> str:
                 f" {smaller}: {problem}"
             )
     return ""
+
+
+def events_difference(machine: Machine, model: ReferenceModel) -> str:
+    """Describe how the keyspace notifications of the last log entry differ from the model's, if
+    ``machine`` has collected them.
+    """
+    if machine.cache.table.events is None or not machine.cache.notifies:
+        return ""
+    found = events_by_key(machine.cache.table.events)
+    expected = events_by_key(event for step in model.steps for event in step.events)
+    return "" if found == expected else f"the notifications are {found}, expected {expected}"
 
 
 def changed_entry_difference(machine: Machine, model: ReferenceModel) -> str:

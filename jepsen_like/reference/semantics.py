@@ -1,0 +1,221 @@
+"""Comparison of the server's collection code with the independent model ``checkers.collections``.
+
+The reference model runs the server's own handlers, so that it can predict memory usage and
+encodings. This module converts their inputs and outputs to the plain values of the independent
+model, and compares replies, new values and keyspace notifications. It does the same for the
+expiration of hash fields and for backup records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from copy import deepcopy
+from typing import Any, Final
+
+from jepsen_like.checkers import collections
+from jepsen_like.checkers.collections.keyspace import without_expired
+from jepsen_like.clients.collections import plain_reply
+from jepsen_like.clients.resp import RespReader
+from jepsen_like.reference.calls import CallResult, keys_of_call
+from raftcache.cache.commands import COMMANDS_BY_NAME
+from raftcache.cache.databases import name_of
+from raftcache.cache.engine import records
+from raftcache.cache.ops import Call
+
+Plain = list[Any]
+"""A value in the form of the independent model: ``[type, data]``."""
+Event = tuple[str, bytes]
+"""The name of a keyspace notification, and its key."""
+
+_MODELED_ERRORS: Final = ("WRONGTYPE", "NOGROUP", "BUSYGROUP")
+"""Errors that only the state of the keys can cause. The model does not validate all arguments."""
+
+
+class SemanticsError(Exception):
+    """The server's code for collections contradicts the independent model."""
+
+
+def text(data: bytes) -> str:
+    """Decode ``data`` without changing its length or its sort order."""
+    return data.decode("latin-1")
+
+
+def plain(value: Any) -> Plain:
+    """Convert a stored string or collection to the form of the independent model."""
+    data: Any
+    match kind := getattr(value, "name", "string"):
+        case "string":
+            data = text(value)
+        case "hash":
+            data = {text(name): [text(x), value.deadline(name)] for name, x in value.items()}
+        case "list":
+            data = [*map(text, value.items.keys())]
+        case "set":
+            data = dict.fromkeys(map(text, value), 1)
+        case "zset":
+            data = {text(member): score for member, score in value.scored()}
+        case _:
+            data = _plain_stream(value)
+    return [kind, data]
+
+
+def _id(entry_id: int | bytes) -> str:
+    number = entry_id if isinstance(entry_id, int) else int.from_bytes(entry_id)
+    return f"{number >> 64}-{number % 2**64}"
+
+
+def _plain_stream(stream: Any) -> dict[str, Any]:
+    last, deleted, added = stream.read_header()
+    entries = {_id(entry_id): [*map(text, fields)] for entry_id, fields in stream.all_entries()}
+    groups = {
+        text(group.name): {
+            "last": _id(group.last_id),
+            "read": group.position[1],
+            "consumers": {text(name): times for name, *times in group.consumers()},
+            "pending": {_id(x): [text(y), *rest] for x, y, *rest in group.pending_in(group.span())},
+        }
+        for group in stream.all_groups()
+    }
+    header = {"last": _id(last), "deleted": _id(deleted), "added": added}
+    return {**header, "entries": entries, "groups": groups}
+
+
+def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
+    """Return the part of ``value`` that the independent model predicts at the Unix time."""
+    if value is None:
+        return None
+    kind, data = without_expired(value, now_ms)
+    if kind == "stream":
+        data = {**data, "groups": {x: {**y, "read": None} for x, y in data["groups"].items()}}
+    return [kind, data] if data or kind == "string" else None
+
+
+def check_call(
+    op: Call, value_of: Callable[[bytes], Any], unix_ms: int, reply: bytes, result: CallResult
+) -> None:
+    """Compare a handler's outcome with the independent model, if that covers the command.
+
+    Args:
+        value_of: Returns the value that a key had before the command, or None.
+        reply: The encoded reply, which may be an error.
+
+    Raises:
+        SemanticsError: The outcomes differ.
+    """
+    name = op.name.upper()
+    if name not in collections.COMMANDS:
+        return
+    args = op.args if COMMANDS_BY_NAME[op.name].find_keys else (name_of(op.key), *op.args)
+    command, stored = (name, *map(text, args)), keys_of_call(op)
+    if name == "SPOP" and not op.resp2:
+        return  # the model needs the reply, but only knows RESP2
+    is_error = reply.startswith(b"-")
+    found: Any = plain_reply(RespReader().feed(reply)[0]) if op.resp2 or is_error else None
+    if is_error and found["error"] not in _MODELED_ERRORS:
+        return
+    values = {text(x): value_of(key) for x, key in stored.items()}
+    before = {x: plain(value) for x, value in values.items() if value is not None}
+    try:
+        after, expected, events = collections.execute(before, command, unix_ms, found)
+    except collections.UnsupportedError:
+        return
+
+    def compare(subject: str, actual: Any, predicted: Any) -> None:
+        if actual != predicted:
+            raise SemanticsError(
+                f"{' '.join(command)!r} on {before} at Unix time {unix_ms}: {subject} is {actual},"
+                f" expected {predicted}"
+            )
+
+    compare("the failure", is_error, isinstance(expected, dict))
+    if op.resp2 and not is_error:
+        replies = (
+            collections.normalize_reply(command, x, idle_times=True) for x in (found, expected)
+        )
+        compare("the reply", *replies)
+    changes = {key: value for key, value, _ in result.changes}
+    for each, key in stored.items():
+        value = before.get(text(each))
+        if key in changes:
+            value = None if changes[key] is None else plain(changes[key])
+        if key in changes and value is not None and value[0] == "hash":
+            first_ms = min((at_ms for _, at_ms in value[1].values() if at_ms), default=0)
+            compare("the next expiration", changes[key].next_expiry_ms(), first_ms)
+        compare(repr(each), _modeled(value, unix_ms), _modeled(after.get(text(each)), unix_ms))
+    notified = [(event, text(name_of(key))) for event, key in result.events if event != "del"]
+    compare("the list of notifications", notified, events)
+
+
+def check_expiration(old: Any, new: Any, unix_ms: int) -> None:
+    """Raise ``SemanticsError`` unless ``new`` is the hash ``old`` without its expired fields."""
+    if plain(new) != without_expired(plain(old), unix_ms):
+        raise SemanticsError(f"{plain(old)} became {plain(new)} at Unix time {unix_ms}")
+
+
+def events_by_key(events: Iterable[Event]) -> dict[bytes, list[str]]:
+    """Return the names of the notifications for each key, in order."""
+    names: dict[bytes, list[str]] = {}
+    for event, key in events:
+        names.setdefault(key, []).append(event)
+    return names
+
+
+# -- backups
+
+
+def with_record(value: Plain | None, record: records.Record) -> Plain:
+    """Return a key's value up to and including a backup ``record``, given the preceding part."""
+    if isinstance(record, records.StringRecord):
+        return ["string", text(record.value)]
+    kind = record.kind.name
+    data: Any = deepcopy(value[1]) if value and record.before else [] if kind == "list" else {}
+    row: Any
+    for row in record.rows:
+        match kind:
+            case "list":
+                data.append(text(row))
+            case "set":
+                data[text(row)] = 1
+            case "zset":
+                data[text(row[0])] = row[1]
+            case "hash":
+                data[text(row[0])] = [text(row[1]), row[2]]
+            case _:
+                _add_stream_row(data, row)
+    return [kind, data]
+
+
+def _add_stream_row(stream: dict[str, Any], row: records.StreamRow) -> None:
+    match row:
+        case records.StreamHeaderRow(last, deleted, added):
+            stream.update(last=_id(last), deleted=_id(deleted), added=added, entries={}, groups={})
+        case records.StreamEntryRow(entry_id, fields):
+            stream["entries"][_id(entry_id)] = [*map(text, fields)]
+        case records.StreamGroupRow(name, last, read):
+            group = {"last": _id(last), "read": read, "consumers": {}, "pending": {}}
+            stream["groups"][text(name)] = group
+        case records.StreamConsumerRow(name, consumer, seen_ms, active_ms):
+            stream["groups"][text(name)]["consumers"][text(consumer)] = [seen_ms, active_ms]
+        case records.StreamPendingRow(name, consumer, entry_id, delivered_ms, deliveries):
+            pending = [text(consumer), delivered_ms, deliveries]
+            stream["groups"][text(name)]["pending"][_id(entry_id)] = pending
+
+
+def check_backup(value: Any, unix_ms: int) -> None:
+    """Raise ``SemanticsError`` unless a collection survives its backup and its restore.
+
+    Args:
+        unix_ms: The time of the restore, which omits the hash fields that have expired.
+    """
+    saved, restored, expected = None, type(value)(), plain(value)
+    for page in records.pages([(b"key", value, 0, 0)]):
+        for record in records.decode_page(page):
+            assert not isinstance(record, records.StringRecord)
+            saved = with_record(saved, record)
+            if not record.before or record.continues(restored):
+                record.add_to(restored, unix_ms)
+    if saved != expected or plain(restored) != without_expired(expected, unix_ms):
+        raise SemanticsError(
+            f"{expected} is saved as {saved}, and restored as {plain(restored)} at Unix time"
+            f" {unix_ms}"
+        )
