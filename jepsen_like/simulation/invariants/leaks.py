@@ -39,6 +39,7 @@ from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
+from raftcache.cluster.memory_pressure import RECENT_S
 from raftcache.cluster.metadata import script_cache, sentinel_names
 from raftcache.cluster.replica import near_leases, scans
 from raftcache.cluster.routing import exactly_once
@@ -148,6 +149,12 @@ def _reusable_segments(node: Any, wal_segments: segments.Segments) -> int:
     return max(segments.MAX_REUSABLE, sum(at > cutoff for at, _ in wal_segments._reusable))
 
 
+def _recent_samples(_: SimNode, window: Any) -> int:
+    """Return the number of counter samples within ``RECENT_S`` of the latest one."""
+    times = [at for at, _ in window._samples]
+    return sum(at >= times[-1] - RECENT_S for at in times)
+
+
 ALLOWED: Final[dict[str, Bound]] = {
     # The log, retained in memory up to a limit and on disk until the next snapshot.
     "Log.entries|Log.skips|GroupLog.entries|GroupLog.skips": lambda _, log: (
@@ -251,6 +258,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "LayoutCache._replies": lambda *_: 6,  # three commands in two RESP versions
     # Effects of operator commands: CONFIG SET, CLIENT PAUSE and a delayed ``flush_all``.
     "Backend.settings": lambda *_: len(config.NO_EFFECT_SETTINGS),
+    "_Window._samples": _recent_samples,
     "timer Pause._check_expiry": lambda *_: 1,
     "MemcachedBackend._flush_timers|timer MemcachedBackend._flush": lambda *_: 1,
     # These hold no resources: totals of work and statistics of other nodes.
