@@ -15,7 +15,6 @@ import os
 import re
 import secrets
 import shutil
-import signal
 import socket
 import ssl
 import subprocess
@@ -29,6 +28,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcache.config.limits import default_groups
+from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from raftcache.tools.ca import CaDirectory, CertsError
@@ -37,7 +37,6 @@ from raftcache.tools.http_client import configured_password
 REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 START_TIMEOUT_S: Final = 60.0
-STOP_TIMEOUT_S: Final = 15.0
 SECOND_SIGTERM_DELAY_S: Final = 1.0
 """Time to wait for a graceful shutdown before sending a second SIGTERM, which makes a node stop
 immediately.
@@ -124,15 +123,12 @@ class NodeProcess:
     """``host:port`` for memcached clients."""
     config: Path
     log: Path
-    process: subprocess.Popen[bytes]
+    process: ServerProcess
 
     @property
     def exit_reason(self) -> str | None:
         """A description of how the process exited, or None if it is still running."""
-        code = self.process.poll()
-        if code is None:
-            return None
-        return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
+        return self.process.exit_reason
 
 
 class LocalCluster:
@@ -334,23 +330,15 @@ class LocalCluster:
         environment = {name: value for name, value in os.environ.items() if name not in managed}
         environment |= self._spec.environment
         log = self.directory / f"{name}.log"
-        with log.open("ab") as output:
-            process = subprocess.Popen(
-                serve_command(config, "--until-stdin-closes"),
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                env=environment,
-                process_group=0,
-            )
+        command = serve_command(config, "--until-stdin-closes")
+        process = ServerProcess(command, log, environment, watches_stdin=True)
         return NodeProcess(name, url, resp, memcached, config, log, process)
 
     def restart(self, index: int) -> None:
         """Restart the exited node at ``nodes[index]`` with the same settings and data."""
         old = self.nodes[index]
         assert old.exit_reason is not None
-        if old.process.stdin is not None:
-            old.process.stdin.close()
+        old.process.release()
         self.nodes[index] = self._launch(old.id, old.url, old.resp, old.memcached, old.config)
 
     @property
@@ -431,7 +419,7 @@ class LocalCluster:
         for node in self.nodes:
             if node.exit_reason is not None:
                 raise LocalClusterError(
-                    f"{node.id} failed to start ({node.exit_reason}):\n{_tail(node.log)}"
+                    f"{node.id} failed to start ({node.exit_reason}):\n{log_tail(node.log)}"
                 )
         if time.monotonic() > deadline:
             reasons = "".join(
@@ -465,17 +453,13 @@ class LocalCluster:
                 if not isinstance(error, subprocess.TimeoutExpired):
                     raise
         for node in self.nodes:
-            if node.process.stdin is not None:
-                node.process.stdin.close()
+            node.process.release()
         if self.temporary and not self.keep_directory:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def _terminate(self) -> None:
         for node in self.nodes:
-            if node.exit_reason is None:
-                node.process.send_signal(signal.SIGTERM)
-                # A paused node must be resumed to handle the signal.
-                node.process.send_signal(signal.SIGCONT)
+            node.process.shut_down()
 
     def kill(self) -> None:
         """Kill all nodes with SIGKILL and wait for them to exit."""
@@ -603,7 +587,3 @@ def write_private(path: Path, text: str) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
-
-
-def _tail(path: Path, lines: int = 12) -> str:
-    return "\n".join(path.read_text(errors="replace").splitlines()[-lines:])
