@@ -116,6 +116,7 @@ def _daemon(dockerd: str, directory: Path) -> Iterator[DockerEngine]:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
+            process_group=0,  # Ctrl-C must not stop the engine before its users have cleaned up
         )
     try:
         deadline = time.monotonic() + START_TIMEOUT_S
