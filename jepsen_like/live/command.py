@@ -21,15 +21,35 @@ from jepsen_like.clients import workloads
 from jepsen_like.faults import schedule_files
 from jepsen_like.faults.schedule import Fault, expand
 from jepsen_like.live import nemeses
+from jepsen_like.live import system as interfaces
 from jepsen_like.live.run import LiveRun, schedule_for_seed
 from jepsen_like.live.system import FaultKind, StartError, System, SystemOptions
-from jepsen_like.live.systems.registry import SYSTEMS, create_system
-from jepsen_like.live.verdict import results
+from jepsen_like.live.systems.registry import RAFTCACHE_SYSTEMS, SYSTEMS, create_system
+from jepsen_like.live.verdict import results, soak_report
 from jepsen_like.live.verdict.outcome import RunOutcome, RunPlan
+from jepsen_like.live.verdict.usage import HARNESS, MIB
 from jepsen_like.report.progress import ProgressLine
+from jepsen_like.workloads.registry import FEATURES
 from raftcache.config.limits import MAX_GROUPS
 
 NODE_COUNTS: Final = (1, 3, 5)
+DEFAULTS: Final = {
+    "nodes": 3,
+    "seconds": 60.0,
+    "rate": 1000.0,
+    "faults": "all",
+    "workloads": "keys",
+}
+SOAK_DEFAULTS: Final = {
+    "nodes": 5,
+    "seconds": 3600,
+    "rate": 300,
+    "faults": "kill,pause,partition,members",
+    "workloads": "all",
+}
+"""The defaults that ``--soak`` uses instead of ``DEFAULTS``."""
+SOAK_SETTINGS: Final = {"idempotency_key_ttl": "60s"}
+"""Node settings that make bounded state reach its final size early in a soak test."""
 FAULT_FREE_S: Final = 3.0
 """How long the built-in clients keep running after the last fault."""
 GC_INTERVAL_S: Final = 0.2
@@ -57,20 +77,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " nodes. If the command fails, its exit status is returned",
     )
     parser.add_argument(
-        "--nodes", type=int, default=3, choices=NODE_COUNTS, help="number of nodes (default: 3)"
+        "--nodes", type=int, choices=NODE_COUNTS, help="number of nodes (default: 3)"
     )
     parser.add_argument(
         "--groups",
         type=int,
         help="number of Raft groups, if applicable; eviction tests require at least 2",
     )
-    parser.add_argument(
-        "--seconds", type=float, default=60.0, help="duration of fault injection (default: 60)"
-    )
+    parser.add_argument("--seconds", type=float, help="duration of fault injection (default: 60)")
     parser.add_argument(
         "--rate",
         type=float,
-        default=1000.0,
         help="operations per second; 0 means unlimited (default: 1000)",
     )
     parser.add_argument(
@@ -81,7 +98,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--faults",
-        default="all",
         help="comma-separated fault families (types of fault), 'all' or 'none' (default: all)."
         " The part of a name before the first dash selects all families with that prefix."
         f" Families: {', '.join(nemeses.FAMILIES)}. 'all' excludes disk-full and members"
@@ -96,8 +112,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--workloads",
-        help="comma-separated workloads for the built-in clients, 'all' or 'none' (default: all,"
-        f" or none with --command). Workloads: {', '.join(workloads.NAMES)}",
+        help="comma-separated workloads for the built-in clients, 'keys', 'features', 'all' or"
+        " 'none' (default: keys, or none with --command). Key workloads:"
+        f" {', '.join(workloads.NAMES)}. Feature workloads: {', '.join(FEATURES)}",
+    )
+    soak_defaults = " ".join(f"--{name} {value}" for name, value in SOAK_DEFAULTS.items())
+    parser.add_argument(
+        "--soak",
+        action="store_true",
+        help="also sample the memory, file descriptors and disk usage of each node, fail if they"
+        " do not level off, and write soak.md and soak.svg. No node is restarted in the last third"
+        f" of the run. Changes the defaults to {soak_defaults}",
     )
     parser.add_argument("--schedule", type=Path, help="read the fault schedule from this file")
     mode = parser.add_mutually_exclusive_group()
@@ -204,23 +229,22 @@ def select_workloads(text: str, system: System) -> tuple[str, ...]:
     supported = workloads.supported_workloads(system)
     if FaultKind.PRESSURE not in system.faults:
         supported = tuple(name for name in supported if name not in workloads.NEEDS_MEMORY_PRESSURE)
-    if text == "all":
-        return supported
-    requested = _split(text)
-    if not requested:
-        return ()
+    features = tuple(FEATURES) if interfaces.FEATURES in system.operations else ()
+    sets = {"keys": supported, "features": features or ("features",), "all": supported + features}
+    supported += features
+    requested = [name for each in _split(text) for name in sets.get(each, (each,))]
     for name in requested:
         if name not in supported:
             raise UsageError(
                 f"{system.name} does not support workload {name!r}; supported workloads:"
                 f" {', '.join(supported)}"
             )
-    if not workloads.kinds_of(requested):
+    if not workloads.kinds_of(requested) and any(name in workloads.READS for name in requested):
         raise UsageError(
             f"--workloads {text}: these workloads only read keys that other workloads write; add"
             " a workload that writes"
         )
-    return tuple(name for name in workloads.NAMES if name in requested)
+    return tuple(name for name in supported if name in requested)
 
 
 def load_schedule(arguments: argparse.Namespace) -> tuple[Fault, ...] | None:
@@ -237,7 +261,13 @@ def build_options(
     arguments: argparse.Namespace, scheduled: Sequence[Fault] | None
 ) -> SystemOptions:
     """Build the options for the system under test. Raise ``UsageError`` if they are invalid."""
-    settings = {}
+    names = _split(arguments.workloads)
+    settings: dict[str, str] = {}
+    if arguments.system in RAFTCACHE_SYSTEMS and arguments.old_release is None:
+        settings |= SOAK_SETTINGS if arguments.soak else {}
+        for name, feature in FEATURES.items():
+            if not {name, "features", "all"}.isdisjoint(names):
+                settings |= feature.settings
     for text in arguments.setting:
         name, separator, value = text.partition("=")
         if not separator:
@@ -255,10 +285,9 @@ def build_options(
     if arguments.tls and arguments.system in SYSTEMS.keys() - {"local", "netns"}:
         raise UsageError("--tls requires --system local or netns")
     elastic = any(name.partition("-")[0] == "members" for name in families)
-    names = _split(arguments.workloads)
-    needs_pressure = names == ["all"] or any(
-        name in workloads.NEEDS_MEMORY_PRESSURE for name in names
-    )
+    needs_pressure = not {*workloads.NEEDS_MEMORY_PRESSURE}.isdisjoint(names)
+    if not arguments.soak or not {"all", "pressure"}.isdisjoint(families):
+        needs_pressure |= not {"all", "keys"}.isdisjoint(names)
     return SystemOptions(
         nodes=arguments.nodes,
         groups=arguments.groups,
@@ -284,6 +313,8 @@ def build_plan(
         raise UsageError(
             "--seconds and --concurrency must be positive, and --rate must not be negative"
         )
+    if arguments.soak and not isinstance(system, interfaces.Measurable):
+        raise UsageError(f"--soak: {system.name} cannot measure the resource usage of its nodes")
     selected = select_workloads(arguments.workloads, system)
     if not selected and arguments.program is None:
         raise UsageError("--workloads none requires --command; there would be nothing to check")
@@ -308,6 +339,7 @@ def build_plan(
         check_seconds=arguments.check_seconds,
         fault_free_s=FAULT_FREE_S if selected else 0.0,
         command=arguments.program,
+        soak=arguments.soak,
     )
 
 
@@ -333,8 +365,11 @@ def command(arguments: argparse.Namespace) -> int:
     the status is 130. Otherwise it is 0 for a valid run, 1 for a violation, and 2 for an undecided
     result, a system that did not start, or a usage error.
     """
-    if arguments.workloads is None:
-        arguments.workloads = "all" if arguments.program is None else "none"
+    if arguments.workloads is None and arguments.program is not None:
+        arguments.workloads = "none"
+    for name, value in (SOAK_DEFAULTS if arguments.soak else DEFAULTS).items():
+        if getattr(arguments, name) is None:
+            setattr(arguments, name, value)
     try:
         scheduled = load_schedule(arguments)
         system = create_system(arguments.system, build_options(arguments, scheduled))
@@ -354,6 +389,8 @@ def command(arguments: argparse.Namespace) -> int:
         return report_error("run", str(error))
     run_summary = results.summarize(arguments.system, system, plan, outcome, started)
     results.write(out, run_summary, outcome)
+    if plan.soak:
+        soak_report.write(out, run_summary, outcome, sys.argv[1:])
     program = outcome.program
     if program is not None:
         print(
@@ -362,7 +399,7 @@ def command(arguments: argparse.Namespace) -> int:
             )
         )
     print(results.format_summary(run_summary))
-    print(f"report: {out / 'report.html'}")
+    print(f"report: {out / ('soak.md' if plan.soak else 'report.html')}")
     if program is not None and program.failed:
         return program.status
     if plan.command is not None and not outcome.completed:
@@ -423,6 +460,12 @@ def format_progress(run: LiveRun) -> str:
     parts.append(
         f"keys: {checker.keys} checked, {checker.pending} pending, {len(checker.invalid)} invalid"
     )
+    if checks := run.features.checks.values():
+        parts.append(f"features: {sum(map(bool, checks))} of {len(checks)} checked")
+    if run.usage is not None and (samples := run.usage.samples).keys() - {HARNESS}:
+        latest = [next(reversed(samples[x].values())) for x in run.system.nodes if x in samples]
+        memory, descriptors, disk = map(max, zip(*latest, (0, 0, 0), strict=True))
+        parts.append(f"max {memory // MIB} MiB RSS, {descriptors} fds, {disk // MIB} MiB disk")
     if run.violations:
         parts.append(f"{len(run.violations)} VIOLATIONS")
     return "  ".join(parts)

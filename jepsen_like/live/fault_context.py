@@ -85,7 +85,7 @@ class FaultContext:
         """
         self.log = log
         self._clock = clock
-        self._violation = violation
+        self.violation = violation
         self._links: dict[Pair, list[Link]] = {}
         """Active faults of each directed link."""
         self._down: Counter[str] = Counter()
@@ -244,7 +244,7 @@ class FaultContext:
                 # restart it like a supervisor until space is available
                 await self.system.launch(node)
             elif time.monotonic() > deadline or not self.system.running(node):
-                self._violation(
+                self.violation(
                     "no recovery after faults ended", f"{node} did not become ready again"
                 )
                 return
@@ -269,7 +269,7 @@ class FaultContext:
             if self._has_active_faults():
                 deadline = time.monotonic() + READY_TIMEOUT_S
             if time.monotonic() > deadline:
-                self._violation("no recovery after faults ended", description)
+                self.violation("no recovery after faults ended", description)
                 return
             await asyncio.sleep(poll_s)
         self._update_quorum_state()
@@ -329,7 +329,7 @@ class FaultContext:
                 and node not in self._unavailable
                 and not self.system.running(node)
             ):
-                self._violation("node exited", f"{node} exited unexpectedly")
+                self.violation("node exited", f"{node} exited unexpectedly")
                 self._unavailable.add(node)
 
     def check_graceful(self, node: str, error: Rejected | OutcomeUnknown) -> None:
@@ -341,7 +341,7 @@ class FaultContext:
         always a violation.
         """
         if node not in self._unavailable or isinstance(error, RequestTimeout):
-            self._violation("error during graceful restart", f"{node}: {error}")
+            self.violation("error during graceful restart", f"{node}: {error}")
 
     # -- membership (``Elastic`` systems only)
 

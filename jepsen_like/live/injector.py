@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Sequence
 
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.fault_context import FaultContext
-from jepsen_like.live.nemeses import NEMESES, QUIET_S
+from jepsen_like.live.nemeses import NEMESES, QUIET_S, restarts_nodes
 
 
 def group_episodes(faults: Sequence[Fault]) -> list[list[Fault]]:
@@ -29,11 +30,20 @@ class Injector:
     Some faults, such as a rolling restart, may take longer than scheduled. The next set of
     overlapping faults is then delayed, so that the cluster still has a fault-free period in which
     to recover.
+
+    Args:
+        restarts_until: Time after which faults that would restart a node are skipped, in seconds
+            since the start of the run.
     """
 
-    def __init__(self, context: FaultContext, faults: Sequence[Fault]) -> None:
+    def __init__(
+        self, context: FaultContext, faults: Sequence[Fault], restarts_until: float = math.inf
+    ) -> None:
+        self._restarts_until = restarts_until
         self._context = context
         self._episodes = group_episodes(faults)
+        self.between_episodes = asyncio.Lock()
+        """Lock that is held during each episode. Holding it therefore delays the next faults."""
 
     async def run(self, clock: float) -> None:
         """Inject the scheduled faults until none remain or the fault injection phase ends.
@@ -45,12 +55,16 @@ class Injector:
         epoch = loop.time() - clock
         earliest_start = 0.0
         for episode in self._episodes:
+            if max(loop.time() - epoch, episode[0].start) >= self._restarts_until:
+                episode = [x for x in episode if not restarts_nodes(x.family)]
+                if not episode:
+                    continue
             start = max(earliest_start, episode[0].start)
             await self._context.sleep(start - (loop.time() - epoch))
             if self._context.finished:
                 return
             first = episode[0].start
-            async with asyncio.TaskGroup() as group:
+            async with self.between_episodes, asyncio.TaskGroup() as group:
                 for fault in episode:
                     group.create_task(self._inject(fault, fault.start - first))
             earliest_start = loop.time() - epoch + QUIET_S[0]

@@ -94,7 +94,7 @@ async def wait_until_settled(context: FaultContext) -> None:
         return next(filter(None, (view.unfinished for view in views)), None)
 
     await context.wait_until_clear(blocker, POLL_INTERVAL_S)
-    context.log(f"final members: {' '.join(context.nodes)}")
+    context.log(f"members: {' '.join(context.nodes)}")
 
 
 # -- steps

@@ -359,6 +359,12 @@ all fault types with that prefix.
 FAMILIES: Final = tuple(NEMESES)
 
 
+def restarts_nodes(family: str) -> bool:
+    """Return whether faults of this type start or stop node processes."""
+    requires = NEMESES[family].requires
+    return not requires.isdisjoint({_K.KILL, _K.RESTART, _K.MEMBERS, _K.FULL_DISK})
+
+
 def supported_families(system: System, *, durable: bool) -> tuple[str, ...]:
     """Return the fault families (types of fault) that can be injected into ``system``.
 

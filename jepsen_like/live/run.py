@@ -2,7 +2,8 @@
 
 1. All nodes start and become ready.
 2. Workers generate load while faults are injected, until ``seconds`` have elapsed or the
-   ``--command`` program exits.
+   ``--command`` program exits. With feature workloads, the faults pause about once a minute. The
+   cluster must then recover, and those workloads are checked and replaced.
 3. All faults end, and every node must become ready again.
 4. The load continues briefly without faults.
 5. Every key is read a final time, and the nodes are stopped.
@@ -13,6 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
+import math
+import os
 import random
 import resource
 import signal
@@ -20,7 +24,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from jepsen_like.clients.keys import Key, KeyPool
 from jepsen_like.clients.measurements import Measurements
@@ -29,10 +33,11 @@ from jepsen_like.clients.workloads import PYTHON, PYTHON_WORKLOAD, Workload, kin
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live import membership, nemeses
 from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.features import FeatureRounds
 from jepsen_like.live.filler import Filler
 from jepsen_like.live.injector import Injector
 from jepsen_like.live.program import UserProgram
-from jepsen_like.live.system import FaultKind, System
+from jepsen_like.live.system import FaultKind, Measurable, System, Usage
 from jepsen_like.live.verdict.history_checker import HistoryChecker, KeyVerdict, tolerance_of
 from jepsen_like.live.verdict.outcome import (
     LIVENESS_VIOLATIONS,
@@ -41,6 +46,8 @@ from jepsen_like.live.verdict.outcome import (
     RunPlan,
     Violation,
 )
+from jepsen_like.live.verdict.usage import HARNESS, RESTART_SHARE, UsageLog
+from jepsen_like.workloads.registry import FEATURES
 
 FINAL_READS_TIMEOUT_S: Final = 30.0
 """Timeout in seconds for the final reads, which verify all keys at the end of a run.
@@ -79,6 +86,9 @@ class LiveRun:
             system, self.clock, self._log, self.violation, durable=plan.durable
         )
         self.keys = KeyPool(kinds_of(plan.workloads), system.evicts, self._on_key_closed)
+        features = [name for name in plan.workloads if name in FEATURES]
+        self.features = FeatureRounds(self.faults, self._now, plan.seed, features)
+        self.usage = UsageLog(plan.seconds) if plan.soak else None
         self._epoch_ns = time.monotonic_ns()
         self._stop = asyncio.Event()
         self._program: ProgramExit | None = None
@@ -143,6 +153,9 @@ class LiveRun:
             self.keys.close_all()
             self.measurements.flush()
             await self.checker.finish(self.plan.check_seconds)
+        for trend in self.usage.trends() if self.usage else ():
+            if trend.grows:
+                self.violation("resource usage keeps growing", str(trend))
         return RunOutcome(
             violations=self.violations,
             undecided=self.checker.undecided,
@@ -158,6 +171,8 @@ class LiveRun:
             completed=not self._stop.is_set(),
             trace=self.trace,
             program=self._program,
+            feature_checks=self.features.checks,
+            usage=self.usage,
         )
 
     async def _load(self) -> None:
@@ -167,6 +182,9 @@ class LiveRun:
         self._workers = self._make_workers()
         filler = Filler(self.system, self.faults, self.plan.seed)
         helpers = [asyncio.create_task(self._housekeeping()), asyncio.create_task(filler.run())]
+        if self.usage is not None:
+            helpers.append(asyncio.create_task(self._sample(self.usage)))
+        self.features.start()
         tasks = [asyncio.create_task(worker.run()) for worker in self._workers]
         phases = asyncio.create_task(self._phases())
         try:
@@ -179,6 +197,7 @@ class LiveRun:
             for task in (phases, *helpers):
                 task.cancel()
             results = await asyncio.gather(phases, *helpers, *tasks, return_exceptions=True)
+            await self.features.cancel()
         for result in results:
             if isinstance(result, Exception):
                 raise result
@@ -194,7 +213,7 @@ class LiveRun:
             await asyncio.sleep(self.plan.fault_free_s)
         self._load_s = (0.0, self.clock())
         self.phase = "final reads"
-        await self._read_all()
+        await asyncio.gather(self._read_all(), self.features.finish())
         for worker in self._workers:
             worker.stopped = True
         raise _RunComplete
@@ -204,7 +223,9 @@ class LiveRun:
         run is stopped.
         """
         plan = self.plan
-        injecting = asyncio.create_task(Injector(self.faults, plan.faults).run(self.clock()))
+        restarts_until = plan.seconds * RESTART_SHARE if plan.soak else math.inf
+        injector = Injector(self.faults, plan.faults, restarts_until)
+        injecting = asyncio.gather(injector.run(self.clock()), self._run_rounds(injector))
         try:
             async with asyncio.timeout(max(0.0, plan.seconds - self.clock())):
                 if plan.command is None:
@@ -216,6 +237,28 @@ class LiveRun:
         finally:
             self.faults.end()
             await injecting
+
+    async def _run_rounds(self, injector: Injector) -> None:
+        """Periodically let the cluster recover, and start a new round of the feature workloads."""
+        while self.features.checks or self.plan.soak:
+            await self.faults.sleep(self.plan.round_s)
+            async with injector.between_episodes:
+                if self.faults.finished:
+                    return
+                await self._wait_until_recovered()
+                await self.features.finish()
+                gc.collect()  # ``run`` otherwise collects only the youngest generation
+                self.features.start()
+
+    async def _sample(self, log: UsageLog) -> None:
+        """Record the resource usage of each node and of this process at regular intervals."""
+        while True:
+            await asyncio.sleep(log.interval_s - (self.clock() - 1.0) % log.interval_s)
+            at_s, nodes = self.clock(), self.system.nodes
+            found = await asyncio.gather(*map(cast(Measurable, self.system).usage, nodes))
+            for node, usage in zip((*nodes, HARNESS), (*found, _own_usage()), strict=True):
+                if usage is not None:
+                    log.add(at_s, node, usage)
 
     async def _run_program(self, command: str) -> None:
         """Run the ``--command`` program until it exits, time runs out, or the run is
@@ -240,13 +283,17 @@ class LiveRun:
             self._log(f"exited with status {self._program.status}: {command}")
 
     async def _repair(self) -> None:
-        """End all faults, and wait until every node is ready and rebalancing has finished."""
+        """End all faults, and wait until the cluster has recovered."""
         self.faults.end()
+        await self._wait_until_recovered()
+        if self.system.guarantees_liveness:
+            self.checker.tolerance = replace(self.checker.tolerance, strict_expiry_from=self._now())
+
+    async def _wait_until_recovered(self) -> None:
+        """Wait until every node is ready and rebalancing has finished."""
         await asyncio.gather(*(self.faults.wait_until_ready(node) for node in self.system.nodes))
         if self.faults.supports(FaultKind.MEMBERS):
             await membership.wait_until_settled(self.faults)
-        if self.system.guarantees_liveness:
-            self.checker.tolerance = replace(self.checker.tolerance, strict_expiry_from=self._now())
 
     async def _read_all(self) -> None:
         """Have the test clients read and then delete every key, and wait until they are done.
@@ -283,7 +330,7 @@ class LiveRun:
         )
         protocols = (*system.protocols, *[PYTHON] * (PYTHON_WORKLOAD in plan.workloads))
         workers = []
-        for number in range(plan.concurrency if plan.workloads else 0):
+        for number in range(plan.concurrency if kinds_of(plan.workloads) else 0):
             rng = random.Random(f"run/{plan.seed}/worker/{number}")
             protocol = protocols[number % len(protocols)]
             workload = Workload(number, rng, self.keys, system, protocol, plan.workloads)
@@ -301,6 +348,12 @@ class LiveRun:
             self.faults.check_alive()
             self.checker.collect()
             await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _own_usage() -> Usage:
+    """Return the resource usage of this process, without its children and files."""
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    return Usage(pages * resource.getpagesize(), len(os.listdir("/proc/self/fd")), 0)
 
 
 def _cpu_s(who: int) -> float:

@@ -13,7 +13,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from jepsen_like.clients.target import Target
 from jepsen_like.faults.partitions import CutMode
@@ -72,6 +72,8 @@ class FaultKind(enum.StrEnum):
     """Nodes can be upgraded and downgraded. The system implements ``Upgradable``."""
 
 
+FEATURES: Final = "features"
+"""The entry in ``System.operations`` of a system that implements ``Featured``."""
 ANY_NODE: Final = ""
 """Wildcard for the ``source`` argument of ``Network.reach``.
 
@@ -358,6 +360,41 @@ class Upgradable(Protocol):
 
     If so, a rollback is impossible once all nodes have run the new release.
     """
+
+
+class Usage(NamedTuple):
+    """The resources that a node uses, including its child processes."""
+
+    memory_bytes: int
+    """Resident memory."""
+    descriptors: int
+    """Number of open file descriptors."""
+    disk_bytes: int
+    """Allocated size of the files in the data directory."""
+
+
+@runtime_checkable
+class Measurable(Protocol):
+    """A ``System`` whose resource usage can be sampled, which ``--soak`` requires."""
+
+    async def usage(self, node: str) -> Usage | None:
+        """Return the resources that ``node`` uses, or None if they cannot be measured now."""
+        ...
+
+
+class Featured(Protocol):
+    """A ``System`` with all features of raftcache. Its ``operations`` include ``FEATURES``."""
+
+    groups: int
+    """Number of Raft groups."""
+
+    def address(self, node: str, protocol: str) -> tuple[str, int]:
+        """Return the address at which clients reach ``node`` with ``protocol``."""
+        ...
+
+    def duration_setting(self, name: str) -> float:
+        """Return the nodes' setting ``name``, which must be a duration, in seconds."""
+        ...
 
 
 class SystemFactory(Protocol):

@@ -17,8 +17,8 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import raftcache
-from jepsen_like.live.systems.processes import kill_on_parent_exit
 from jepsen_like.mutants.mutant import Mutant, PatchError
+from raftcache.testing.launcher import kill_on_parent_exit
 
 MAX_SEEDS: Final = 1000
 NATIVE: Final = "raftcache/native"
@@ -107,7 +107,7 @@ def _run(flags: list[str], root: str, limit_s: int) -> TrialResult:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            preexec_fn=kill_on_parent_exit(os.getpid()),
+            preexec_fn=kill_on_parent_exit(),
         )
         resource.prlimit(process.pid, resource.RLIMIT_CPU, (limit_s, limit_s + 5))
         assert process.stdout is not None

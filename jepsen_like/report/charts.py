@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import html
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 WIDTH: Final = 1200
 LEFT: Final = 76
-RIGHT: Final = 16
+RIGHT: Final = 24
 TOP: Final = 8
 BOTTOM: Final = 26
 LANE_HEIGHT: Final = 15
 """Height in pixels of a lane, which is a row of bars that show non-overlapping faults above a
 chart.
 """
+HEADING_HEIGHT: Final = 26
+MIN_TICK_GAP: Final = 17
+"""Minimum distance in pixels between two labels of a vertical axis."""
 CHAR_WIDTH: Final = 6.2
 """Approximate width in pixels of a character in the label of a fault bar."""
+
+MINUTES_FROM_S: Final = 600
+"""Duration from which the time axis is labeled in minutes."""
+PALETTE: Final = (
+    *("#1f77b4", "#e07b00", "#2a9d3f", "#c0392b", "#8a63b8"),
+    *("#8c564b", "#d65fb0", "#9a9a00", "#17a2b8", "#1b2a49"),
+)
+"""The colors of the curve styles ``p0``, ``p1`` and so on."""
 
 STYLE: Final = """
 svg.chart { background: #fff; border: 1px solid #d6dae2; display: block; margin: .6em 0 }
@@ -52,7 +63,7 @@ class ChartSpan:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """A time series with one value per second, drawn as a line or as bars.
+    """A time series with one value per ``step_s`` seconds, drawn as a line or as bars.
 
     A value of NaN leaves a gap in the chart.
     """
@@ -60,6 +71,7 @@ class Curve:
     style: str
     values: Sequence[float]
     bars: bool = False
+    step_s: float = 1.0
 
 
 def assign_lanes(spans: Sequence[ChartSpan]) -> list[list[ChartSpan]]:
@@ -119,13 +131,61 @@ def render_chart(
         f" aria-label='{name}'>"
     ]
     lines += [_shade(span, to_x, plot_top, plot_bottom) for span in spans]
-    lines += _y_ticks(marks, to_y, unit)
+    lines += _y_ticks(marks[:: math.ceil(len(marks) * MIN_TICK_GAP / height)], to_y, unit)
     lines += _x_ticks(seconds, to_x, plot_bottom)
     lines += [_curve(curve, to_x, to_y, plot_bottom) for curve in curves]
     for row, lane in enumerate(rows):
         lines += [_bar(span, to_x, TOP + row * LANE_HEIGHT) for span in lane]
     lines.append(f"<text x='{LEFT + 6}' y='{plot_top + 12}'>{name}</text>")
     return "\n".join(lines) + "</svg>"
+
+
+def render_rows(rows: Mapping[str, Sequence[ChartSpan]], seconds: float) -> str:
+    """Render time intervals as SVG, in one labeled row for each item of ``rows``."""
+    scale = (WIDTH - LEFT - RIGHT) / max(seconds, 1e-9)
+    lines = [f"<svg class='chart' viewBox='0 0 {WIDTH} {2 * TOP + len(rows) * LANE_HEIGHT}'>"]
+    for row, (label, spans) in enumerate(rows.items()):
+        y = TOP + row * LANE_HEIGHT
+        lines.append(
+            f"<text x='{LEFT - 6}' y='{y + 10}' text-anchor='end'>{html.escape(label)}</text>"
+        )
+        lines += [
+            f"<rect class='{span.kind}' x='{LEFT + span.start_s * scale:.1f}' y='{y}'"
+            f" width='{max(0.6, (span.end_s - span.start_s) * scale):.1f}'"
+            f" height='{LANE_HEIGHT - 3}'/>"
+            for span in spans
+        ]
+    return "\n".join(lines) + "</svg>"
+
+
+def render_figure(panels: Sequence[tuple[str, Mapping[str, str], str]]) -> str:
+    """Stack charts into a standalone SVG file.
+
+    Args:
+        panels: For each chart, its heading, its legend (the style of each label) and its SVG.
+    """
+    parts, y = [], 0
+    for heading, legend, chart in panels:
+        y += HEADING_HEIGHT
+        parts.append(f"<text class='heading' x='{LEFT}' y='{y - 4}'>{html.escape(heading)}</text>")
+        x = float(WIDTH - RIGHT)
+        for label, style in reversed([*legend.items()]):
+            x -= len(label) * CHAR_WIDTH + 34
+            parts.append(
+                f"<rect class='{style}' x='{x:.0f}' y='{y - 10}' width='16' height='2'"
+                " fill='none' stroke-width='2'/>"
+                f"<text x='{x + 21:.0f}' y='{y - 5}'>{html.escape(label)}</text>"
+            )
+        height = int(chart.split("viewBox='", 1)[1].split("'", 1)[0].split()[3])
+        parts.append(chart.replace("<svg", f"<svg y='{y}' width='{WIDTH}' height='{height}'", 1))
+        y += height
+    colors = "".join(f".p{i} {{ stroke: {color} }}" for i, color in enumerate(PALETTE))
+    return (
+        f"<svg xmlns='http://www.w3.org/2000/svg' class='chart' viewBox='0 0 {WIDTH} {y}'>"
+        f"<style>{STYLE}{colors} svg.chart {{ margin: 0; border: 0 }}"
+        f" svg.chart .heading {{ font-size: 14px; font-weight: 600 }}</style>"
+        f"<rect width='{WIDTH}' height='{y}' fill='#fff'/>\n" + "\n".join(parts) + "</svg>\n"
+    )
 
 
 def _axis(
@@ -157,21 +217,23 @@ def _y_ticks(marks: Sequence[float], to_y: Callable[[float], float], unit: str) 
 
 
 def _x_ticks(seconds: float, to_x: Callable[[float], float], plot_bottom: int) -> list[str]:
+    step, unit = (60, "min") if seconds >= MINUTES_FROM_S else (1, "s")
     return [
-        f"<text x='{to_x(second):.1f}' y='{plot_bottom + 16}' text-anchor='middle'>{second:g}"
-        " s</text>"
-        for second in ticks(seconds)
+        f"<text x='{to_x(mark * step):.1f}' y='{plot_bottom + 16}' text-anchor='middle'>{mark:g}"
+        f" {unit}</text>"
+        for mark in ticks(seconds / step)
     ]
 
 
 def _curve(
     curve: Curve, to_x: Callable[[float], float], to_y: Callable[[float], float], plot_bottom: int
 ) -> str:
-    points = [(second, value) for second, value in enumerate(curve.values)]
+    points = [(index * curve.step_s, value) for index, value in enumerate(curve.values)]
     if curve.bars:
+        width = max(1.0, to_x(curve.step_s) - to_x(0))
         return "".join(
             f"<rect class='bars {curve.style}' x='{to_x(second):.1f}' y='{to_y(value):.1f}'"
-            f" width='{max(1.0, to_x(1) - to_x(0)):.1f}' height='{plot_bottom - to_y(value):.1f}'/>"
+            f" width='{width:.1f}' height='{plot_bottom - to_y(value):.1f}'/>"
             for second, value in points
             if value > 0
         )
@@ -180,7 +242,7 @@ def _curve(
         if math.isnan(value):
             runs.append([])
         else:
-            runs[-1].append(f"{to_x(second + 0.5):.1f},{to_y(value):.1f}")
+            runs[-1].append(f"{to_x(second + curve.step_s / 2):.1f},{to_y(value):.1f}")
     return "".join(
         f"<polyline class='line {curve.style}' points='{' '.join(run)}'/>" for run in runs if run
     )

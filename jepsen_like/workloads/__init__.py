@@ -4,6 +4,7 @@ Each workload uses one feature through a ``clients.host.ClientHost``, and checks
 observe. Subclasses in ``simulation.workloads`` add the checks that need the reference model or the
 internals of a node.
 
+- ``registry``: the workloads by name, with the node settings that they need.
 - ``self_checking``: clients that verify ``SCAN`` and TTLs on their own keys.
 - ``strict``: base classes of the clients whose requests must succeed after recovery.
 - ``queues``: lists used as queues, with blocking consumers.

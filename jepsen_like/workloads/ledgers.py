@@ -37,6 +37,8 @@ writes contend.
 """
 MAX_TOKENS: Final = 16
 """Number of writes after which the clients switch to a new set of keys."""
+MAX_SCRIPT_STEPS: Final = 2_000_000
+"""A value of the ``max_script_steps`` setting that stops the endless scripts quickly."""
 NAMES: Final = (b"log", b"total", b"order", b"events", b"seen", b"job0", b"job1")
 RECORD_SCRIPT: Final = b"""local log, token = KEYS[1], ARGV[1]
 local prefix, position = log:sub(1, -4), redis.call('LLEN', log) + 1

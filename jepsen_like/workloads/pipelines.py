@@ -195,7 +195,6 @@ class PipelineWorkload:
     def check(self) -> None:
         """Check the history. Call this after the clients have stopped."""
         for keys in self._key_sets:
-            self._host.counts["pipelined units"] += sum(bool(x.ok) for x in keys.history)
             if (problem := keys.find_violation()) is not None:
                 self._host.violation(*problem)
         self._key_sets.clear()
@@ -273,6 +272,7 @@ class PipelineClient(PooledClient):
             if isinstance(error, OutcomeUnknown):
                 return unit
             results = None
+        self._host.counts["pipelined units"] += results is not None
         return replace(unit, result=results, end=self._host.now(), ok=results is not None)
 
     def _append(self, key: str) -> MicroOp:

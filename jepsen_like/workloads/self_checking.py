@@ -27,6 +27,10 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 
 TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
+MAX_PAGES_PER_SIZE: Final = 16
+"""Maximum number of pages after which a scan doubles its ``COUNT``, so that it also ends in a large
+keyspace. The first scans, which have few keys to find, double it sooner.
+"""
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6
 """Maximum number of TTL reads per key."""
@@ -115,7 +119,7 @@ class ScanClient(SelfCheckingClient):
 
     prefix = "iterations"
 
-    def __init__(self, host: ClientHost, name: str) -> None:
+    def __init__(self, host: ClientHost, name: str = "") -> None:
         super().__init__(host, name)
         self._known: set[str] = set()
 
@@ -126,6 +130,7 @@ class ScanClient(SelfCheckingClient):
             self._known.add(name)
         known, found, cursor = set(self._known), set[str](), "0"
         size = 1 + len(known) // self._random.randint(1, 6)
+        pages, pages_per_size = 0, min(max(1, len(known)), MAX_PAGES_PER_SIZE)
         while not self._stopped:
             try:
                 cursor, page = await self._execute("SCAN", cursor, "COUNT", str(size))
@@ -133,6 +138,8 @@ class ScanClient(SelfCheckingClient):
                 await self._pause()
                 continue
             found.update(page)
+            if (pages := pages + 1) % pages_per_size == 0:
+                size *= 2
             if cursor == "0":
                 self._check_scan(known, known - found)
                 return

@@ -36,7 +36,10 @@ def test_harness_commands_have_valid_flags() -> None:
     lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS)]
     lines += re.findall(r"`(python -m jepsen_like .*?)`", read("jepsen_like/README.md"))
     for line in lines:
-        name, *arguments = shlex.split(line.removeprefix("python -m jepsen_like "), comments=True)
+        command = line.removeprefix("python -m tests.support.deploy ")
+        name, *arguments = shlex.split(
+            command.removeprefix("python -m jepsen_like "), comments=True
+        )
         if name not in ("make", "check"):  # these are executed below
             parser = argparse.ArgumentParser(allow_abbrev=False)
             subcommands[name].add_arguments(parser)

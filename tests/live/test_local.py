@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,11 +16,15 @@ from typing import Any
 import pytest
 
 from jepsen_like.checkers.history import load
+from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode
+from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.features import FeatureRounds
 from jepsen_like.live.nemeses import FAMILIES, supported_families
 from jepsen_like.live.system import HEALTHY, Link, SystemOptions
 from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem, local
+from jepsen_like.workloads.registry import FEATURES
 from tests.support.jepsen.runs import COMMAND, node_pids
 from tests.support.jepsen.schedules import write_schedule
 
@@ -36,7 +41,7 @@ def test_short_run_with_faults_is_valid(tmp_path: Path) -> None:
         ("transfer-storm", 9.5, 1.0),
     ]
     schedule = write_schedule(tmp_path / "schedule.jsonl", faults)
-    flags = ["--seconds", "14", "--rate", "300", *schedule, "--out", str(out)]
+    flags = ["--seconds", "12", "--rate", "300", *schedule, "--out", str(out)]
     result = subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=150)
     assert result.returncode == 0, result.stdout + result.stderr
     verdict: dict[str, Any] = json.loads((out / "verdict.json").read_text())
@@ -92,18 +97,21 @@ def test_nodes_exit_when_run_is_killed(tmp_path: Path) -> None:
     raise AssertionError(f"nodes still running: {node_pids(out)}")
 
 
-def test_interrupted_run_is_still_checked(tmp_path: Path) -> None:
+def test_interrupted_soak_has_checked_every_feature_workload(tmp_path: Path) -> None:
     out = tmp_path / "report"
-    flags = ["--seconds", "600", "--faults", "none", "--rate", "100", "--out", str(out)]
-    run = subprocess.Popen([*COMMAND, *flags], stderr=subprocess.PIPE, text=True)
+    flags = ["--soak", "--nodes", "3", "--seconds", "100", "--faults", "none", "--rate", "50"]
+    run = subprocess.Popen([*COMMAND, *flags, "--out", str(out)], stderr=subprocess.PIPE, text=True)
     assert run.stderr is not None
     for line in run.stderr:
-        if "ops/s" in line:
+        if f"features: {len(FEATURES)} of" in line and "RSS" in line:
             break
     run.send_signal(signal.SIGINT)
-    run.communicate(timeout=120)
-    assert run.returncode == 0
-    assert json.loads((out / "verdict.json").read_text())["stopped_early"] is True
+    _, errors = run.communicate(timeout=120)
+    verdict = json.loads((out / "verdict.json").read_text())
+    assert run.returncode == 0, (errors, verdict["violations"])
+    assert verdict["stopped_early"] is True and verdict["keys_checked"] > 0
+    assert {name for name, count in verdict["feature_checks"].items() if count} == {*FEATURES}
+    assert "| Verdict | valid, stopped early |" in (out / "soak.md").read_text()
 
 
 def test_run_rejects_nonempty_output_directory(tmp_path: Path) -> None:
@@ -163,14 +171,26 @@ async def test_clients_return_same_results_on_all_protocols(system: RaftcacheSys
         assert await invoke("stale", *system.staleness_ms[protocol][:1], key="nowhere") is None
         await client.close()
 
-
-async def test_operation_with_idempotency_token_is_applied_once(system: RaftcacheSystem) -> None:
+    # An operation with an idempotency key is applied once.
     first, second = system.connect("n1", "http"), system.connect("n3", "http")
     assert await first.invoke("incr", "c", (5,), 5.0, idempotency_key="token") == 5
     assert await second.invoke("incr", "c", (5,), 5.0, idempotency_key="token") == 5
     assert await second.invoke("get", "c", (), 5.0) == "5"
     await first.close()
     await second.close()
+
+
+async def test_feature_round_deletes_only_keys_and_users_of_rounds(system: RaftcacheSystem) -> None:
+    client = system.connect("n1", "resp")
+    assert isinstance(client, RespClient)
+    setup = [("MSET", "a~7~1", "x", "other", "x"), ("ACL", "SETUSER", "user~7~1")]
+    assert await client.send(setup, 5.0) == ["OK", "OK"]
+    faults = FaultContext(system, time.monotonic, print, pytest.fail, durable=True)
+    rounds = FeatureRounds(faults, time.monotonic_ns, 0, ["scan"])
+    rounds.start()
+    await rounds.finish()
+    assert await client.send([("KEYS", "*"), ("ACL", "USERS")], 5.0) == [["other"], ["default"]]
+    await client.close()
 
 
 @pytest.mark.parametrize("protocol", ["http", "resp"])

@@ -204,4 +204,4 @@ def test_short_run_with_node_removal_and_rejoin_is_valid(tmp_path: Path) -> None
     assert [*json.loads((out / "verdict.json").read_text())["faults"]] == ["members-return"]
     trace = (out / "trace.txt").read_text()
     assert trace.count("adding ") == 2
-    assert len(trace.partition("final members:")[2].splitlines()[0].split()) == 4
+    assert len(trace.rpartition("  members:")[2].splitlines()[0].split()) == 4

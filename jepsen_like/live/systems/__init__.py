@@ -7,6 +7,7 @@
 - ``python_client``: test clients that use raftcache's Python client and its near cache.
 - ``proxy``: a network of TCP proxies on loopback.
 - ``namespaces``: a network of Linux network namespaces.
+- ``usage_probe``: measures the memory, file descriptors and disk space of a node.
 - ``machine_faults``: clock skew (using ``wall_clock.c``), slow disks and full disks.
 
 The third-party systems that validate the harness, such as etcd, are in ``jepsen_like.controls``.

@@ -1,37 +1,33 @@
 """Base class for systems whose nodes are local child processes.
 
 A subclass of ``ProcessSystem`` defines the processes of a node (``commands``) and its readiness
-check (``is_serving``). Nodes never outlive the run: they are started with a parent-death signal,
-which the kernel delivers even if the run is killed with SIGKILL.
+check (``is_serving``). The processes are started by ``raftcache.testing.launcher``, so they never
+outlive the run, even if the run is killed with SIGKILL.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ctypes
 import os
 import shutil
 import signal
-import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import jepsen_like
 import raftcache
-from jepsen_like.live.system import FaultKind, Network, StartError
+from jepsen_like.live.system import FaultKind, Network, StartError, Usage
+from jepsen_like.live.systems import usage_probe
 from jepsen_like.live.systems.machine_faults import MachineFaults
+from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 
 START_TIMEOUT_S: Final = 120.0
-STOP_TIMEOUT_S: Final = 15.0
 POLL_INTERVAL_S: Final = 0.05
 PROCESS_FAULTS: Final = frozenset(
     {FaultKind.KILL, FaultKind.PAUSE, FaultKind.RESTART, FaultKind.WIPE}
 )
 """Kinds of faults that can be injected into any system whose nodes are local child processes."""
-_PR_SET_PDEATHSIG: Final = 1
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 _SOURCE_ROOTS: Final = dict.fromkeys(
     str(Path(file).parents[1]) for file in (raftcache.__file__, jepsen_like.__file__)
 )
@@ -72,7 +68,7 @@ class ProcessSystem:
         """Absolute path of the directory for all node files. Set before ``prepare`` is called."""
         self.machine = machine
         self._network = network
-        self._processes: dict[str, list[subprocess.Popen[bytes]]] = {}
+        self._processes: dict[str, list[ServerProcess]] = {}
         self._paused: set[str] = set()
 
     @property
@@ -124,9 +120,10 @@ class ProcessSystem:
             pending = [node for node in pending if not await self.is_serving(node)]
             for node in pending:
                 if not self.running(node):
-                    raise StartError(f"{node} failed to start:\n{self.log_tail(node)}")
+                    raise StartError(f"{node} failed to start:\n{log_tail(self.log_file(node))}")
             if pending and asyncio.get_running_loop().time() > deadline:
-                raise StartError(f"{pending[0]} did not become ready:\n{self.log_tail(pending[0])}")
+                tail = log_tail(self.log_file(pending[0]))
+                raise StartError(f"{pending[0]} did not become ready:\n{tail}")
             if pending:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -173,23 +170,18 @@ class ProcessSystem:
         environment = os.environ | {"PYTHONPATH": _PYTHON_PATH} | dict(self.environment(node))
         if self.machine is not None:
             environment |= self.machine.environment(node)
-        processes = []
-        with (self.directory / f"{node}.log").open("ab") as log:
-            for command in self.commands(node):
-                processes.append(
-                    subprocess.Popen(  # noqa: ASYNC220  (forks in less than a millisecond)
-                        self._network.command(node, command),
-                        stdin=subprocess.DEVNULL,
-                        stdout=log,
-                        stderr=log,
-                        env=environment,
-                        cwd=self.directory,
-                        # Use a separate process group, so that Ctrl-C reaches only the run.
-                        process_group=0,
-                        preexec_fn=kill_on_parent_exit(os.getpid()),
-                    )
-                )
-        self._processes[node] = processes
+        self._processes[node] = [
+            self._spawn(node, self._network.command(node, command), environment)
+            for command in self.commands(node)
+        ]
+
+    def _spawn(
+        self, node: str, command: Sequence[str], environment: Mapping[str, str]
+    ) -> ServerProcess:
+        log = self.log_file(node)
+        return ServerProcess(
+            command, log, environment, directory=self.directory, watches_stdin=False
+        )
 
     async def kill(self, node: str) -> None:
         """Send SIGKILL and wait for the node's processes to exit."""
@@ -223,19 +215,20 @@ class ProcessSystem:
         shutil.rmtree(self.data_dir(node), ignore_errors=True)
         self.data_dir(node).mkdir(parents=True, exist_ok=True)
 
-    def log_tail(self, node: str, lines: int = 12) -> str:
-        """Return the last ``lines`` lines of the node's log."""
-        with contextlib.suppress(OSError):
-            text = (self.directory / f"{node}.log").read_text(errors="replace")
-            return "\n".join(text.splitlines()[-lines:])
-        return ""
+    def log_file(self, node: str) -> Path:
+        """Return the file that receives the output of ``node``."""
+        return self.directory / f"{node}.log"
+
+    async def usage(self, node: str) -> Usage | None:
+        """Return the resources that ``node`` uses, or None if it is not running."""
+        found = await asyncio.to_thread(
+            usage_probe.measure, self.pids(node), str(self.data_dir(node))
+        )
+        return None if found is None else Usage(*found)
 
     def _signal(self, node: str, signum: signal.Signals) -> None:
         for process in self._processes.get(node, []):
-            # Signal the whole process group, since the command may be a wrapper (``nsenter``).
-            with contextlib.suppress(ProcessLookupError):
-                if process.poll() is None:
-                    os.killpg(process.pid, signum)
+            process.send_signal(signum)
 
     async def _wait_for_exit(self, node: str) -> None:
         for process in self._processes.get(node, []):
@@ -292,14 +285,3 @@ def missing_program(programs: Mapping[str, str]) -> str | None:
         if shutil.which(program) is None:
             return f"{program} is not installed (Debian: apt-get install {package})"
     return None
-
-
-def kill_on_parent_exit(parent: int) -> Callable[[], Any]:
-    """Return a ``preexec_fn`` that kills the child when the process ``parent`` exits."""
-
-    def prepare() -> None:
-        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:
-            os._exit(1)
-
-    return prepare

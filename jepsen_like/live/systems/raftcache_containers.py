@@ -12,6 +12,7 @@ the run, because a watcher shell removes them when the run exits.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import os
 import secrets
@@ -24,8 +25,8 @@ from pathlib import Path
 from typing import Final
 
 import raftcache
-from jepsen_like.live.system import ANY_NODE, FaultKind, Link, StartError, SystemOptions
-from jepsen_like.live.systems.processes import STOP_TIMEOUT_S
+from jepsen_like.live.system import ANY_NODE, FaultKind, Link, StartError, SystemOptions, Usage
+from jepsen_like.live.systems import usage_probe
 from jepsen_like.live.systems.proxy import free_addresses
 from jepsen_like.live.systems.raftcache_processes import (
     LOG_RETENTION,
@@ -35,6 +36,7 @@ from jepsen_like.live.systems.raftcache_processes import (
     format_address,
 )
 from raftcache.config.settings import ENV_PREFIX
+from raftcache.testing.launcher import STOP_TIMEOUT_S
 
 COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
 MAX_NODES: Final = 5
@@ -301,7 +303,7 @@ class DockerRaftcache(RaftcacheSystem):
             "node": node,
             "members": ",".join(f"{x}={self._addresses(x)}" for x in self._seeds(node)),
             **({} if node in self.initial_members else {"address": self._addresses(node)}),
-            "groups": self._groups,
+            "groups": self.groups,
             "replication": self._replication,
             "default_timeout": TIMEOUT,
             "log_retention": LOG_RETENTION,
@@ -313,8 +315,7 @@ class DockerRaftcache(RaftcacheSystem):
 
     async def stop(self) -> None:
         """Save the container logs and remove the Compose project."""
-        for client in self._status_clients.values():
-            await client.close()
+        await self._close_clients()
         if self._watcher is None:
             return
         for node in self.machines:
@@ -327,7 +328,7 @@ class DockerRaftcache(RaftcacheSystem):
                 process.wait()
 
     async def _save_log(self, node: str) -> None:
-        with (self.directory / f"{node}.log").open("wb") as log:
+        with self.log_file(node).open("wb") as log:
             process = await asyncio.create_subprocess_exec(
                 "docker",
                 "logs",
@@ -352,15 +353,8 @@ class DockerRaftcache(RaftcacheSystem):
             if self.running(node):
                 return
             await docker("start", self._container(node))
-            with open(os.devnull, "wb") as devnull:  # noqa: ASYNC230
-                waiter = subprocess.Popen(  # noqa: ASYNC220
-                    ["docker", "wait", self._container(node)],
-                    stdin=subprocess.DEVNULL,
-                    stdout=devnull,
-                    stderr=devnull,
-                    process_group=0,
-                )
-            self._processes[node] = [waiter]
+            waiter = ["docker", "wait", self._container(node)]
+            self._processes[node] = [self._spawn(node, waiter, os.environ)]
 
     async def kill(self, node: str) -> None:
         """Kill the node with ``docker kill``."""
@@ -412,6 +406,17 @@ class DockerRaftcache(RaftcacheSystem):
             "for path in pathlib.Path('/data').iterdir():\n"
             "    shutil.rmtree(path) if path.is_dir() else path.unlink()\n",
         )
+
+    async def usage(self, node: str) -> Usage | None:
+        """Measure the node from inside its container. Return None if it is stopped or paused."""
+        if not self.running(node) or node in self._paused:
+            return None
+        probe = ("python3", "-ISc", inspect.getsource(usage_probe), "1", "/data")
+        try:
+            found = await docker("exec", self._container(node), *probe)
+        except DockerError:
+            return None
+        return Usage(*map(int, found.split())) if found else None
 
     async def _docker_if_running(self, *arguments: str) -> None:
         """Run a Docker command, ignoring the error if the container has already exited."""

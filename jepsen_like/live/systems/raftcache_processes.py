@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen_like.clients.connection import TlsAddress
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, TlsAddress
 from jepsen_like.clients.http_client import HttpClient, VersionCache
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.protocols import PROTOCOLS
@@ -31,6 +31,7 @@ from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejec
 from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.live.system import (
     ANY_NODE,
+    FEATURES,
     FaultKind,
     MembershipView,
     Network,
@@ -44,7 +45,7 @@ from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, no
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
-from raftcache.config.settings import ENV_PREFIX
+from raftcache.config.settings import ENV_PREFIX, Settings
 from raftcache.raft import messages as wire
 from raftcache.runtime import tls
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
@@ -75,7 +76,7 @@ READONLY_MS: Final = (20, 100, 1000)
 The setting bounds the staleness of reads on ``READONLY`` connections. Each run picks one value
 based on its random seed.
 """
-TIMEOUT: Final = "1s"
+TIMEOUT: Final = f"{REQUEST_TIMEOUT_S:g}s"
 """Default timeout for requests that do not specify one, such as RESP commands."""
 DEAD_NODE_TIMEOUT: Final = "4s"
 """The ``dead_node_timeout`` setting in membership tests.
@@ -87,8 +88,8 @@ Many partitions and crashes last longer than this, so they cause the cluster to 
 class RaftcacheSystem(ProcessSystem):
     """A raftcache cluster of local processes as the system under test.
 
-    It implements ``system.System``, and also ``system.Elastic`` for membership changes and
-    ``system.Upgradable`` for rolling upgrades.
+    It implements ``system.System``, and also ``system.Elastic`` for membership changes,
+    ``system.Upgradable`` for rolling upgrades and ``system.Featured`` for feature workloads.
     """
 
     name = "raftcache"
@@ -108,28 +109,28 @@ class RaftcacheSystem(ProcessSystem):
         super().__init__(options.nodes, network, machine, options.spares)
         self.initial_members = self.nodes
         self._bootstrapped = False
-        self._groups = options.groups or (4 if options.nodes <= 3 else 8)
+        self.groups = options.groups or (4 if options.nodes <= 3 else 8)
         self._replication = int(options.settings.get("replication", min(3, options.nodes)))
         self._durable = options.durable
         # One group is filled until it evicts, so non-evictable keys need a second group.
-        self._small_memory = options.small_memory and self._groups > 1
+        self._small_memory = options.small_memory and self.groups > 1
         staleness = random.Random(f"run/{options.seed}/readonly").choice(READONLY_MS)
         readonly = options.settings.get("readonly_staleness", f"{staleness}ms")
         replacement = {"dead_node_timeout": DEAD_NODE_TIMEOUT} if options.spares else {}
         self._extra_settings = {**replacement, **options.settings, "readonly_staleness": readonly}
         self._python_clients: dict[str, python_client.PythonClient] = {}
         if options.old_release is None:  # an older release may not have the setting
-            self.operations |= {PYTHON}
+            self.operations |= {PYTHON, FEATURES}
             self._extra_settings.setdefault("near_cache_prefixes", KeyKind.NEAR.prefix)
         self.staleness_ms = {"http": (10, 100, 1000), "resp": (parse_duration_ms(readonly),)}
-        self._slots = SlotMap(self._groups)
+        self._slots = SlotMap(self.groups)
         self._tls = options.tls
         self._certs: CaDirectory | None = None
         self._context: ssl.SSLContext | None = None
         self._versions = VersionCache()
         self._status_clients: dict[str, HttpClient] = {}
         self.replicas = tuple(
-            tuple(nodes) for nodes in place_groups(self._groups, self.nodes, self._replication)
+            tuple(nodes) for nodes in place_groups(self.groups, self.nodes, self._replication)
         )
         self.tolerated_losses = (self._replication - 1) // 2
         extra_faults = {FaultKind.TRANSFER} | (
@@ -165,7 +166,7 @@ class RaftcacheSystem(ProcessSystem):
             settings: dict[str, object] = {
                 "node": node,
                 **storage,
-                "groups": self._groups,
+                "groups": self.groups,
                 "replication": self._replication,
                 "secret": secret,
                 **{
@@ -205,8 +206,15 @@ class RaftcacheSystem(ProcessSystem):
         files = {"tls_cert_file": cert, "tls_key_file": key, "tls_ca_file": self._certs.ca}
         return {name: str(file) for name, file in files.items()} | {"tls_auth_clients": "optional"}
 
-    def _client_address(self, node: str, protocol: str) -> tuple[str, int]:
+    def address(self, node: str, protocol: str) -> tuple[str, int]:
+        """Return the address at which clients reach ``node`` with ``protocol``."""
         return TlsAddress.of(self.network.client(node, protocol), self._context)
+
+    def duration_setting(self, name: str) -> float:
+        """Return the nodes' setting ``name``, which must be a duration, in seconds."""
+        if name in self._extra_settings:
+            return parse_duration_ms(self._extra_settings[name]) / 1000
+        return float(Settings.model_fields[name].default)
 
     def addresses(self) -> Mapping[str, str]:
         """Return the node addresses and, with TLS, the client certificate files."""
@@ -261,12 +269,15 @@ class RaftcacheSystem(ProcessSystem):
         return response is not None and response[0] == 200
 
     async def stop(self) -> None:
-        """Close the HTTP connections used for status requests, and stop the cluster."""
+        """Close the shared clients and stop the cluster."""
+        await self._close_clients()
+        await super().stop()
+
+    async def _close_clients(self) -> None:
         for client in self._status_clients.values():
             await client.close()
         for shared in self._python_clients.values():
             await shared.library.close()
-        await super().stop()
 
     @property
     def near_cache_hits(self) -> int:
@@ -291,14 +302,14 @@ class RaftcacheSystem(ProcessSystem):
                 urls = [f"{scheme}://{format_address(address)}" for address in addresses]
                 self._python_clients[node] = python_client.PythonClient(urls, self._context)
             return self._python_clients[node]
-        return PROTOCOLS[protocol].client(self._client_address(node, protocol), self._versions)
+        return PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
 
     def evicts(self, key: str) -> bool:
         """Return whether ``key`` may be evicted.
 
         Eviction tests fill only the highest-numbered group, so keys in other groups are safe.
         """
-        return self._small_memory and self._slots.group_of(key.encode()) == self._groups - 1
+        return self._small_memory and self._slots.group_of(key.encode()) == self.groups - 1
 
     async def leaders(self) -> list[str]:
         """Return the nodes that lead a group, starting with the node that leads the most groups."""
@@ -349,7 +360,7 @@ class RaftcacheSystem(ProcessSystem):
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Send the leadership transfer request to each node until one accepts it."""
-        path = f"/v1/cluster/groups/{group % self._groups}/transfer"
+        path = f"/v1/cluster/groups/{group % self.groups}/transfer"
         query = f"?timeout=300ms{'' if target is None else f'&to={target}'}"
         for node in self.nodes:
             response = await self._request(node, "POST", path + query)
@@ -363,7 +374,7 @@ class RaftcacheSystem(ProcessSystem):
         # Remove the client while it is in use: a connection handles one request at a time.
         client = self._status_clients.pop(node, None)
         if client is None:
-            client = HttpClient(self._client_address(node, "http"), self._versions)
+            client = HttpClient(self.address(node, "http"), self._versions)
         try:
             response = await client.request(method, target, STATUS_TIMEOUT_S)
         except (Rejected, OutcomeUnknown):

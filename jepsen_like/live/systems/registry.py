@@ -21,6 +21,8 @@ SYSTEMS: Final = {
     "pysyncobj": "jepsen_like.controls.stock_pysyncobj:pysyncobj",
 }
 """The ``module:function`` path of each built-in ``system.SystemFactory``."""
+RAFTCACHE_SYSTEMS: Final = ("docker", "local", "netns")
+"""The built-in systems that run raftcache."""
 REQUIRED_ATTRIBUTES: Final = frozenset(
     name
     for protocol in (Target, System)

@@ -8,6 +8,7 @@ from typing import Final
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.verdict.history_checker import HistoryChecker
+from jepsen_like.live.verdict.usage import UsageLog
 
 LIVENESS_VIOLATIONS: Final = frozenset({"no recovery after faults ended", "node exited"})
 """Values of ``Violation.kind`` that concern liveness.
@@ -40,6 +41,10 @@ class RunPlan:
     """How long the load continues after the faults have ended."""
     command: str | None = None
     """Shell command to run during fault injection. The faults end when it exits."""
+    soak: bool = False
+    """Whether to sample the nodes' resource usage and require that it levels off."""
+    round_s: float = 60.0
+    """Minimum duration of a round of the feature workloads. The cluster must then recover."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,3 +126,7 @@ class RunOutcome:
     pairs.
     """
     program: ProgramExit | None = None
+    feature_checks: dict[str, int] = field(default_factory=dict)
+    """For each feature workload, how many replies, messages or other items it has checked."""
+    usage: UsageLog | None = None
+    """The resource usage of the nodes, in a soak test."""

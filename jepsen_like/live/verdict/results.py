@@ -58,6 +58,8 @@ def summarize(
         "operations_per_s": round(total / load[1], 1) if load[1] else 0.0,
         "by_operation": dict(sorted(measurements.by_op.items())),
         "near_cache_hits": getattr(system, "near_cache_hits", 0),
+        "feature_checks": outcome.feature_checks,
+        "resource_usage": _usage_verdict(outcome),
         "failed": failed,
         "availability": _success_rate(total, failed),
         "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
@@ -95,9 +97,22 @@ def verdict(outcome: RunOutcome) -> Verdict:
     """
     if outcome.violations:
         return Verdict.INVALID
-    if outcome.undecided or (outcome.checker.keys == 0 and outcome.program is None):
+    checked = outcome.checker.keys or any(outcome.feature_checks.values())
+    if outcome.undecided or (not checked and outcome.program is None):
         return Verdict.UNDECIDED
     return Verdict.VALID
+
+
+def _usage_verdict(outcome: RunOutcome) -> str | None:
+    """Return whether the nodes' resource usage leveled off, or None if it was not sampled."""
+    if outcome.usage is None:
+        return None
+    checked = [trend for trend in outcome.usage.trends() if trend.grows is not None]
+    if any(trend.grows for trend in checked):
+        return "keeps growing"
+    if len({trend.phase for trend in checked}) < 2:
+        return "not fully checked, because the run was too short"
+    return "leveled off"
 
 
 def family_statistics(
@@ -242,7 +257,12 @@ def format_summary(run_summary: RunSummary) -> str:
             "keys whose check did not finish (undecided):"
             f" {', '.join(run_summary['undecided_keys'][:20])}"
         )
-    if not run_summary["workloads"]:
+    if checks := run_summary["feature_checks"]:
+        counts = ", ".join(f"{name} {count}" for name, count in checks.items())
+        lines.append(f"items checked by feature workloads: {counts}")
+    if usage := run_summary["resource_usage"]:
+        lines.append(f"resource usage: {usage}")
+    if {*run_summary["workloads"]} <= checks.keys():
         return "\n".join([*lines, f"cluster verdict: {run_summary['verdict']}"])
     latency, recovery = run_summary["latency_ms"], run_summary["recovery_s"]
     lines += [

@@ -1,0 +1,188 @@
+"""Runs the feature workloads of ``jepsen_like.workloads`` against a real cluster.
+
+The workloads run in *rounds*. Each round has new workload objects and its own namespace, whose keys
+and users are deleted afterward. Neither the harness nor the cluster therefore accumulates state,
+however long the run is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+import traceback
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.resp_client import Command
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.system import Featured
+from jepsen_like.workloads.registry import FEATURES, FeatureWorkload
+
+LATENCY_S: Final = 0.001
+"""Assumed time from sending a request until a node handles it."""
+RECOVERY_S: Final = 2.0
+"""Seconds after the end of a fault during which no node counts as healthy."""
+DRAIN_TIMEOUT_S: Final = 15.0
+"""Time that the clients of a round have to finish. Any that remain are canceled."""
+CLEANUP_TIMEOUT_S: Final = 3.0
+"""Timeout of each command that deletes the data of a round."""
+SCAN_COUNT: Final = 1000
+_NAMESPACE: Final = re.compile(r"~\d+~")
+
+
+class LiveHost(ClientHost):
+    """The ``ClientHost`` of the workloads of one round.
+
+    Args:
+        now: Function that returns the nanoseconds since the start of the run.
+    """
+
+    def __init__(
+        self,
+        faults: FaultContext,
+        now: Callable[[], int],
+        seed: int,
+        number: int,
+        counts: Counter[str],
+    ) -> None:
+        self._faults, self._now, self._seed = faults, now, seed
+        self._featured = cast(Featured, faults.system)
+        self.groups, self.counts, self.namespace = self._featured.groups, counts, f"~{number}~"
+        self._tasks: dict[asyncio.Task[None], bool] = {}
+        """The running tasks, and whether each sends requests."""
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self._faults.nodes
+
+    @property
+    def time_s(self) -> float:
+        return self._now() / 1e9
+
+    @property
+    def latency_s(self) -> float:
+        return LATENCY_S
+
+    def now(self) -> int:
+        return self._now()
+
+    def make_rng(self, purpose: str) -> random.Random:
+        return random.Random(f"run/{self._seed}/{self.namespace}/{purpose}")
+
+    def violation(self, kind: str, details: str) -> None:
+        self._faults.violation(kind, details)
+
+    def log(self, message: str) -> None:
+        """Do nothing, because the trace of a real run has no individual requests."""
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], *, sends_requests: bool = True) -> None:
+        task = asyncio.create_task(coroutine)
+        self._tasks[task] = sends_requests
+        task.add_done_callback(self._on_done)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.violation("unhandled client exception", "".join(traceback.format_exception(error)))
+
+    async def think(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def address(self, node: str, protocol: str) -> tuple[str, int]:
+        return self._featured.address(node, protocol)
+
+    def evicts(self, key: str) -> bool:
+        return self._faults.system.evicts(key)
+
+    def duration_setting(self, node: str, name: str) -> float:
+        return self._featured.duration_setting(name)
+
+    def is_healthy(self, node: str, since: float) -> bool:
+        """Return whether ``node`` is a member and no fault has been active since ``since``."""
+        ends = (fault.end_s for fault in self._faults.faults)
+        return node in self.nodes and all(x is not None and x + RECOVERY_S < since for x in ends)
+
+    async def drain(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for the tasks that send requests, and then cancel all tasks."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while sending := [task for task, sends in self._tasks.items() if sends]:
+                    await asyncio.wait(sending)
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait([*self._tasks])
+
+
+class FeatureRounds:
+    """The feature workloads of a run. ``names`` are keys of ``FEATURES``, and may be empty."""
+
+    def __init__(
+        self, faults: FaultContext, now: Callable[[], int], seed: int, names: Sequence[str]
+    ) -> None:
+        self._faults, self._now, self._seed, self._names = faults, now, seed, names
+        self._counts: Counter[str] = Counter()
+        self._rounds = 0
+        self._host: LiveHost | None = None
+        self._workloads: list[FeatureWorkload] = []
+
+    @property
+    def checks(self) -> dict[str, int]:
+        """For each workload, how many replies, messages or other items it has checked."""
+        return {name: self._counts[FEATURES[name].counter] for name in self._names}
+
+    def start(self) -> None:
+        """Start a round."""
+        if not self._names:
+            return
+        self._rounds += 1
+        self._host = LiveHost(self._faults, self._now, self._seed, self._rounds, self._counts)
+        self._workloads = [FEATURES[name].create(self._host) for name in self._names]
+        for workload in self._workloads:
+            workload.start()
+
+    async def finish(self) -> None:
+        """End the current round, check it and delete its data. The cluster must have recovered."""
+        if (host := self._host) is None:
+            return
+        for workload in self._workloads:
+            workload.stop()
+        await host.drain(DRAIN_TIMEOUT_S)
+        for workload in self._workloads:
+            if hasattr(workload, "check"):
+                workload.check()
+        # The next round deletes whatever a failure leaves behind.
+        with suppress(Rejected, OutcomeUnknown):
+            await _delete_data(host)
+        self._host, self._workloads = None, []
+
+    async def cancel(self) -> None:
+        """Cancel the current round, if any, without checking it."""
+        if self._host is not None:
+            await self._host.drain(0.0)
+
+
+async def _delete_data(host: ClientHost) -> None:
+    """Delete the keys and users of all rounds."""
+    client = host.resp(host.nodes[0])
+
+    async def execute(*commands: Command) -> list[Any]:
+        return [*map(client.check_reply, await client.send(commands, CLEANUP_TIMEOUT_S))]
+
+    try:
+        (users,) = await execute(("ACL", "USERS"))
+        if users := [*filter(_NAMESPACE.search, users)]:
+            await execute(("ACL", "DELUSER", *users))
+        cursor = ""
+        while cursor != "0":
+            scan = ("SCAN", cursor or "0", "MATCH", "*~*~*", "COUNT", SCAN_COUNT)
+            ((cursor, keys),) = await execute(scan)
+            if keys:
+                await execute(*(("UNLINK", key) for key in keys))
+    finally:
+        await client.close()

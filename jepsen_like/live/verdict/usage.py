@@ -1,0 +1,123 @@
+"""The resource usage of the nodes during a soak test, and the check that it levels off.
+
+A soak test has two phases. In the first, nodes restart, join and leave, which exposes growth that
+survives a restart, such as files that are never deleted. In the second, no process restarts, which
+exposes leaks within a process. Each phase is divided into quarters, and the first quarter is
+ignored as a warm-up.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
+from typing import Final, NamedTuple
+
+from jepsen_like.live.system import Usage
+
+MIB: Final = 2**20
+RESTART_SHARE: Final = 2 / 3
+"""Fraction of a soak test's duration during which faults may restart nodes."""
+MIN_PHASE_S: Final = 480.0
+"""Minimum duration of a phase for it to be checked. Bounded buffers take minutes to fill."""
+MIN_SAMPLES: Final = 5
+"""Minimum number of samples of a node in each quarter of a phase for the node to be checked."""
+GROWTH: Final = 0.03
+"""Fraction by which usage may grow during the second half of a phase, plus ``Resource.slack``."""
+HARNESS: Final = "harness"
+"""The name under which the process of the clients is sampled. It is reported but not checked."""
+
+
+class Resource(NamedTuple):
+    """One of the measurements in ``Usage``."""
+
+    name: str
+    unit: str
+    scale: int
+    """Size of ``unit`` in the unit of the measurement."""
+    slack: float
+    """Growth that is always tolerated, in ``unit``."""
+
+
+RESOURCES: Final = (
+    Resource("resident memory", " MiB", MIB, 2.0),
+    Resource("file descriptors", "", 1, 8.0),
+    Resource("disk usage", " MiB", MIB, 8.0),
+)
+"""The resources, in the order of the fields of ``Usage``."""
+
+
+class Trend(NamedTuple):
+    """The usage of one resource by one node in the last three quarters of one phase."""
+
+    phase: str
+    node: str
+    resource: Resource
+    medians: tuple[float, ...]
+    grows: bool | None
+    """Whether the usage failed to level off, or None if it was not checked."""
+
+    def __str__(self) -> str:
+        values = ", ".join(f"{each:.0f}" for each in self.medians)
+        return f"{self.resource.name} of {self.node} {self.phase}: {values}{self.resource.unit}"
+
+
+def keeps_growing(quarters: Sequence[Sequence[float]], slack: float) -> bool:
+    """Return whether the samples of three consecutive periods show sustained growth.
+
+    The median must rise by comparable amounts in both steps, which a single change such as a new
+    replica or script worker does not cause. It must also end above the peak of the first period,
+    which fluctuation does not cause.
+    """
+    first, second, third = map(median, quarters)
+    tolerance = GROWTH * first + slack
+    steady = min(second - first, third - second) > max(tolerance / 2, (third - first) / 4)
+    return steady and third > max(quarters[0]) + tolerance
+
+
+@dataclass(slots=True)
+class UsageLog:
+    """The samples of a soak test that lasts ``seconds``."""
+
+    seconds: float
+    samples: dict[str, dict[int, Usage]] = field(default_factory=dict)
+    """The samples of each node, by the number of the sampling interval."""
+
+    @property
+    def interval_s(self) -> float:
+        """Seconds between two samples."""
+        return 10.0 if self.seconds >= MIN_PHASE_S else 5.0
+
+    def add(self, at_s: float, node: str, usage: Usage) -> None:
+        """Record a sample that was taken ``at_s`` seconds after the start of the run."""
+        self.samples.setdefault(node, {})[int(at_s / self.interval_s)] = usage
+
+    def series(self, node: str, resource: Resource) -> list[float]:
+        """Return the node's usage in each sampling interval, or NaN if it has no sample."""
+        samples, position = self.samples[node], RESOURCES.index(resource)
+        return [
+            samples[slot][position] / resource.scale if slot in samples else math.nan
+            for slot in range(max(samples) + 1)
+        ]
+
+    def trends(self) -> Iterator[Trend]:
+        """Yield the trend of each resource on each node that ran in all quarters of a phase."""
+        middle = self.seconds * RESTART_SHARE
+        phases = {"with restarts": (0.0, middle), "without restarts": (middle, self.seconds)}
+        for phase, (start, end) in phases.items():
+            cuts = [int((start + (end - start) * x / 4) / self.interval_s) for x in (1, 2, 3, 4)]
+            for node in sorted(self.samples, key=lambda name: (len(name), name)):
+                for resource in RESOURCES:
+                    series = self.series(node, resource)
+                    quarters = [
+                        [x for x in series[first:last] if not math.isnan(x)]
+                        for first, last in pairwise(cuts)
+                    ]
+                    if not all(quarters):
+                        continue
+                    enough = end - start >= MIN_PHASE_S and min(map(len, quarters)) >= MIN_SAMPLES
+                    checked = enough and node != HARNESS
+                    grows = keeps_growing(quarters, resource.slack) if checked else None
+                    yield Trend(phase, node, resource, (*map(median, quarters),), grows)

@@ -1,0 +1,137 @@
+"""Tests of the feature workload selection, and of the checks and the report of a soak test."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import pkgutil
+import random
+import subprocess
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from jepsen_like import workloads
+from jepsen_like.clients.measurements import Measurements
+from jepsen_like.faults.schedule import Fault
+from jepsen_like.live.command import UsageError, select_workloads
+from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.injector import Injector
+from jepsen_like.live.system import SystemOptions, Usage
+from jepsen_like.live.systems import usage_probe
+from jepsen_like.live.systems.raftcache_processes import local
+from jepsen_like.live.verdict import results, soak_report
+from jepsen_like.live.verdict.history_checker import HistoryChecker, tolerance_of
+from jepsen_like.live.verdict.outcome import InjectedFault, RunOutcome, RunPlan
+from jepsen_like.live.verdict.usage import MIB, UsageLog
+from jepsen_like.workloads.registry import FEATURES
+from jepsen_like.workloads.self_checking import Filler
+from jepsen_like.workloads.strict import StrictClient
+from raftcache.config.settings import Settings
+from tests.support.jepsen.fake_system import FakeSystem
+from tests.support.jepsen.runs import COMMAND
+
+HOUR_S = 3600
+
+
+def test_every_feature_workload_can_be_selected_for_real_clusters() -> None:
+    names = (
+        each.name for each in pkgutil.iter_modules(workloads.__path__, "jepsen_like.workloads.")
+    )
+    classes = {
+        each
+        for name in names
+        for _, each in inspect.getmembers(import_module(name), inspect.isclass)
+        if each.__module__ == name and hasattr(each, "start") and hasattr(each, "stop")
+    }
+    # A StrictClient is part of a workload, and a real run has its own filler.
+    bases = {base for each in classes for base in each.__bases__}
+    found = {x for x in classes - bases - {Filler} if not issubclass(x, StrictClient)}
+    found = {x for x in found if not getattr(x, "_is_protocol", False)}
+    assert found == {feature.create for feature in FEATURES.values()}
+    assert {name for x in FEATURES.values() for name in x.settings} <= Settings.model_fields.keys()
+    system = local(SystemOptions())
+    assert select_workloads("features", system) == tuple(FEATURES)
+    assert select_workloads("all", system) == (*select_workloads("keys", system), *FEATURES)
+
+
+@pytest.mark.parametrize("name", ["queues", "features"])
+def test_feature_workloads_are_rejected_for_other_systems(name: str) -> None:
+    with pytest.raises(UsageError, match="does not support workload"):
+        select_workloads(name, FakeSystem())
+
+
+def sampled(memory_mib: Callable[[float], float], seconds: int = HOUR_S) -> UsageLog:
+    """Return the samples of one node whose memory is a function of the time in minutes."""
+    log, rng = UsageLog(seconds), random.Random(0)
+    for at_s in range(1, seconds, int(log.interval_s)):
+        memory = int((memory_mib(at_s / 60) + rng.uniform(-1, 1)) * MIB)
+        log.add(at_s, "n1", Usage(memory, rng.randint(50, 90), rng.randint(8, 40) * MIB))
+    return log
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "phases"),
+    [
+        pytest.param(lambda t: 100, [], id="constant"),
+        pytest.param(lambda t: 100 + 4 * min(t, 9), [], id="warm-up"),
+        pytest.param(lambda t: 100 + 10 * (t % 7), [], id="sawtooth"),
+        pytest.param(lambda t: 100 + 3 * (t > 50) + 25 * (t > 55), [], id="step"),
+        pytest.param(lambda t: 100 + max(0, t - 40), ["without restarts"], id="leak"),
+        pytest.param(lambda t: 100 + min(t, 40), ["with restarts"], id="leak per restart"),
+    ],
+)
+def test_usage_check_reports_only_sustained_growth(
+    memory_mib: Callable[[float], float], phases: list[str]
+) -> None:
+    trends = [*sampled(memory_mib).trends()]
+    assert [each.grows is None for each in trends] == [False] * 6
+    growing = [(each.phase, each.resource.name) for each in trends if each.grows]
+    assert growing == [(phase, "resident memory") for phase in phases]
+
+
+def test_usage_of_short_soak_is_not_checked() -> None:
+    assert {each.grows for each in sampled(lambda t: 100 * t, 120).trends()} == {None}
+
+
+def test_usage_probe_counts_descriptors_and_files(tmp_path: Path) -> None:
+    with (tmp_path / "data").open("wb") as file:
+        file.write(os.urandom(MIB))
+        os.fsync(file.fileno())
+    memory, descriptors, disk = usage_probe.measure([os.getpid()], str(tmp_path)) or (0, 0, 0)
+    assert memory > MIB and descriptors >= 3 and MIB <= disk < 2 * MIB
+    assert usage_probe.measure([], str(tmp_path)) is None
+
+
+async def test_injector_skips_restarts_after_their_deadline() -> None:
+    context = FaultContext(FakeSystem(), lambda: 0.0, print, print, durable=True)
+    faults = [Fault(0.0, 0.0, "kill-one", 1), Fault(0.0, 0.0, "pause-one", 2)]
+    await Injector(context, faults, restarts_until=0.0).run(0.0)
+    assert [fault.family for fault in context.faults] == ["pause-one"]
+
+
+def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> None:
+    system, measurements = FakeSystem(), Measurements()
+    for second in range(HOUR_S):
+        measurements.add(second, second + 0.01, second % 60 > 0, "get")
+    faults = [InjectedFault("kill-one", "n1", at, at + 3.0) for at in range(0, HOUR_S, 60)]
+    checker = HistoryChecker(tmp_path / "history.jsonl", tolerance_of(system))
+    outcome = RunOutcome([], [], measurements, checker, faults, [], (0.0, HOUR_S), {})
+    outcome.usage = sampled(lambda t: 100 + max(0, t - 40))
+    plan = RunPlan(HOUR_S, 0, True, ("register",), (), soak=True)
+    soak_report.write(tmp_path, results.summarize("fake", system, plan, outcome, 0.0), outcome, [])
+    report, image = (tmp_path / "soak.md").read_text(), (tmp_path / "soak.svg").read_text()
+    assert "| Resource usage | keeps growing |" in report
+    assert report.count("**Keeps growing**") == 1 and "| `kill-one` | 60 |" in report
+    assert ElementTree.fromstring(image).tag == "{http://www.w3.org/2000/svg}svg"
+    assert "60 min" in image and len(image) < 100_000
+
+
+@pytest.mark.nightly
+def test_soak_with_faults_and_several_rounds_is_valid(tmp_path: Path) -> None:
+    flags = ["--soak", "--seconds", "200", "--out", str(tmp_path / "report")]
+    result = subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=900)
+    assert result.returncode == 0, result.stdout + result.stderr
