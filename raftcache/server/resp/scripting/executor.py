@@ -85,7 +85,7 @@ class ScriptExecutor:
         if buggify("script source fetched again") and op.node != self.backend.service.name:
             source = None
         if source is None:
-            source = wait(partial(self._store.fetch, op.node, op.sha))
+            source = wait(partial(self._store.fetch, op.node, op.sha), idle=True)
             if source is None:
                 return _NO_SOURCE
         script = script_of(source, op.function)
@@ -273,7 +273,7 @@ class ScriptCommands:
         started first waits until it knows the cluster version.
         """
         for seconds in self._backend.wait_for_cluster_version():
-            wait(partial(self._sleep, seconds))
+            wait(partial(self._sleep, seconds), idle=True)
         self._backend.require_cluster_version(spec.cluster_version, spec.name)
 
     def _sleep(self, seconds: float, finish: Any) -> None:
@@ -328,7 +328,7 @@ class ScriptCommands:
             except StopIteration as end:
                 return end.value
             if isinstance(step, DeferredPlan):
-                results = wait(partial(step.begin, self._backend.deadline()))
+                results = wait(partial(step.begin, self._backend.deadline()), idle=True)
             elif isinstance(step, InGroups) and isinstance(step.op, Read):
                 results = self._keyspace().read(step.op, step.groups)
             elif step is None:

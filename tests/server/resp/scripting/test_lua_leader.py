@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cluster import messages
+from raftcache.cluster.replica.evaluation import BUSY_S
 from raftcache.server.resp.scripting.executor import ScriptCommands
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -144,3 +145,18 @@ def test_functions_are_consistent_and_durable() -> None:
     stage.until(stage.ready)
     calls = [("FCALL", f"f{number}", "0") for number in range(3)]
     assert Client(stage, "n2").pipeline(*calls) == [b":9\r\n", b":1\r\n", b":2\r\n"]
+
+
+def test_waiting_for_a_script_source_does_not_extend_timeouts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The node that has the source may be partitioned, so the wait does not count as progress."""
+    stage = Stage(durable=False)
+    group = stage.slots.group_of(b"k")
+    leader, follower = stage.node(stage.leader(group)), stage.followers(group)[0]
+    monkeypatch.setattr(leader.scripts, "available", lambda sha: None)
+    monkeypatch.setattr(stage.node(follower).scripts, "on_request", lambda node, request: None)
+    Client(stage, follower).send(("EVAL", "return redis.call('INCR', KEYS[1])", "1", "k"))
+    stage.wait(2 * BUSY_S)
+    assert leader.replicas[group].evaluator.suspended
+    assert not leader.replicas[group].busy
