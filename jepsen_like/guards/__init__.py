@@ -74,7 +74,8 @@ def get_guards(*names: str) -> list[Guard]:
 @cache
 def patches_of(name: str) -> tuple[Patch, ...]:
     """Return the monkeypatches that disable the guard ``name``."""
-    if not (guard := GUARDS[name]).mutant:
+    (guard,) = get_guards(name)
+    if not guard.mutant:
         return guard.patches
     methods = mutated_methods(load_mutants()[guard.mutant])
     return tuple((method, "__code__", code) for method, code in methods)

@@ -200,7 +200,17 @@ class SimWorkload(Protocol):
 
 
 class SimRun:
-    """A simulated run in progress."""
+    """A simulated run in progress. The declarations in ``focus`` create its testers."""
+
+    options: Options
+    marks: Marks
+    cluster: Cluster
+    invariants: InvariantChecker
+    target: SimTarget
+    clients: WorkerPool
+    contention: ContentionWorkload
+    pipelines: SimPipelineWorkload
+    tester_numbers: range
 
     def __init__(
         self,
