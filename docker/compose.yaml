@@ -10,7 +10,8 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  mem_limit: 1g
+  # Derived from RAFTCACHE_MAX_MEMORY below (docs/operate/sizing.md).
+  mem_limit: 896m
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s

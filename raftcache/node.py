@@ -114,6 +114,7 @@ from raftcache.cluster.txn.evaluation import CrossGroupEvaluator
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
+from raftcache.config.memory import capacity_bytes
 from raftcache.native import ENABLED
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
@@ -327,13 +328,11 @@ class Node:
 
     def _profile(self) -> NodeProfile:
         settings = self.settings
-        # ``max_memory`` limits the process, so the memory for logs is not available for entries.
-        available = max(settings.max_memory - settings.log_retention, settings.max_memory // 2)
         return NodeProfile(
             **settings.me.model_dump(),
             explicit_address=settings.own_address,
             zone=settings.zone or "",
-            memory_bytes=available,
+            memory_bytes=capacity_bytes(settings.max_memory),
             memory_confirmed=settings.confirm_max_memory == settings.max_memory,
             replication=settings.replication,
             release=__version__,

@@ -17,11 +17,11 @@ settings:
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).
   policy: cache-lru
 
-# Allow for max_memory, plus max_memory_clients (256mb by default), plus about 100 MB of overhead,
-# plus the temporary memory of large commands (docs/operate/sizing.md).
+# A node uses up to 1.25 x max_memory + max_memory_clients (256mb by default) + 100 MB. The limit adds
+# 25% for large commands and scripts. Raise it with those settings (docs/operate/sizing.md).
 resources:
-  requests: { cpu: 250m, memory: 1Gi }
-  limits: { memory: 1Gi }
+  requests: { cpu: 250m, memory: 896Mi }
+  limits: { memory: 896Mi }
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm

@@ -110,6 +110,16 @@ class ClusterLayout:
             found |= {f"{side}_{name}_file": file for name, file in files.items()}
         return found | {"tls_auth_clients": "no"}
 
+    def unit(self) -> str:
+        """Return the systemd unit, with a memory limit that suits ``max_memory``."""
+        from raftcache.config.limits import Limits
+        from raftcache.config.memory import container_limit
+        from raftcache.units import parse_size
+
+        clients = Limits.model_fields["max_memory_clients"].default
+        limit = container_limit(parse_size(self.max_memory), clients)
+        return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit // 1024**2}M", UNIT.read_text())
+
     def check(self) -> None:
         """Validate the settings of every node. Raise ``InitError`` if any are invalid."""
         from raftcache.config import validation_errors
@@ -147,7 +157,7 @@ class ClusterLayout:
                 path.mkdir(0o700)
                 created.append(path)
             self._write_nodes()
-            _create(paths[-1], UNIT.read_bytes(), 0o644)
+            _create(paths[-1], self.unit().encode(), 0o644)
         except BaseException:
             for path in created:
                 shutil.rmtree(path)

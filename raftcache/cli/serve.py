@@ -144,6 +144,7 @@ def _serve(
     if config is not None and (warning := permission_warning(config)) is not None:
         structlog.get_logger().warning(warning)
     settings = _apply_open_file_limit(settings)
+    _check_memory_limit(settings)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(run(settings))
@@ -167,6 +168,24 @@ def _apply_open_file_limit(settings: Settings) -> Settings:
         max_clients=allowed,
     )
     return settings.model_copy(update={"max_clients": allowed})
+
+
+def _check_memory_limit(settings: Settings) -> None:
+    """Log a warning if the cgroup's memory limit is below the bound on resident memory."""
+    import structlog
+
+    from raftcache.config.memory import container_limit, resident_bound
+    from raftcache.runtime.process import cgroup_limit_bytes
+
+    sizes, limit = (settings.max_memory, settings.max_memory_clients), cgroup_limit_bytes()
+    if limit is not None and limit < resident_bound(*sizes):
+        structlog.get_logger().warning(
+            "cgroup memory limit is too low: the node may be killed when it is full",
+            limit_bytes=limit,
+            needed_bytes=resident_bound(*sizes),
+            remedy=f"raise the limit to {container_limit(*sizes) // 1024**2} MiB,"
+            " or lower max_memory or max_memory_clients",
+        )
 
 
 def _stop_when_stdin_closes() -> None:

@@ -11,6 +11,7 @@ per line; nothing is silently ignored.
 - ``schema``: the settings. ``limits``: the settings that limit requests.
 - ``types``: value types and their syntax.
 - ``settings``: validation across settings, and derived values.
+- ``memory``: the division of ``max_memory``, and the bound on resident memory.
 - ``load``: reads flags, environment and file.
 - ``reference``: describes the settings for ``--help``.
 """

@@ -241,8 +241,8 @@ class SettingsSchema(BaseSettings, Limits):
 
     max_memory: Size = setting(
         "Cache",
-        "Maximum memory per node for cache entries and the Raft log, divided among the node's"
-        " groups. When the limit is reached, entries are evicted according to the `policy`"
+        "Maximum memory per node for cache entries (75%) and for Raft logs and snapshots (25%)."
+        " When the entries reach their limit, they are evicted according to the `policy`"
         " setting. A lower value takes effect only once a majority of the members is configured"
         " with it, or when it is confirmed with `confirm_max_memory`.",
         redis="maxmemory",

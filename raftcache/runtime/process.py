@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 from pathlib import Path
@@ -34,6 +35,29 @@ def system_bytes() -> int | None:
         return os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
     except (ValueError, OSError):
         return None
+
+
+def cgroup_limit_bytes(root: Path = Path("/")) -> int | None:
+    """Return the lowest memory limit of this process's cgroup and its ancestors, or None if there
+    is no limit. ``root`` is the directory that contains ``proc`` and ``sys``.
+    """
+    try:
+        lines = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return None
+    limits = []
+    for _, controllers, path in (line.split(":", 2) for line in lines):
+        if not controllers:
+            mount, name = "sys/fs/cgroup", "memory.max"
+        elif "memory" in controllers.split(","):
+            mount, name = "sys/fs/cgroup/memory", "memory.limit_in_bytes"  # cgroup v1
+        else:
+            continue
+        cgroup = Path(path.lstrip("/"))
+        for directory in (cgroup, *cgroup.parents):
+            with contextlib.suppress(OSError, ValueError):  # not mounted, or "max"
+                limits.append(int((root / mount / directory / name).read_text()))
+    return min(limits, default=None)
 
 
 def allow_clients(count: int) -> int:

@@ -56,7 +56,7 @@ from raftcache.units import parse_duration_ms
 STATUS_TIMEOUT_S: Final = 0.5
 """Timeout for status and administrative requests."""
 SMALL_MEMORY: Final = {
-    "max_memory": "48mb",
+    "max_memory": "52mb",
     "log_retention": "12mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.cache.ops import Configure
 from raftcache.config import Settings
+from raftcache.config.memory import capacity_bytes
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import MemberEntry
 
@@ -329,7 +330,7 @@ class MembershipChecker:
 
 
 def _memory(settings: Settings) -> int:
-    return settings.max_memory - min(settings.log_retention, settings.max_memory // 2)
+    return capacity_bytes(settings.max_memory)
 
 
 def _budget(settings: Configure) -> int:

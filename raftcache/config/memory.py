@@ -1,0 +1,44 @@
+"""The division of ``max_memory``, and the resulting bound on a node's resident memory.
+
+``docs/operate/sizing.md`` lists what each part holds, and ``benchmarks/cluster_memory.py`` checks
+the bound. All sizes are in bytes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MIN_RESERVE_BYTES: Final = 16 * 1024**2
+"""Minimum size of the reserve, which is enough for a few of the largest regular log entries."""
+PROCESS_BYTES: Final = 100 * 1024**2
+"""Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
+_LIMIT_STEP_BYTES: Final = 128 * 1024**2
+
+
+def reserve_bytes(max_memory: int) -> int:
+    """Return the memory for Raft logs and for the old values that snapshots and backups retain."""
+    return max(max_memory // 4, MIN_RESERVE_BYTES)
+
+
+def capacity_bytes(max_memory: int) -> int:
+    """Return the memory for cache entries: 75% of ``max_memory``, or at least 50% below 64 MB."""
+    return max(max_memory - reserve_bytes(max_memory), max_memory // 2)
+
+
+def resident_bound(max_memory: int, max_memory_clients: int) -> int:
+    """Return the bound on a node's peak resident memory.
+
+    The 25% beyond ``max_memory`` covers fragmentation, the resizing of hash tables, idempotency
+    sessions and the ghost queues of S3-FIFO.
+    """
+    return max_memory + max_memory // 4 + max_memory_clients + PROCESS_BYTES
+
+
+def container_limit(max_memory: int, max_memory_clients: int) -> int:
+    """Return the recommended memory limit for a node's container or service.
+
+    This is ``resident_bound`` plus 25% for large commands, scripts and kernel memory such as socket
+    buffers, rounded up to a multiple of 128 MB.
+    """
+    size = resident_bound(max_memory, max_memory_clients) * 5 // 4
+    return -(-size // _LIMIT_STEP_BYTES) * _LIMIT_STEP_BYTES
