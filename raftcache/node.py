@@ -102,6 +102,7 @@ from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
+from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
@@ -114,7 +115,7 @@ from raftcache.cluster.txn.evaluation import CrossGroupEvaluator
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
-from raftcache.config.memory import capacity_bytes
+from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.native import ENABLED
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
@@ -229,6 +230,9 @@ class Node:
         self.sequencer = Sequencer(self.transactions, evaluator)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
+        manager = self.replica_manager
+        self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
+        self.reserve.abort_backups = self.backups.frozen.abort_all
         self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router)
         self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
         self.balancer = LeaderBalancer(
@@ -435,7 +439,8 @@ class Node:
             lease_s=settings.lease_duration,
             lease_reads=settings.reads == "lease",
             max_clock_drift=settings.max_clock_drift,
-            log_retention_bytes=max(64 * 1024, settings.log_retention // hosted),
+            log_retention_bytes=settings.log_retention,
+            log_lag_bytes=reserve_bytes(settings.max_memory),
             log_recent_bytes=max(64 * 1024, RECENT_LOG_BYTES // hosted),
             state_check_interval_s=settings.state_check_interval,
             max_apply_attempts=settings.max_apply_attempts,
@@ -449,6 +454,7 @@ class Node:
             max_response_bytes=settings.max_response_bytes,
             max_frame=settings.max_frame,
             work=settings.work,
+            max_idle_log_bytes=reserve_bytes(settings.max_memory) // (4 * hosted),
         )
 
     def _disk_writable(self) -> bool:
@@ -498,6 +504,7 @@ class Node:
         self.agreement.on_timer()
         self.controller.on_timer()
         self.replica_manager.on_timer()
+        self.reserve.on_timer()
         if self.peers.survivor and not any(
             r.raft.recovery.survivor for r in self.replicas.values()
         ):

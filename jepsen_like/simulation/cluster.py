@@ -480,6 +480,7 @@ class SimNode(Node):
         raft = msgspec.structs.replace(
             options.raft,
             log_retention_bytes=self._retention_bytes,
+            log_lag_bytes=0,
             log_recent_bytes=self._retention_bytes // 4,
             max_append_bytes=self._sim.append_bytes,
         )

@@ -1,6 +1,6 @@
 """The ``raftcache`` command: argument parsing and output.
 
-- ``serve``: runs one node, using ``process`` and ``systemd``.
+- ``serve``: runs one node, using ``process``, ``defragmentation`` and ``systemd``.
 - ``demo``: runs a local cluster.
 - ``init``: writes the configuration and the systemd unit of a new cluster.
 - ``bootstrap``: creates a cluster from its initial members.

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.systemd import SystemdNotifier
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
@@ -80,7 +81,7 @@ async def _run(settings: Settings) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
     node = Node(settings, runtime)
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
-    huge_pages = HugePages(runtime)
+    huge_pages, defragmenter = HugePages(runtime), Defragmenter(node)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.can_become_ready)
     stop = asyncio.Event()
     fatal_errors: list[Exception] = []
@@ -106,6 +107,9 @@ async def _run(settings: Settings) -> None:
                 remedy=ENABLE_EXTENSION_HINT,
             )
         gc.freeze()
+        if node.native:
+            node.reserve.allocated_bytes = core.allocated_bytes
+            defragmenter.start()
         if settings.huge_pages:
             huge_pages.start()
         systemd.start()
@@ -123,6 +127,7 @@ async def _run(settings: Settings) -> None:
     finally:
         systemd.close()
         huge_pages.stop()
+        defragmenter.stop()
         await front_ends.close()
         node.close()
         runtime.close()

@@ -274,6 +274,7 @@ class StatusReporter:
                 StoppedReplica(group, stop.index, stop.cause.value, replica.raft.is_leader)
                 for group, replica in self._node.replica_manager.replicas.items()
                 if (stop := replica.raft.fail_stop.stop) is not None
+                and (replica.raft.is_leader or not replica.raft.fail_stop.discarded)
             ),
             under_replicated=self._groups_below(self._effective_replication()),
             pending_settings=self._node.agreement.pending(),
@@ -320,7 +321,7 @@ class StatusReporter:
     def _group_status(self, group: int) -> GroupStatus:
         replica = self._node.replica_manager.replicas[group]
         raft, machine = replica.raft, replica.machine
-        if raft.fail_stop.stop is not None:
+        if raft.fail_stop.stop is not None and (raft.is_leader or not raft.fail_stop.discarded):
             role = "stopped"
         elif raft.is_leader:
             role = "leader"

@@ -217,9 +217,9 @@ class SettingsSchema(BaseSettings, Limits):
     )
     log_retention: Size = setting(
         "Storage",
-        "Maximum memory per node for retaining log entries that lagging replicas still need. A"
-        " replica that needs older entries receives a snapshot instead. It can then catch up"
-        " only if the writes made during the snapshot transfer fit within this limit.",
+        "Maximum memory per node for retaining log entries that disconnected replicas still need,"
+        " shared by all groups. A replica that needs older entries receives a snapshot instead."
+        " At most 3/32 of `max_memory` or 6 MB is used for this, whichever is more.",
         default=64 * 1024**2,
         ge=1024**2,
     )

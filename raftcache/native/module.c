@@ -242,6 +242,11 @@ static PyMethodDef functions[] = {
     {"count_bits", count_bits, METH_VARARGS, NULL},
     {"crc64", crc64, METH_VARARGS, NULL},
     {"count_blocks", count_blocks, METH_NOARGS, NULL},
+    {"allocated_bytes", allocated_bytes, METH_NOARGS, NULL},
+    {"slab_block_bytes", slab_block_bytes, METH_NOARGS, NULL},
+    {"fragmented_bytes", fragmented_bytes, METH_NOARGS, NULL},
+    {"drain_slabs", drain_slabs, METH_O, NULL},
+    {"release_slabs", release_slabs, METH_O, NULL},
     {"free_elements", free_elements, METH_O, NULL},
     {"expand", expand, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
@@ -264,6 +269,7 @@ PyMODINIT_FUNC PyInit__core(void)
     fill_crc_tables();
     fill_crc64_table();
     index_commands();
+    init_size_classes();
     PyTypeObject *internal_types[] = {&FrozenType, &CallersType};
     const struct {
         const char *name;

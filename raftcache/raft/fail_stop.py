@@ -6,12 +6,14 @@ its repair. It can also win an election, because it may have the longest log. It
 proposals and transfers leadership as soon as a follower has caught up. A running leader repairs a
 stopped follower with a snapshot.
 
-A replica stops for one of three causes (``messages.StopCause``):
+A replica stops for one of four causes (``messages.StopCause``):
 
 - The state machine raised an exception. With a data directory, the process exits instead and
   rebuilds the state on restart. In in-memory mode, exiting would lose the node's other replicas.
 - The process crashed repeatedly while applying the same entry (see ``apply_record``).
 - The replica's state differs from that of the majority (see ``state_check``).
+- The node lacks the memory for both the replica's state and a snapshot that it is receiving. This
+  is not an error. A majority has newer entries than such a replica, so its state is not needed.
 
 If all replicas stop, none can repair the others. An operator then has the leader append a ``Skip``
 entry. Because the decision is in the log, every replica follows it, including during replay. A
@@ -38,7 +40,10 @@ _REASONS: Final = {
     StopCause.DIVERGED: "its state differs from that of the other replicas",
     StopCause.FAILED: "applying the entry failed",
     StopCause.CRASHED: "applying the entry crashes the process",
+    StopCause.DISCARDED: "it is waiting for a snapshot, and has discarded its old state",
 }
+_WRONG_STATE: Final = (StopCause.DIVERGED, StopCause.DISCARDED)
+"""The causes for which the state is not the result of the applied entries."""
 
 _logger = structlog.get_logger()
 
@@ -52,12 +57,16 @@ def _rank(stop: ReplicaStop | None) -> tuple[bool, bool, int]:
     """Return a sort key that ranks replicas by how usable their state is.
 
     A replica that still applies log entries (``stop`` is None) ranks highest. One whose state has
-    diverged from the group ranks lowest. Otherwise, a replica that stopped applying at a later
+    diverged or was discarded ranks lowest. Otherwise, a replica that stopped applying at a later
     entry ranks higher.
     """
     if stop is None:
         return True, True, 0
-    return False, stop.cause is not StopCause.DIVERGED, stop.index
+    return (
+        False,
+        stop.cause not in _WRONG_STATE,
+        stop.index * (stop.cause is not StopCause.DISCARDED),
+    )
 
 
 class FailStop:
@@ -167,9 +176,24 @@ class FailStop:
         self._slots[DIVERGED] = index = self._group.applied_index + 1
         self._stop(ReplicaStop(index, StopCause.DIVERGED))
 
+    @property
+    def discarded(self) -> bool:
+        """Whether the replica has discarded its state and is waiting for a snapshot."""
+        return self.stop is not None and self.stop.cause is StopCause.DISCARDED
+
+    def discard_state(self) -> None:
+        """Stop the replica and free its state, so that a snapshot fits into memory."""
+        mark("state discarded for a snapshot")
+        index = self._group.applied_index + 1 if self.stop is None else self.stop.index
+        self._stop(ReplicaStop(index, StopCause.DISCARDED))
+        self._machine.discard()
+
     def _enter(self, stop: ReplicaStop) -> None:
-        mark("replica stopped applying entries")
         self.stop = stop
+        if self.discarded:
+            _logger.info("discarding replica state to receive a snapshot", group=self._group.id)
+            return
+        mark("replica stopped applying entries")
         self.stops += 1
         reason = _REASONS[stop.cause]
         _logger.error("replica stopped", group=self._group.id, index=stop.index, reason=reason)
@@ -202,8 +226,9 @@ class FailStop:
             self._resume("replica repaired from a snapshot")
 
     def _resume(self, event: str) -> None:
+        if not self.discarded:
+            _logger.warning(event, group=self._group.id, index=self._group.applied_index)
         self.stop, self.crash_index = None, 0
-        _logger.warning(event, group=self._group.id, index=self._group.applied_index)
         self._machine.on_leadership()
         self._group.schedule()
 
@@ -301,7 +326,7 @@ class FailStop:
         if self._proposed_skip[1] == self._log.term and self._proposed_skip[0] > group.commit_index:
             return  # retry of a pending skip
         # A diverged replica has no entry to skip: the decision takes effect at its own index.
-        target = self._log.last_index + 1 if stop.cause is StopCause.DIVERGED else index
+        target = self._log.last_index + 1 if stop.cause in _WRONG_STATE else index
         self._proposed_skip = self._append(Skip(target, partial).encode()), self._log.term
         _logger.warning("proposed skipping log entry", group=group.id, index=index)
 
@@ -342,9 +367,7 @@ class FailStop:
     def _resume_if_skipped(self, stop: ReplicaStop) -> None:
         group = self._group
         skip_index = (
-            self._proposed_skip[0]
-            if stop.cause is StopCause.DIVERGED
-            else self._find_skip(stop.index)
+            self._proposed_skip[0] if stop.cause in _WRONG_STATE else self._find_skip(stop.index)
         )
         if (
             not group.applied_index < skip_index <= group.commit_index

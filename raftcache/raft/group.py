@@ -111,6 +111,11 @@ class RaftGroup:
         The tuple holds the leader, the term and the value of ``leader_ready``.
         """
         self.closed = False
+        self.throttled = False
+        """Whether the log should not grow at present, because the node is short of memory.
+
+        A follower then drops new entries. On the leader, the caller should delay its proposals.
+        """
         self.fenced: Collection[str] = ()
         """Peers whose messages are ignored because their replica may be obsolete.
 
@@ -173,7 +178,8 @@ class RaftGroup:
             return 1
         try:
             reader = self.machine.snapshot_reader()
-            reader.add(stored.state)
+            for chunk in stored.chunks:
+                reader.add(chunk)
             restored = reader.finish()
         except ValueError as error:
             raise CorruptDataError(

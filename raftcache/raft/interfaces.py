@@ -158,6 +158,10 @@ class StateMachine(Protocol):
         """Replace the state with the result of ``SnapshotReader.finish``."""
         ...
 
+    def discard(self) -> None:
+        """Free the state. No entry is applied and no read is served until the next ``install``."""
+        ...
+
     def on_leadership(self) -> None:
         """Handle a change in who leads the group or in whether this replica can serve requests.
 

@@ -6,13 +6,14 @@ diskless cluster. ``storage.group_log`` extends it with a write-ahead log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterable, Callable, Iterable
 from typing import Final
 
 from raftcache.raft.apply_record import ApplyRecord
 from raftcache.raft.configuration import ConfigurationTracker, decode_configuration
 from raftcache.raft.log_entries import (
     CONFIGURATION,
+    PAGED_OUT,
     SKIP,
     Entry,
     Skip,
@@ -21,6 +22,8 @@ from raftcache.raft.log_entries import (
     decode_skip,
 )
 
+ENTRY_OVERHEAD_BYTES: Final = 176
+"""Memory of an entry beyond its command: a tuple, two integers, a ``bytes`` header, a list slot."""
 _CONFIGURATION: Final = CONFIGURATION[0]
 _SKIP: Final = SKIP[0]
 
@@ -41,6 +44,8 @@ class Log:
         self.last_index = 0
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
+        self.trimmed_bytes = 0
+        """Memory that ``trim`` has released since the node last reset this counter."""
         self.configurations = ConfigurationTracker()
         self.skips: dict[int, Skip] = {}
         """The ``Skip`` entries in the log, keyed by their own log index.
@@ -83,10 +88,26 @@ class Log:
     def entry_at(self, index: int) -> Entry | None:
         """Return the entry at ``index``, or None if it is not in the log."""
         position = index - self.first_index
-        return self.entries[position] if 0 <= position < len(self.entries) else None
+        if not 0 <= position < len(self.entries):
+            return None
+        if self.entries[position][0] is PAGED_OUT:
+            self.page_in(index)
+        return self.entries[position]
+
+    def page_in(self, index: int) -> None:
+        """Replace the placeholder ``PAGED_OUT`` at ``index`` with the command from disk."""
+        raise NotImplementedError
+
+    @property
+    def memory(self) -> int:
+        """Memory that the entries use, in bytes."""
+        return self.bytes + ENTRY_OVERHEAD_BYTES * len(self.entries)
 
     def entries_after(self, index: int) -> list[Entry]:
-        """Return all entries after ``index``. The entry at ``index`` must still be in the log."""
+        """Return all entries after ``index``. The entry at ``index`` must still be in the log.
+
+        Commands that were durable at startup may be ``PAGED_OUT``.
+        """
         return self.entries[index + 1 - self.first_index :]
 
     def term_at(self, index: int) -> int | None:
@@ -145,6 +166,7 @@ class Log:
             del entries[:count]
             self.first_index += count
             self.bytes -= size
+            self.trimmed_bytes += size + ENTRY_OVERHEAD_BYTES * count
 
     # -- snapshots (an in-memory log stores none)
 
@@ -169,8 +191,14 @@ class Log:
     def request_snapshot(self) -> None:
         """Request a snapshot regardless of the log size. Does nothing without a disk."""
 
-    async def store_snapshot(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> bool:
-        """Write a snapshot to disk. Return False on failure."""
+    async def store_snapshot(
+        self, header: SnapshotHeader, chunks: Iterable[bytes] | AsyncIterable[bytes]
+    ) -> bool:
+        """Write a snapshot to disk. Return False on failure.
+
+        ``chunks`` can cancel the write by raising ``EOFError``. It is not read if the snapshot is
+        already on disk.
+        """
         return True
 
     def compact(self, snapshot_index: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -14,6 +15,8 @@ CONFIGURATION: Final = b"\x41"
 """First byte of a configuration entry (see ``configuration``)."""
 SKIP: Final = b"\x42"
 """First byte of a ``Skip`` entry, an operator's decision not to apply an earlier entry."""
+PAGED_OUT: Final = COMMAND + b"paged out"
+"""Placeholder for a command that is still on disk after a restart. Compare it with ``is``."""
 
 Entry = tuple[bytes, int, int]
 """A log entry as (command, index, term), the layout that the PySyncObj library expects."""
@@ -77,10 +80,10 @@ class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
-    """A snapshot loaded from disk."""
+    """A snapshot on disk. Iterating over ``chunks`` reads it, and can raise ``OSError``."""
 
     header: SnapshotHeader
-    state: bytes
+    chunks: Iterable[bytes]
 
 
 CORRUPTION_REMEDY: Final = (

@@ -2,7 +2,8 @@
 
 Entries are retained for lagging followers. An entry that every replica has is no longer needed,
 because a replica that loses its data receives a snapshot. Normally only the most recent entries are
-kept. While a replica is down, the log grows up to the ``log_retention`` setting.
+kept. While a replica is down, the log grows up to the ``log_retention`` setting. All logs of a
+node share that limit (see ``cluster.replica.reserve``).
 
 A short log is also faster, because it stays in the CPU cache. Measured with 8 groups and 2 MB of
 log instead of 64 MB: 33% more writes with a pipeline depth of 16, and 8% more without pipelining.
@@ -11,6 +12,8 @@ With 1 group: 12% more pipelined writes.
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.runtime.buggify import buggify
@@ -20,6 +23,9 @@ if TYPE_CHECKING:
 
 SLACK: Final = 1.25
 """The in-memory log is trimmed only when it exceeds its target size by this factor."""
+
+Trim = Callable[["RaftGroup", int], None]
+"""A function that trims a group's log toward a size in bytes."""
 
 
 def trim(group: RaftGroup) -> None:
@@ -38,22 +44,29 @@ def trim(group: RaftGroup) -> None:
             snapshots.pinned_index,
         )
     if log.bytes > max_bytes * SLACK:
-        _trim_to_limit(group, max_bytes)
+        trim_to_limit(group, max_bytes)
 
 
-def _trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
+def trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
     """Trim the log to ``max_bytes``, even if some replicas lack the dropped entries.
 
-    A leader makes two exceptions. For a connected follower that lags, it keeps up to 4 times
-    ``max_bytes``. For a follower that is receiving a snapshot, it keeps all entries after the
+    A leader makes two exceptions. For a connected follower that lags, it keeps up to
+    ``log_lag_bytes``. For a follower that is receiving a snapshot, it keeps all entries after the
     snapshot, as long as the transfer is at least half as fast as the log's growth.
     """
     log, snapshots = group.log, group.snapshots
-    snapshots.abort_slow(log.bytes - 4 * max_bytes)
+    lag_bytes = group.options.log_lag_bytes or 4 * group.options.log_retention_bytes
+    snapshots.abort_slow(log.bytes - lag_bytes)
     pinned = snapshots.pinned_index
     group.replication.flush_deferred()
-    if group.is_leader and log.bytes < 4 * max_bytes:
+    if group.is_leader and log.bytes < lag_bytes:
         connected, followers = group.network.connected, group.followers.values()
         needed = [follower.match for follower in followers if connected(follower.node)]
         pinned = min([*needed, pinned or log.last_index])
     log.trim(group.applied_index, max_bytes, pinned)
+
+
+def abandon_followers(group: RaftGroup, max_bytes: int) -> None:
+    """Abort the group's snapshot transfers, and trim the log to ``max_bytes`` unconditionally."""
+    group.snapshots.abort_slow(sys.maxsize)
+    group.log.trim(group.applied_index, max_bytes, None)

@@ -70,6 +70,8 @@ class StopCause(enum.Enum):
     """Applying the next entry would crash the process, so the replica stopped before that entry
     with its state intact.
     """
+    DISCARDED = "discarded"
+    """The replica has discarded its state to free memory for a snapshot from the leader."""
 
 
 class ReplicaStop(msgspec.Struct, array_like=True, frozen=True, gc=False):

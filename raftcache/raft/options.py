@@ -32,9 +32,11 @@ class RaftOptions(msgspec.Struct, frozen=True):
     """Maximum size of the commands kept in the in-memory log for a lagging follower. A follower
     that falls further behind receives a snapshot.
     """
+    log_lag_bytes: int = 0
+    """Replaces ``log_retention_bytes`` for a connected follower. If 0, it is 4 times that size."""
     log_recent_bytes: int = 256 * 1024
     """Target size of the in-memory log, in bytes, while all followers are up to date."""
-    max_append_bytes: int = 4 * 1024 * 1024
+    max_append_bytes: int = 1024 * 1024
     """Maximum bytes of entries per AppendEntries message. A larger entry is sent on its own."""
     snapshot_window_bytes: int = 1024 * 1024
     """Maximum unacknowledged bytes in a snapshot transfer."""

@@ -36,6 +36,11 @@ MAX_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 
 Above the limit, the follower drops new entries, and the leader resends them later.
 """
+MAX_BURST_BYTES: Final = 1024 * 1024
+"""Size of the entries that are sent to a follower at once.
+
+The rest follows in later event-loop iterations, so that backpressure can limit the send buffer.
+"""
 _FORCED_RECOVERY_HINT: Final = (
     "; if this node was excluded from a forced recovery, restart it without its data"
 )
@@ -213,8 +218,13 @@ class Replication:
         max_bytes = 1 if buggify("append of one entry") else self._max_append_bytes
         if probing and (follower.sent_at != NEVER or buggify("probe without entries")):
             max_bytes = 0
+        remaining = MAX_BURST_BYTES
         while self._send_next(follower, max_bytes) < last and not probing:
-            pass
+            remaining -= max_bytes
+            if remaining <= 0 or buggify("appends sent in several iterations"):
+                follower.sent_at, self._resumed = NEVER, True
+                self._group.runtime.call_soon(self._group.schedule)
+                return
 
     def _send_next(self, follower: Progress, max_bytes: int) -> int:
         """Send the engine's next AppendEntries to ``follower``, and return the last index sent."""
@@ -363,7 +373,7 @@ class Replication:
         self.leader_commit = commit
         self._followers.match_all = max(self._followers.match_all, match_all)
         check_commands(pairs)
-        if log.backlog > MAX_BACKLOG_BYTES or buggify("append dropped"):
+        if log.backlog > MAX_BACKLOG_BYTES or group.throttled or buggify("append dropped"):
             # Drop the entries. The next append will leave a gap, and its rejection carries the
             # index from which to resume.
             self.follow(node, term)

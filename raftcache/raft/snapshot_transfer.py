@@ -4,13 +4,18 @@ A snapshot is taken on demand and sent in chunks, with a limit on unacknowledged
 installs it only if it is newer than the follower's committed state, or if the follower has stopped
 applying entries and needs repair (see ``fail_stop``).
 
+The follower decodes each chunk as it arrives, and acknowledges it when the disk is ready for it, so
+the encoded snapshot is never in memory as a whole.
+
 Taking or decoding a snapshot does not modify the replica, so an error in either step only aborts
 the attempt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
@@ -62,19 +67,26 @@ class _Incoming:
 
     Attributes:
         first: First message of the transfer.
-        chunks: Data to write to disk. Empty if the node has no data directory.
+        chunks: Data that has yet to be written to disk. Empty if the node has no data directory.
+        arrived: Future that completes when there is another chunk or the transfer has ended.
         installing: Whether the transfer is complete and the snapshot is being decoded.
     """
 
-    __slots__ = ("chunks", "first", "installing", "leader", "reader", "received")
+    __slots__ = ("arrived", "chunks", "first", "installing", "leader", "reader", "received")
 
     def __init__(self, leader: str, first: wire.SnapshotChunk, reader: SnapshotReader) -> None:
         self.leader = leader
         self.first = first
         self.reader = reader
-        self.chunks: list[bytes] = []
+        self.chunks: deque[bytes] = deque()
+        self.arrived: asyncio.Future[None] | None = None
         self.received = 0
         self.installing = False
+
+    def wake(self) -> None:
+        """Resume the task that writes the chunks to disk, if it is waiting."""
+        if self.arrived is not None and not self.arrived.done():
+            self.arrived.set_result(None)
 
 
 class SnapshotTransfer:
@@ -97,6 +109,17 @@ class SnapshotTransfer:
         """Number of outgoing transfers started."""
         self.received = 0
         """Number of snapshots installed."""
+        self.storing = 0
+        """Number of snapshots of this replica's own state that are being written to disk."""
+        self.progress_bytes = 0
+        """Bytes read from snapshots of this replica since the node last reset this counter."""
+        self.peak_bytes = 0
+        """Largest size of the state since the last stored snapshot began. The node raises it."""
+
+    @property
+    def active(self) -> bool:
+        """Whether a snapshot is being sent, received or stored."""
+        return bool(self._outgoing or self._incoming or self.storing)
 
     @property
     def pinned_index(self) -> int | None:
@@ -183,6 +206,7 @@ class SnapshotTransfer:
             out.configuration if out.sent == 0 else b"",
         )
         out.sent += len(message.data)
+        self.progress_bytes += len(message.data)
         self._send(node, message)
         if not out.finished:
             # Send one chunk per event-loop iteration, so that other work can run in between.
@@ -249,9 +273,18 @@ class SnapshotTransfer:
             return
         # An open snapshot retains all overwritten values. Close it explicitly, because an
         # exception's traceback would keep it alive.
-        with closing(chunk for chunk in self._machine.snapshot()) as chunks:
-            if await self._log.store_snapshot(header, chunks):
-                self._log.compact(header.index)
+        self.storing, self.peak_bytes = self.storing + 1, 0
+        try:
+            with closing(self._counted(self._machine.snapshot())) as chunks:
+                if await self._log.store_snapshot(header, chunks):
+                    self._log.compact(header.index)
+        finally:
+            self.storing -= 1
+
+    def _counted(self, chunks: Iterator[bytes]) -> Generator[bytes, None, None]:
+        for chunk in chunks:
+            self.progress_bytes += len(chunk)
+            yield chunk
 
     def stop_all(self) -> None:
         """Abort all outgoing transfers, for example after losing leadership."""
@@ -261,7 +294,7 @@ class SnapshotTransfer:
     def close(self) -> None:
         """Abort all outgoing and incoming transfers."""
         self.stop_all()
-        self._incoming = None
+        self._set_incoming(None)
 
     def keep_alive(self) -> None:
         """Send an empty chunk to every follower that is receiving a snapshot.
@@ -293,7 +326,7 @@ class SnapshotTransfer:
             mark("redundant snapshot ignored")
             self._replication.on_verified(node, message.term, message.index)
             self._reply(node, message, 0, done=True)
-            self._incoming = None
+            self._set_incoming(None)
             return
         unexpected = message.offset and not self._expects(node, message)
         if not message.data and (not message.last or unexpected):
@@ -302,7 +335,12 @@ class SnapshotTransfer:
         if message.offset == 0 and not self.installing:
             check_commands([(message.command, message.last_term)])
             check_configuration(message.configuration)
-            self._incoming = _Incoming(node, message, self._machine.snapshot_reader())
+            started = _Incoming(node, message, self._machine.snapshot_reader())
+            self._set_incoming(started)
+            if self._log.on_disk:
+                self._runtime.spawn(self._install(started), f"install snapshot {self._id}")
+            if buggify("old state discarded"):
+                self.discard_old_state()
         incoming = self._incoming
         if incoming is None or not self._expects(node, message):
             return
@@ -310,18 +348,55 @@ class SnapshotTransfer:
             self._abort(incoming)
             return
         incoming.received += len(message.data)
-        if self._log.on_disk:
-            incoming.chunks.append(message.data)
         try:
             incoming.reader.add(message.data)
         except Exception as error:
             self._reject(incoming, error)
             return
-        if message.last:
-            incoming.installing = True
+        incoming.installing = message.last
+        if self._log.on_disk:
+            incoming.chunks.append(message.data)
+            incoming.wake()
+        elif message.last:
             self._runtime.spawn(self._install(incoming), f"install snapshot {self._id}")
         else:
             self._reply(node, message, incoming.received, done=False)
+
+    def _set_incoming(self, incoming: _Incoming | None) -> None:
+        if self._incoming is not None:
+            self._incoming.wake()
+        self._incoming = incoming
+
+    def discard_old_state(self) -> None:
+        """Free the replica's state if a snapshot that replaces it is being received."""
+        incoming, group = self._incoming, self._group
+        needed = incoming is not None and not self._is_redundant(incoming.first)
+        # A replica that has applied nothing has no state to free.
+        if (
+            needed
+            and group.applied_index > 1
+            and not (group.fail_stop.discarded or group.is_leader)
+        ):
+            group.fail_stop.discard_state()
+
+    async def _arriving(self, incoming: _Incoming) -> AsyncGenerator[bytes, None]:
+        """Yield and acknowledge the chunks that have yet to be written to disk.
+
+        Raises:
+            EOFError: The transfer ended before the last chunk.
+        """
+        while incoming.chunks or not incoming.installing:
+            if self._incoming is not incoming:
+                raise EOFError
+            if not incoming.chunks:
+                incoming.arrived = self._runtime.future()
+                await incoming.arrived
+                continue
+            chunk = incoming.chunks.popleft()
+            if not incoming.installing:
+                offset = incoming.received - sum(map(len, incoming.chunks))
+                self._reply(incoming.leader, incoming.first, offset, done=False)
+            yield chunk
 
     def drop_outdated(self) -> None:
         """Drop a partially received snapshot if its term has ended or the replica has caught up.
@@ -333,7 +408,7 @@ class SnapshotTransfer:
             return
         if incoming.first.term < self._log.term or self._is_redundant(incoming.first):
             mark("partial snapshot dropped")
-            self._incoming = None
+            self._set_incoming(None)
 
     def _expects(self, node: str, message: wire.SnapshotChunk) -> bool:
         """Return whether ``message`` is the next chunk of the transfer in progress."""
@@ -377,18 +452,27 @@ class SnapshotTransfer:
         return committed or self._log.term_at(message.index) == message.last_term
 
     async def _install(self, incoming: _Incoming) -> None:
-        first = incoming.first
-        try:
-            restored = await self._runtime.in_thread(incoming.reader.finish)
-        except Exception as error:
-            self._reject(incoming, error)
-            return
+        """Write a snapshot to disk while it arrives, if there is a disk, and then install it."""
+        first, chunks = incoming.first, self._arriving(incoming)
         header = SnapshotHeader(
             first.index, first.last_term, first.prev_term, first.command, first.configuration
         )
-        stored = await self._log.store_snapshot(header, incoming.chunks) and not buggify(
-            "snapshot dropped"
-        )
+        stored = await self._log.store_snapshot(header, chunks) and not buggify("snapshot dropped")
+        restored = None
+        try:
+            if stored:
+                async for _ in chunks:  # unread if the snapshot was already on disk
+                    pass
+                restored = await self._runtime.in_thread(incoming.reader.finish)
+        except EOFError:
+            return
+        except Exception as error:
+            self._reject(incoming, error)
+            return
+        finally:
+            await chunks.aclose()
+        if self._incoming is not incoming and not incoming.installing:
+            return  # the transfer was replaced or aborted
         if not stored or self._incoming is not incoming or self._log.term != first.term:
             self._abort(incoming)
             return
@@ -427,7 +511,7 @@ class SnapshotTransfer:
         """
         mark("incoming snapshot discarded after failure")
         if self._incoming is incoming:
-            self._incoming = None
+            self._set_incoming(None)
         self._aborted_at = self._runtime.now()
         self._runtime.call_later(
             RETRY_S, lambda: self._reply(incoming.leader, incoming.first, 0, done=True)

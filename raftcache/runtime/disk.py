@@ -12,7 +12,6 @@ import contextlib
 import mmap
 import os
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Final, Protocol
 
 TRUNCATE_STEP_BYTES: Final = 16 * 1024 * 1024
@@ -71,8 +70,8 @@ class SystemCalls(Protocol):
 
     def listdir(self, path: str, /) -> list[str]: ...
 
-    def read(self, path: str, /) -> bytes:
-        """Return the entire content of a file."""
+    def read(self, path: str, offset: int = 0, size: int = -1, /) -> bytes:
+        """Return up to ``size`` bytes of a file from ``offset``, or by default all of it."""
         ...
 
     def map(self, path: str, size: int, /) -> memoryview:
@@ -125,8 +124,10 @@ class OperatingSystem:
     def listdir(self, path: str, /) -> list[str]:
         return os.listdir(path)
 
-    def read(self, path: str, /) -> bytes:
-        return Path(path).read_bytes()
+    def read(self, path: str, offset: int = 0, size: int = -1, /) -> bytes:
+        with open(path, "rb") as file:
+            file.seek(offset)
+            return file.read(size)
 
     def map(self, path: str, size: int, /) -> memoryview:
         descriptor = self.open(path, os.O_RDWR | os.O_CREAT)
@@ -222,9 +223,14 @@ class Disk:
         """Return the sorted names in ``directory``."""
         return sorted(self._calls.listdir(directory))
 
-    def read(self, path: str) -> bytes:
-        """Return the entire content of a file."""
-        return self._calls.read(path)
+    def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
+        """Return up to ``size`` bytes of a file from ``offset``, or by default all of it."""
+        return self._calls.read(path, offset, size)
+
+    def size(self, path: str) -> int:
+        """Return the size of a file in bytes."""
+        with contextlib.closing(self.open(path)) as file:
+            return self._calls.size(file.descriptor)
 
     def map(self, path: str, size: int) -> memoryview:
         """Map ``size`` bytes of a file, creating it zero-filled if it is missing.

@@ -17,5 +17,6 @@ Startup:
 
 - ``data_directory``: the data directory, including ownership checks and locking.
 - ``member_file``: persistent membership state.
+- ``paging``: log entries that stay on disk after a restart until they are applied.
 - ``replay``: WAL replay, which fails if the WAL is corrupt.
 """

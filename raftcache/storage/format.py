@@ -167,6 +167,23 @@ def decode_payload(path: str, payload: bytes | memoryview) -> BlockPayload:
         raise CorruptDataError(f"{path}: unreadable record: {error}") from None
 
 
+class _EncodedPayload(msgspec.Struct, array_like=True):
+    records: list[msgspec.Raw]
+
+
+_split: Final = msgspec.msgpack.Decoder(_EncodedPayload).decode
+decode_record: Final = msgspec.msgpack.Decoder(LogRecord).decode
+
+
+def encoded_records(payload: memoryview) -> Iterator[tuple[int, memoryview]]:
+    """Yield the offset and the encoding of each record in a valid block payload."""
+    records = _split(payload).records
+    offset = 1 + len(encode_payload([None] * len(records))) - len(records)  # two array headers
+    for record in records:
+        yield offset, payload[offset : offset + len(record)]
+        offset += len(record)
+
+
 # -- blocks
 
 
@@ -188,6 +205,11 @@ def encode_block(segment: int, offset: int, number: int, payload: bytes, seed: i
     """Encode block ``number`` of ``segment``, to be written at ``offset``."""
     crc = _crc(segment, offset, number, payload, seed)
     return _HEADER.pack(MAGIC, number ^ seed, len(payload), crc) + payload
+
+
+def block_bytes(header: bytes) -> int:
+    """Return the unverified size of the block that starts with ``header``, or 0 if it is short."""
+    return HEADER_BYTES + _HEADER.unpack_from(header)[2] if len(header) >= HEADER_BYTES else 0
 
 
 def read_block(

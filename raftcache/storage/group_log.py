@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable
+from collections.abc import AsyncIterable, Iterable
 from typing import Final
 
 import structlog
@@ -25,6 +25,7 @@ from raftcache.raft.log import Log
 from raftcache.raft.log_entries import (
     CONFIGURATION,
     CORRUPTION_REMEDY,
+    PAGED_OUT,
     SKIP,
     CorruptDataError,
     Entry,
@@ -34,6 +35,7 @@ from raftcache.raft.log_entries import (
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, LogRecord, log_bytes
+from raftcache.storage.paging import PagedRecords
 from raftcache.storage.replay import RecoveredLog
 from raftcache.storage.snapshot_files import SnapshotFiles
 from raftcache.storage.state_file import LogState, read_state, write_state
@@ -100,6 +102,8 @@ class GroupLog(Log):
         The WAL may also have records of an earlier log of the same group, which was discarded at
         startup. Those records do not count.
         """
+        self._paged: PagedRecords | None = None
+        """The locations of the commands that replay has left on disk, or None if none remain."""
         self._snapshots = SnapshotFiles(runtime, directory)
         self._snapshot_index = 0
         """Index of the newest durable snapshot, even if the WAL does not reference it yet."""
@@ -206,6 +210,8 @@ class GroupLog(Log):
         """
         end = recovered.end
         self.entries = recovered.entries
+        if any(entry[0] is PAGED_OUT for entry in self.entries):
+            self._paged = recovered.paged
         self.first_index = recovered.entries[0][1] if recovered.entries else 0
         self.bytes = sum([len(entry[0]) for entry in recovered.entries])
         for command, index, _ in recovered.entries:
@@ -235,6 +241,21 @@ class GroupLog(Log):
 
     # -- the log in memory
 
+    def page_in(self, index: int) -> None:
+        assert self._paged is not None
+        mark("log entry read back from the WAL")
+        for entry in self._wal.read_paged(self._paged, index):
+            position = entry[1] - self.first_index
+            if self.term_at(entry[1]) == entry[2] and self.entries[position][0] is PAGED_OUT:
+                self.entries[position] = entry
+                self.bytes += len(entry[0]) - len(PAGED_OUT)
+        assert self.entries[index - self.first_index][0] is not PAGED_OUT
+
+    def _has_paged_entries(self) -> bool:
+        if self._paged is not None and not any(entry[0] is PAGED_OUT for entry in self.entries):
+            self._paged = None
+        return self._paged is not None
+
     def vote(self, term: int, candidate: str | None) -> None:
         super().vote(term, candidate)
         self.vote_durable = False
@@ -255,9 +276,12 @@ class GroupLog(Log):
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
         """Trim the log like ``Log.trim``, but keep entries that are not yet durable."""
         super().trim(min(applied, self.durable_index), keep_bytes, pinned)
+        if self._paged is not None and self.first_index >= self._paged.last_index:
+            self._paged = None
 
     def install(self, header: SnapshotHeader) -> None:
         super().install(header)
+        self._paged = None
         self.durable_index = self._writing_index = self.backlog = 0
         self._snapshot_index = header.index
         self._wal.request_write(self)
@@ -287,7 +311,8 @@ class GroupLog(Log):
 
     def next_record(self, max_bytes: int) -> LogRecord:
         prev_index = self._safe_index
-        if self._rewrite_entries and self.first_index <= self._snapshot_index + 1:
+        rewrite = self._rewrite_entries and not self._has_paged_entries()
+        if rewrite and self.first_index <= self._snapshot_index + 1:
             # Put all entries in one record, so that the log on disk is complete at all times.
             prev_index, max_bytes = self._snapshot_index, sys.maxsize
         self._rewrite_entries = False
@@ -370,7 +395,9 @@ class GroupLog(Log):
     def request_snapshot(self) -> None:
         self._snapshot_requested = True
 
-    async def store_snapshot(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> bool:
+    async def store_snapshot(
+        self, header: SnapshotHeader, chunks: Iterable[bytes] | AsyncIterable[bytes]
+    ) -> bool:
         """Write a snapshot durably. Return False on failure or if the log was closed meanwhile."""
         if self._closed or header.index in self._snapshots.storing:
             return False
@@ -382,6 +409,8 @@ class GroupLog(Log):
             if buggify("snapshot not stored"):
                 raise OSError("fault injected by the simulator")
             self._snapshot_bytes = await self._snapshots.store(header, chunks)
+        except EOFError:
+            return False
         except OSError as error:
             _log.error("failed to store snapshot", error=str(error), index=header.index)
             self._retry_store_at = self._runtime.now() + STORE_RETRY_S
@@ -392,6 +421,11 @@ class GroupLog(Log):
     def compact(self, snapshot_index: int) -> None:
         mark("log compaction started")
         if snapshot_index > self._snapshot_index:
+            covered = self.entries[1 : max(0, snapshot_index + 1 - self.first_index)]
+            if self._has_paged_entries() and any(entry[0] is PAGED_OUT for entry in covered):
+                # A repaired replica has not read these entries, and their segments can be deleted.
+                self.entry_at(snapshot_index)
+                super().trim(snapshot_index, 0, None)
             self._snapshot_index = snapshot_index
             self._wal.request_write(self)
         elif self._snapshot_requested and snapshot_index == self._snapshot_index:

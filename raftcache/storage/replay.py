@@ -22,11 +22,14 @@ import structlog
 from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError, Entry
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.disk import Disk
+from raftcache.storage import paging
 from raftcache.storage.format import (
+    HEADER_BYTES,
     BlockPayload,
     LogRecord,
     SegmentStart,
     decode_payload,
+    encoded_records,
     has_intact_block_after,
     log_bytes,
     looks_like_block,
@@ -59,6 +62,7 @@ class RecoveredLog:
     end: LogRecord
     entries: list[Entry] = field(default_factory=list)
     """Entries after the snapshot."""
+    paged: paging.PagedRecords = field(default_factory=paging.PagedRecords)
     complete_from: int = 0
     """Index just before the first entry that replay has recovered.
 
@@ -100,8 +104,10 @@ class RecoveredLog:
             return 0  # possibly a snapshot from the leader, which replaced the log
         return min(synced_end.last, unsynced.prev_index)
 
-    def apply(self, record: LogRecord) -> bool:
-        """Apply ``record`` to the log. Return False if it is not contiguous with the log."""
+    def apply(self, record: LogRecord, size: int) -> bool:
+        """Apply ``record``, whose entries have ``size`` bytes in the WAL, to the log. Return False
+        if it is not contiguous with the log.
+        """
         entries, prev_index, new_entries = self.entries, record.prev_index, record.entries
         if prev_index > self.end.last:
             if prev_index > record.snapshot:
@@ -115,7 +121,7 @@ class RecoveredLog:
         if new_entries and (new_entries[0][1], new_entries[-1][1]) != (prev_index + 1, record.last):
             return False
         entries += new_entries
-        self.bytes += log_bytes(new_entries)
+        self.bytes += size
         if record.snapshot != self.end.snapshot:
             self.bytes = 0
             if entries and entries[0][1] <= record.snapshot:
@@ -168,6 +174,7 @@ class _Replay:
         self._directory = directory
         self._seed = seed
         self._result = ReplayResult()
+        self._replayed_bytes = 0
 
     def _read(self, number: int) -> bytes:
         return self._disk.read(segment_path(self._directory, number))
@@ -233,18 +240,17 @@ class _Replay:
             if next_start is not None and segment.blocks == next_start.blocks:
                 break
             if last_payload is not None:
-                self._apply(segment, decode_payload(path, last_payload))
+                self._apply(segment, last_payload, last_offset)
             last_payload, last_offset = payload, segment.end
             segment.blocks += 1
             segment.end = end
         assert last_payload is not None
-        content = decode_payload(path, last_payload)
         if next_start is None:
-            self._replay_tail(segment, data, content, last_offset)
+            self._replay_tail(segment, data, decode_payload(path, last_payload), last_offset)
         elif (segment.blocks, segment.end) != (next_start.blocks, next_start.end):
             raise self._corrupt(number, segment.end)
         else:
-            self._apply(segment, content)
+            self._apply(segment, last_payload, last_offset)
         self._result.segments.append(segment)
 
     def _replay_tail(
@@ -266,19 +272,24 @@ class _Replay:
         for record in content.records:
             log = self._group(record.group)
             log.synced_end, log.unsynced = log.end, record
-            self._apply_record(segment.path, log, record)
+            self._apply_record(segment.path, log, record, log_bytes(record.entries))
         self._result.unsynced_tail = UnsyncedTail(
             segment, offset, data[offset : segment.end], content.records
         )
 
-    def _apply(self, segment: Segment, content: BlockPayload) -> None:
+    def _apply(self, segment: Segment, payload: memoryview, offset: int) -> None:
+        """Replay the block at ``offset``, which is not the last one of the WAL."""
+        content = decode_payload(segment.path, payload)
         if content.start is not None:
             self._check_start(segment.path, content.start)
-        for record in content.records:
-            log = self._group(record.group)
+        self._replayed_bytes += len(payload)
+        for record, (start, encoded) in zip(content.records, encoded_records(payload), strict=True):
+            log, size = self._group(record.group), log_bytes(record.entries)
+            if self._replayed_bytes > paging.RESIDENT_BYTES:
+                log.paged.page_out(record, encoded, segment.number, offset + HEADER_BYTES + start)
             if record.prev_index < log.end.last:
                 truncate([*self._result.segments, segment], record.group, record.prev_index)
-            self._apply_record(segment.path, log, record)
+            self._apply_record(segment.path, log, record, size)
             if record.entries:
                 segment.last_index[record.group] = record.last
 
@@ -288,9 +299,9 @@ class _Replay:
             log = self._result.groups[number] = RecoveredLog(LogRecord(number, 0, None, 0, 0, []))
         return log
 
-    def _apply_record(self, path: str, log: RecoveredLog, record: LogRecord) -> None:
+    def _apply_record(self, path: str, log: RecoveredLog, record: LogRecord, size: int) -> None:
         last = log.end.last
-        if not log.apply(record):
+        if not log.apply(record, size):
             raise CorruptDataError(
                 f"{path}: entries after index {record.prev_index} of group {record.group} are not"
                 f" contiguous with its log, which ends at index {last}; {CORRUPTION_REMEDY}"

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from typing import Final
 
 import msgspec
 
 from raftcache.raft.log_entries import CorruptDataError, SnapshotHeader, StoredSnapshot
 from raftcache.runtime.effects import Runtime
-from raftcache.storage.format import SNAPSHOTS, encode_block, read_blocks
+from raftcache.storage.format import HEADER_BYTES, SNAPSHOTS, block_bytes, encode_block, read_blocks
 
 SYNC_BYTES: Final = 4 * 1024 * 1024
 """Bytes written between syncs of a snapshot file.
@@ -23,8 +23,22 @@ SYNC_BYTES: Final = 4 * 1024 * 1024
 Concurrent WAL syncs wait for the snapshot's dirty pages: up to 0.3 s for a 300 MB snapshot that is
 synced only at the end, and 0.02 s with this setting.
 """
+READ_BYTES: Final = 1024 * 1024
+"""Size of the chunks in which a snapshot is read at startup."""
 
 _decode_header: Final = msgspec.msgpack.Decoder(SnapshotHeader).decode
+
+
+class _Chunks(AsyncIterator[bytes]):
+    """An asynchronous view of an iterable. Unlike a generator, it needs no finalization."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = iter(chunks)
+
+    async def __anext__(self) -> bytes:
+        for chunk in self._chunks:
+            return chunk
+        raise StopAsyncIteration
 
 
 class SnapshotFiles:
@@ -45,42 +59,47 @@ class SnapshotFiles:
         Raises:
             CorruptDataError: The file is missing or corrupt.
         """
-        path = self._path(index)
+        path, disk = self._path(index), self._runtime.disk
         try:
-            data = self._runtime.disk.read(path)
+            size = disk.size(path)
         except FileNotFoundError:
             raise CorruptDataError(f"{path}: snapshot referenced by the WAL is missing") from None
-        first = next(read_blocks(data, 0), None)
+        head = disk.read(path, 0, min(size, block_bytes(disk.read(path, 0, HEADER_BYTES))))
+        first = next(read_blocks(head, 0), None)
         if first is None:
             raise CorruptDataError(f"{path}: corrupt header")
-        header = _decode_header(first[0])
-        return StoredSnapshot(header, data[first[1] :]), len(data)
+        chunks = (disk.read(path, start, READ_BYTES) for start in range(first[1], size, READ_BYTES))
+        return StoredSnapshot(_decode_header(first[0]), chunks), size
 
-    async def store(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> int:
+    async def store(
+        self, header: SnapshotHeader, chunks: Iterable[bytes] | AsyncIterable[bytes]
+    ) -> int:
         """Write a snapshot durably in a background thread and return its file size.
 
         Raises:
             OSError: The write failed. The partial file is deleted.
+            EOFError: ``chunks`` raised it. The partial file is deleted.
         """
         path = self._path(header.index)
         self.storing.add(header.index)
         try:
-            return await self._write(path, header, chunks)
-        except OSError:
+            source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(chunks)
+            return await self._write(path, header, source)
+        except (OSError, EOFError):
             with contextlib.suppress(OSError):
                 self._runtime.disk.delete(path)
             raise
         finally:
             self.storing.discard(header.index)
 
-    async def _write(self, path: str, header: SnapshotHeader, chunks: Iterable[bytes]) -> int:
+    async def _write(self, path: str, header: SnapshotHeader, chunks: AsyncIterable[bytes]) -> int:
         in_thread, disk = self._runtime.in_thread, self._runtime.disk
         file = await in_thread(lambda: disk.create(path))
         try:
             head = encode_block(0, 0, 0, msgspec.msgpack.encode(header))
             await in_thread(lambda: file.write(head, 0))
             size = synced = len(head)
-            for chunk in chunks:
+            async for chunk in chunks:
                 await in_thread(functools.partial(file.write, chunk, size))
                 size += len(chunk)
                 if size - synced >= SYNC_BYTES:

@@ -25,6 +25,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from raftcache.raft.log_entries import Entry
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
@@ -40,6 +41,7 @@ from raftcache.storage.format import (
     encode_payload,
     log_bytes,
 )
+from raftcache.storage.paging import PagedRecords
 from raftcache.storage.replay import RecoveredLog, UnsyncedTail, recover
 from raftcache.storage.segments import Segment, Segments, truncate
 
@@ -194,6 +196,15 @@ class WriteAheadLog:
         ``register``.
         """
         return [*self._recovered]
+
+    def read_paged(self, paged: PagedRecords, index: int) -> list[Entry]:
+        """Return the entries of the paged-out record that contains ``index``.
+
+        Raises:
+            CorruptDataError: The record has changed since it was replayed.
+            OSError: The record cannot be read.
+        """
+        return paged.read(self._runtime.disk, self._directory, index)
 
     # -- writing
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.measuring.shapes import SHAPES, charged_bytes, fill
 from raftcache.cache import Machine
-from raftcache.native import ENABLED
+from raftcache.native import ENABLED, core
 from tests.support.native.memory import live_blocks
 
 pytestmark = pytest.mark.skipif(not ENABLED, reason="the charge models the C table")
@@ -29,10 +29,11 @@ def test_charge_is_within_20_percent_of_allocated_memory(shape: str) -> None:
     commands, machine = SHAPES[shape](), Machine()
     keys = 1 + min(700, 200_000 // charged_bytes(commands), 8000 // len(commands))
     live_blocks()
+    slab_bytes = core.slab_block_bytes()
     tracemalloc.start()
     try:
         fill(machine, commands, keys)
-        allocated = allocated_bytes()
+        allocated = allocated_bytes() + core.slab_block_bytes() - slab_bytes
     finally:
         tracemalloc.stop()
     assert 0.8 <= machine.stats.bytes / allocated <= 1.2

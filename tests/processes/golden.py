@@ -142,14 +142,15 @@ async def read_directory(directory: Path) -> dict[str, Any]:
 def _replay(log: Log) -> dict[str, Any]:
     """Summarize a group's log and the state that results from replaying it."""
     assert log.stored_snapshot is not None
-    header, machine = log.stored_snapshot.header, Machine.restore(log.stored_snapshot.state)
+    state = b"".join(log.stored_snapshot.chunks)
+    header, machine = log.stored_snapshot.header, Machine.restore(state)
     entries = log.entries_after(header.index)
     for command, _, _ in entries:
         if command.startswith(COMMAND):
             machine.apply_payload(command[1:], None)
     return {
         "vote": [log.term, log.voted_for],
-        "snapshot": [header.index, header.term, _digest(log.stored_snapshot.state)],
+        "snapshot": [header.index, header.term, _digest(state)],
         "entries": [len(entries), _digest(msgspec.msgpack.encode(entries))],
         "configuration of the snapshot": to_named_json(log.configurations.committed),
         "configuration": to_named_json(log.configurations.latest),

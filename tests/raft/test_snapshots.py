@@ -323,3 +323,18 @@ def test_snapshots_are_taken_lazily() -> None:
     c.pass_time(0.1)
     assert sum(chunk_sizes) <= 128 + 64, "unacknowledged data must not exceed the window"
     c.converge()
+
+
+def test_follower_writes_snapshot_while_it_arrives_and_deletes_an_abandoned_one() -> None:
+    c = RaftCluster(options=RaftOptions(log_retention_bytes=200), durable=True)
+    leader, _ = make_far_behind(c)
+    hold_all_chunks(c, leader)
+    c.held = {(leader.name, "a")}
+    c.deliver(leader.name, "a", len(c.queues[leader.name, "a"]) // 2)
+    c.pass_time(0.05)
+    assert c["a"].raft_log.storing_snapshot and not c["a"].group.snapshots.installing
+    c["a"].group.snapshots.close()
+    c.until(lambda: not c["a"].raft_log.storing_snapshot)
+    c.held = set()
+    c.converge()
+    assert c["a"].state == leader.state

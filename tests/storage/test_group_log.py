@@ -191,7 +191,7 @@ class Model:
         assert (after.term, after.vote) in later, "the term or vote is older than the log"
         stored = self.machine.snapshot
         if stored is not None:
-            assert stored.state == b"state at %d" % stored.header.index
+            assert b"".join(stored.chunks) == b"state at %d" % stored.header.index
             assert self.log.entry_at(stored.header.index) == stored.header.last
         self.history.append(after)
 
@@ -444,7 +444,7 @@ def test_snapshot_releases_earlier_segments(machine: StorageHost) -> None:
         assert disk.read(path).startswith(before[path])
     log = machine.restart()
     assert machine.snapshot is not None
-    assert machine.snapshot.state == b"the state"
+    assert b"".join(machine.snapshot.chunks) == b"the state"
     assert machine.snapshot.header.index == 15
     assert log.first_index == 14
     assert commands(log)[1:] == [*values[14:], *after]
@@ -478,7 +478,7 @@ def test_crash_at_any_step_of_compaction_loses_nothing() -> None:
         log = machine.restart()
         stored = machine.snapshot
         assert stored is not None and stored.header.index in (5, 12), f"step {steps}"
-        assert stored.state == b"state at %d" % stored.header.index
+        assert b"".join(stored.chunks) == b"state at %d" % stored.header.index
         assert log.last_index >= durable_index >= 20
         assert commands(log)[1:21] == [b"%d" % i for i in range(stored.header.index - 1, 20)] + (
             [b"meanwhile"] if log.last_index > 20 else []
@@ -513,7 +513,7 @@ def test_old_snapshot_is_kept_until_new_record_is_synced() -> None:
         machine.restart(power=True)
         assert machine.snapshot is not None
         index = machine.snapshot.header.index
-        assert machine.snapshot.state == b"state at %d" % index
+        assert b"".join(machine.snapshot.chunks) == b"state at %d" % index
         found.add(index)
     assert found == {5, 12}
 
@@ -673,7 +673,7 @@ def test_local_snapshot_overtaken_by_leader_snapshot_is_discarded(machine: Stora
     fill(log, b"continued", term=9)
     machine.run()
     log = machine.restart()
-    assert machine.snapshot is not None and machine.snapshot.state == b"state at 50"
+    assert machine.snapshot is not None and b"".join(machine.snapshot.chunks) == b"state at 50"
     assert commands(log)[1:] == [b"theirs", b"continued"]
     assert len([name for name in machine.files() if name.startswith("snapshot")]) == 1
 
@@ -746,7 +746,7 @@ def test_snapshot_with_same_index_is_not_rewritten() -> None:
             machine.run()
         machine.disk.limit = None
         log = machine.restart()
-        assert machine.snapshot is not None and machine.snapshot.state == b"state"
+        assert machine.snapshot is not None and b"".join(machine.snapshot.chunks) == b"state"
         assert log.last_index == 10
 
 
@@ -772,7 +772,7 @@ def test_leader_snapshot_supersedes_unrecorded_local_snapshot(
     machine.run(1.0)
     assert log.durable_index == 50
     log = machine.restart()
-    assert machine.snapshot is not None and machine.snapshot.state == b"state at 50"
+    assert machine.snapshot is not None and b"".join(machine.snapshot.chunks) == b"state at 50"
     assert log.last_index == 50
 
 
@@ -1156,7 +1156,7 @@ async def test_group_log_works_on_real_files(tmp_path: Path) -> None:
     Path(segment).write_bytes(data)
     wal = WriteAheadLog.open(runtime, wal_directory)
     log = GroupLog.open(runtime, wal, 1, directory)
-    assert log.stored_snapshot is not None and log.stored_snapshot.state == b"new state"
+    assert log.stored_snapshot is not None and b"".join(log.stored_snapshot.chunks) == b"new state"
     assert commands(log)[-1] == b"the last"
     assert (log.term, log.voted_for) == (2, "n1")
     log.close()

@@ -680,9 +680,9 @@ class SimSystemCalls:
         names = [entry[len(prefix) :] for entry in self._disk.entries if entry.startswith(prefix)]
         return [name for name in names if name and "/" not in name]
 
-    def read(self, path: str, /) -> bytes:
+    def read(self, path: str, offset: int = 0, size: int = -1, /) -> bytes:
         self._disk.maybe_fail("read")
-        return bytes(self._disk.file(path).data)
+        return bytes(self._disk.file(path).data[offset : None if size < 0 else offset + size])
 
     def map(self, path: str, size: int, /) -> memoryview:
         if len(self._disk.mapped.get(path, b"")) != size:

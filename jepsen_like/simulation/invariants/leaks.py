@@ -161,6 +161,7 @@ ALLOWED: Final[dict[str, Bound]] = {
         log.last_index - log.first_index + 1
     ),
     "Log.bytes|GroupLog.bytes": _log_bytes,
+    "PagedRecords._first_indexes|PagedRecords._locations": _unbounded,  # only shrinks after startup
     "Segments.retained|file log/journal-N": _unbounded,
     "Segments._reusable": _reusable_segments,
     "timer WriteAheadLog._delete_surplus": lambda *_: 1,

@@ -67,14 +67,23 @@ class PolicyTable(Protocol):
         ...
 
 
+BUDGET_PER_GHOST: Final = 1536
+"""Bytes of a group's budget for each ghost. A ghost uses about 10% of that, and is not charged."""
+MIN_GHOSTS: Final = 1024
+
+
 class Ghosts:
     """The ghost queue of S3-FIFO: hashes of recently evicted keys, oldest first."""
 
     def __init__(self, hashes: Iterable[int] = ()) -> None:
         self.hashes = OrderedDict[int, None].fromkeys(hashes)
 
-    def add(self, key_hash: int, limit: int) -> None:
-        """Add a key hash, dropping the oldest ones to stay within ``limit``."""
+    def add(self, key_hash: int, entries: int, budget: int) -> None:
+        """Add a key hash, and drop the oldest ones so that at most ``entries`` remain.
+
+        With small entries, the group's memory ``budget`` in bytes sets a lower limit.
+        """
+        limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
         while len(self.hashes) >= limit:
             self.hashes.popitem(last=False)
         self.hashes[key_hash] = None
@@ -281,7 +290,7 @@ class S3Fifo(Lru):
         while small:
             key, uses = next(iter(small.items()))
             if key not in spared and uses <= 1:
-                self.table.ghosts.add(hash_of(key), self.table.evictable)
+                self.table.ghosts.add(hash_of(key), self.table.evictable, self.table.budget)
                 return key
             self.small_bytes -= self.table.cost(key)
             del small[key]

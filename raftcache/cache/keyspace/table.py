@@ -590,6 +590,22 @@ class Table:
             self.remove(key)
         return len(self.entries) > 0
 
+    held_for_snapshots = 0
+    """Number of objects kept for snapshots. The Python table relies on reference counting."""
+
+    def shrink(self, limit: int) -> None:
+        """Release unused parts of the indexes, for the cost of freeing about ``limit`` entries.
+
+        This is a no-op in the Python table.
+        """
+
+    def defragment(self, work: int) -> bool:
+        """Continue to move entries out of sparse memory, and return whether any remain to visit.
+
+        This is a no-op in the Python table.
+        """
+        return False
+
     def reclaim(self, limit: int) -> None:
         """Free up to ``limit`` old values that were retained for snapshots.
 

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+import structlog
 from msgspec.structs import replace
 
 from raftcache.cache.engine.records import StoredKey, pages
@@ -30,6 +31,8 @@ entire log.
 """
 
 ReplyCallback = Callable[[BackupReply], None]
+
+_log = structlog.get_logger()
 
 
 class FrozenGroup:
@@ -134,6 +137,8 @@ class FrozenGroups:
         self._limits = limits
         self.held: dict[str, BackupState] = {}
         """This node's state for each backup in progress, by backup ID."""
+        self._aborted = ""
+        """ID of the last backup that ``abort_all`` has dropped."""
 
     def on_request(self, request: BackupRequest, respond: ReplyCallback) -> None:
         """Perform one step of the backup protocol.
@@ -151,6 +156,11 @@ class FrozenGroups:
             pass
         elif held is None or request.group not in held.frozen:
             reason = f"{self._name} no longer has this backup of group {request.group}"
+            if request.backup == self._aborted:
+                reason += (
+                    ": the values that clients overwrote since it began exceed 25% of max_memory;"
+                    " read the backup faster, or retry when there are fewer writes"
+                )
             respond(BackupReply(request.id, reason))
         elif request.step is BackupStep.CONFIRM:
             self._confirm(held, request, respond)
@@ -160,6 +170,8 @@ class FrozenGroups:
             except LookupError as error:
                 respond(BackupReply(request.id, str(error)))
             else:
+                if page is not None and request.group in self._replicas:
+                    self._replicas[request.group].raft.snapshots.progress_bytes += len(page)
                 respond(BackupReply(request.id, page=page))
 
     def _begin(self, request: BackupRequest, respond: ReplyCallback) -> None:
@@ -261,6 +273,14 @@ class FrozenGroups:
             for group in [*held.paused]:
                 held.resume(group)
             held.frozen.clear()
+
+    def abort_all(self) -> None:
+        """Drop all backups, because the values that they retain use too much memory."""
+        for backup in [*self.held]:
+            mark("backup aborted for lack of memory")
+            _log.warning("backup aborted: write rate exceeds backup rate", backup=backup)
+            self._aborted = backup
+            self._drop(backup)
 
     def on_timer(self) -> None:
         """Drop the backups that have not been accessed within ``backup_timeout``."""

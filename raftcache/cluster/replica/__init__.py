@@ -2,6 +2,7 @@
 
 - ``manager``: creates and deletes replicas.
 - ``replica``: proposes batches as log entries, applies them, and serves reads.
+- ``reserve``: limits the memory of the logs and of the values that snapshots retain.
 - ``evaluation``: evaluates Redis commands and scripts at the leader, which logs their effects.
 - ``lock_table``: requests that wait for keys locked by a cross-group transaction.
 - ``near_leases``: leases on the copies of keys in clients' near caches, and the writes that wait

@@ -63,7 +63,7 @@ class ReplicaManager:
         self._topology = owner.topology
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
-        self._deleted: list[Replica] = []
+        self.deleted: list[Replica] = []
         """Deleted replicas whose memory is still being freed."""
 
     def add(self, group: int) -> None:
@@ -137,11 +137,11 @@ class ReplicaManager:
         for group, replica in self.replicas.items():
             self.update(group)
             replica.on_timer()
-        if self._deleted:
-            cache = self._deleted[0].machine.cache
+        if self.deleted:
+            cache = self.deleted[0].machine.cache
             cache.reclaim(FREED_PER_TIMER)
             if not cache.discarded and not free_dropped(FREED_PER_TIMER):
-                del self._deleted[0]
+                del self.deleted[0]
 
     def enforce_epochs(self) -> None:
         """Delete the replicas whose data predates a forced recovery of their group.
@@ -209,5 +209,5 @@ class ReplicaManager:
         del self.replicas[replica.id]
         replica.close()
         replica.discard()
-        self._deleted.append(replica)
+        self.deleted.append(replica)
         self._owner.delete_replica(replica.id)

@@ -142,6 +142,10 @@ class ReplicaOptions(NamedTuple):
     """Maximum size of one encoded batch in a log entry that this node proposes."""
     work: WorkLimits = WorkLimits()
     """Limits on the evaluation of one command, transaction or script."""
+    max_idle_log_bytes: int = 8 * 1024 * 1024
+    """Size above which an idle leader appends empty entries, so that the last two entries, which
+    a log always keeps, can be trimmed.
+    """
 
 
 class EpochSource(Protocol):
@@ -519,7 +523,7 @@ class Replica:
                 return  # entries of earlier terms may lock keys; ``on_leadership`` resumes
             if not self._epoch_ms and not self._must_use_logged_epoch:
                 return  # expiration times need the epoch; ``_update_epoch`` resumes
-            if self._pauses:
+            if self._pauses or self.raft.throttled:
                 return
             plain_first = (
                 self._plain_next and not evaluator.started and (self._small or self._large)
@@ -581,7 +585,7 @@ class Replica:
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
         """Propose a log entry with a part of large effects, and report whether it was stored."""
-        if self._pauses:
+        if self._pauses or self.raft.throttled:
             self._runtime.call_later(
                 PAUSE_POLL_S, self._retry_stage, self.raft.log.term, stage, finish
             )
@@ -618,6 +622,12 @@ class Replica:
         """End a ``pause``."""
         self._pauses -= 1
         self._schedule()
+
+    def throttle(self, throttled: bool) -> None:
+        """Set whether writes are delayed because the node is short of memory (see ``reserve``)."""
+        self.raft.throttled, resumed = throttled, self.raft.throttled and not throttled
+        if resumed:
+            self._schedule()
 
     @property
     def epoch_ms(self) -> int:
@@ -1093,6 +1103,9 @@ class Replica:
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance. Called every half heartbeat."""
         self.machine.reclaim(FREED_PER_TIMER)
+        self.machine.cache.table.shrink(FREED_PER_TIMER)
+        if buggify("entries moved in memory"):
+            self.machine.cache.table.defragment(256)
         self._schedule()
         self.raft.on_timer()
         self._publish_leader()
@@ -1149,7 +1162,9 @@ class Replica:
             self._propose(())
         elif not self._small and not self._large and not self._in_flight.in_flight:
             deadline = self.machine.next_deadline_ms()
-            if deadline is not None and deadline <= self.clock.now_ms():
+            tail_bytes = sum([len(entry[0]) for entry in self.raft.log.entries[-2:]])
+            expired = deadline is not None and deadline <= self.clock.now_ms()
+            if expired or (tail_bytes > self._options.max_idle_log_bytes and not self.raft.lag):
                 self._propose(())
 
     def _desired_settings(self) -> Configure:
@@ -1198,7 +1213,7 @@ class Replica:
         self.locks.expire_waiters(force=True)
 
     def discard(self) -> None:
-        """Replace the state machine with an empty one. Call this after ``close``.
+        """Replace the state machine with an empty one. The replica must be closed or stopped.
 
         ``Cache.reclaim`` frees the memory of the old state machine incrementally.
         """

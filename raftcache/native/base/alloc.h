@@ -35,18 +35,6 @@ static inline void raw_free(void *block)
     PyMem_RawFree(block);
 }
 
-/* Allocate from Python's small-object allocator. */
-static inline void *small_malloc(size_t bytes)
-{
-    return track_block(PyMem_Malloc(bytes));
-}
-
-static inline void small_free(void *block)
-{
-    live_blocks -= block != NULL;
-    PyMem_Free(block);
-}
-
 #pragma GCC poison PyMem_RawMalloc PyMem_RawCalloc PyMem_RawRealloc PyMem_RawFree
 #pragma GCC poison PyMem_Malloc PyMem_Calloc PyMem_Realloc PyMem_Free
 

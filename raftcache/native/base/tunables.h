@@ -39,6 +39,8 @@
     KNOB(rehash_step, 16, 4, 0) \
     /* If 0, all indexes use the same hash seed, which makes runs reproducible. */ \
     KNOB(random_hash_seed, 1, 0, 0) \
+    /* If 0, defragmentation moves every block that it can (``base/slabs.h``). */ \
+    KNOB(move_only_sparse, 1, 0, 0) \
     /* Blocks of finished snapshots to free each time an entry is stored. */ \
     KNOB(snapshot_free_step, 16, 1, 0) \
     /* Bytes of a large allocation to release per step. Releasing 64 MB takes 30 ms. */ \

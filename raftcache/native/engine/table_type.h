@@ -4,6 +4,7 @@
 #include "apply.h"
 #include "../keyspace/edit.h"
 #include "../keyspace/snapshots.h"
+#include "defragment.h"
 #include "effects.h"
 #include "participant.h"
 #include "sessions.h"
@@ -508,6 +509,8 @@ static PyMethodDef table_methods[] = {
     {"record_removal", FAST(table_record_removal), NULL},
     {"drop", (PyCFunction)table_drop, METH_O, NULL},
     {"reclaim", (PyCFunction)table_reclaim, METH_O, NULL},
+    {"shrink", (PyCFunction)table_shrink, METH_O, NULL},
+    {"defragment", (PyCFunction)table_defragment, METH_O, NULL},
     {"touch", (PyCFunction)table_touch, METH_O, NULL},
     {"record_access", FAST(table_record_access), NULL},
     {"evict_for", FAST(table_evict_for), NULL},

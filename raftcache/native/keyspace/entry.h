@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "../base/alloc.h"
+#include "../base/slabs.h"
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -42,7 +42,7 @@ typedef struct {
     uint16_t key_bytes;
     uint32_t value_bytes;
     uint32_t flags;
-    /* Number of snapshots that had been started when the block was allocated. */
+    /* Number of snapshots that do not need the block, because they started before it existed or have read it. */
     uint32_t created_at_snapshot;
     /* Whether the entry is pinned, that is, protected from eviction. */
     uint8_t pinned : 1;
@@ -173,6 +173,7 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
     Entry *entry = small_malloc(Py_MAX(bytes, sizeof(Entry)));
     if (entry == NULL)
         return NULL;
+    heap.entries++, heap.other_bytes += is_object ? value_bytes : 0;
     memset(entry, 0, sizeof(Entry));
     entry->heap_index = NOT_IN_HEAP;
     entry->key_bytes = (uint16_t)key.length;
@@ -190,6 +191,7 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
 
 static void free_block(Entry *entry)
 {
+    heap.entries--, heap.other_bytes -= entry->is_object ? entry->value_bytes : 0;
     if (entry->is_object)
         Py_DECREF(object_of(entry));
     else if (entry->is_collection)

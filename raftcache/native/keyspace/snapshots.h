@@ -145,6 +145,9 @@ static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
             uint64_t slot = slots[cursor->slot++];
             if (slot != 0) {
                 *mark = chunk->mark < 0 ? 0 : chunk->mark + mark_at(slot);
+                /* The entry need not be retained from now on, unless an older snapshot has yet to read it. */
+                if (snapshot_needing(frozen->snapshot->older, entry_at(slot)) == NULL)
+                    entry_at(slot)->created_at_snapshot = frozen->snapshot->number;
                 return entry_at(slot);
             }
         }

@@ -48,6 +48,11 @@ typedef struct {
     size_t bytes;
 } LargeAllocation;
 
+/* Progress of a defragmentation pass: an index slot, and a tree and rank within the collection in that slot. */
+typedef struct {
+    size_t slot, part, rank;
+} DefragmentCursor;
+
 typedef struct {
     PyObject_HEAD
     Index index;
@@ -88,6 +93,7 @@ typedef struct {
     Snapshot *snapshots;
     /* Index and heap allocations that ``drop`` releases incrementally. */
     LargeAllocation retired[6];
+    DefragmentCursor defragmented;
 } Table;
 
 static inline int64_t cost_of(const Table *table, const Entry *entry)
@@ -330,9 +336,9 @@ static Entry *victim_of_small(Table *table)
     while (small->live > 0) {
         Entry *entry = queue_oldest(small);
         if (!entry->spared && mark_at(*slot_of(order, entry)) <= 1) {
-            PyObject *result = PyObject_CallMethod(table->ghosts, "add", "Kn",
+            PyObject *result = PyObject_CallMethod(table->ghosts, "add", "KnL",
                                                    (unsigned long long)murmur_hash(key_of(entry), entry->key_bytes),
-                                                   (Py_ssize_t)evictable_count(table));
+                                                   (Py_ssize_t)evictable_count(table), (long long)table->budget);
             Py_XDECREF(result);
             return result == NULL ? NULL : entry;
         }

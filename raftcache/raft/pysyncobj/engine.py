@@ -23,7 +23,7 @@ import pysyncobj.node
 import pysyncobj.syncobj as base_module
 
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import Entry
+from raftcache.raft.log_entries import PAGED_OUT, Entry
 from raftcache.raft.proposals import Proposal, Proposals
 from raftcache.raft.pysyncobj.journal import Journal
 from raftcache.raft.pysyncobj.outbox import Message, Outbox
@@ -125,6 +125,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             return entries[start : start + 1] if start >= 0 else []
         size = 0
         for end in range(start, len(entries)):
+            if entries[end][0] is PAGED_OUT:
+                self._log.page_in(entries[end][1])
             size += len(entries[end][0])
             if size > self._max_bytes and end > start:
                 return entries[start:end]

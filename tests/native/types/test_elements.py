@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from itertools import pairwise
@@ -142,22 +141,20 @@ def test_modifying_copy_allocates_only_one_path() -> None:
 
 @pytest.mark.parametrize("pattern", ["queue", "stack", "middle", "thinned"])
 def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
-    tracemalloc.start()
-    try:
-        elements = filled_elements(20_000 if pattern == "thinned" else 1_000)
-        for number in range(1_000):
-            if pattern == "thinned":
-                elements.delete(number + 1, number + 20)
-            else:
-                rank = {"queue": len(elements), "stack": 0, "middle": 60 + number}[pattern]
-                elements.insert(rank, bytes(13))
-        count, _ = len(elements), live_blocks()
-        memory_before = tracemalloc.get_traced_memory()[0]
-        del elements
-        live_blocks()
-        assert 13 < (memory_before - tracemalloc.get_traced_memory()[0]) / count < 13 + 8
-    finally:
-        tracemalloc.stop()
+    elements = filled_elements(20_000 if pattern == "thinned" else 1_000)
+    for number in range(1_000):
+        if pattern == "thinned":
+            elements.delete(number + 1, number + 20)
+        else:
+            rank = {"queue": len(elements), "stack": 0, "middle": 60 + number}[pattern]
+            elements.insert(rank, bytes(13))
+    count, _ = len(elements), live_blocks()
+    memory_before = core.slab_block_bytes()
+    if not memory_before:
+        pytest.skip("slabs are disabled under AddressSanitizer")
+    del elements
+    live_blocks()
+    assert 13 < (memory_before - core.slab_block_bytes()) / count < 13 + 8
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -49,6 +49,7 @@ class Stage:
         replication: int | None = None,
         native: bool | None = None,
         wall_errors: dict[str, float] | None = None,
+        real_retention: bool = False,
         **settings: Any,
     ) -> None:
         """Start the cluster and wait until it is ready.
@@ -56,6 +57,7 @@ class Stage:
         Args:
             native: Whether the nodes use the C extension. By default, some do.
             wall_errors: System clock offset in seconds, by node.
+            real_retention: Whether the settings limit the logs, instead of a few kilobytes.
             settings: Additional settings for all nodes.
         """
         self.scheduler = Scheduler("stage")
@@ -69,6 +71,8 @@ class Stage:
         )
         self.cluster.large_bytes = MAX_SHARED_BATCH_BYTES  # tests count log entries
         self.cluster.small_memory = False  # and may store any amount of data
+        if real_retention:
+            self.cluster._retention_bytes = None
         if native is not None:
             self.cluster.pure_python_nodes = set() if native else {*self.cluster.names}
         self.cluster.wall_offsets.update(wall_errors or {})

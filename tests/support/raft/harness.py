@@ -78,6 +78,9 @@ class ListMachine:
     def on_leadership(self) -> None:
         """Do nothing. ``Member`` replaces this method to track leaders."""
 
+    def discard(self) -> None:
+        self.state = []
+
     def snapshot_reader(self) -> ListSnapshotReader:
         return ListSnapshotReader()
 

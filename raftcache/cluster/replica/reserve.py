@@ -1,0 +1,194 @@
+"""The part of ``max_memory`` that holds data temporarily, shared by all replicas on a node.
+
+The reserve covers the in-memory Raft logs and the *retained* memory: old values that a snapshot or
+backup has yet to read, a snapshot that is being received, and deleted data that is not freed yet.
+The node takes increasingly drastic measures as the reserve fills:
+
+1. Above ``LOW``, it drops the log entries that only disconnected replicas need. A replica that is
+   receiving a snapshot discards its old state.
+2. It delays writes to the groups that use the reserve, so that the rest lasts until their snapshots
+   are complete and their followers have caught up. Like the proposal quota of CockroachDB, this
+   prevents an endless series of snapshots. Writes are not delayed for a stalled consumer.
+3. When the reserve is full, it aborts snapshot transfers and backups, and drops the entries of
+   lagging followers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftcache.cache.types.btree import free_dropped
+from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
+from raftcache.config import Settings
+from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.raft import log_trimming
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.effects import Runtime
+
+LOW: Final = 3 / 8
+HIGH: Final = 7 / 8
+"""Fractions of the reserve between which usage may grow only as fast as snapshots progress."""
+LARGE_LOG: Final = 1 / 16
+"""Fraction of the reserve above which a log is assumed to be waiting for a lagging replica."""
+MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
+"""Rate at which snapshots, backups or lagging replicas must progress for writes to be delayed."""
+MAX_DELAY_S: Final = 0.4
+"""Maximum time for which writes are delayed without interruption, unless the reserve is full."""
+BACKOFF_S: Final = 10.0
+"""Time without delays after they have failed to keep usage within the reserve."""
+MAX_FREE_STEPS: Final = 32
+"""Maximum number of times per timer call that ``FREED_PER_TIMER`` deleted entries are freed."""
+
+
+class MemoryReserve:
+    """Enforcement of the limit on a node's logs and retained memory.
+
+    Args:
+        replicas: All replicas on the node, by group.
+        deleted: The deleted replicas whose memory is still being freed.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        settings: Settings,
+        replicas: Mapping[int, Replica],
+        deleted: list[Replica],
+    ) -> None:
+        self._runtime = runtime
+        self._replicas, self._deleted = replicas, deleted
+        self.limit = reserve_bytes(settings.max_memory)
+        self._capacity = capacity_bytes(settings.max_memory)
+        self._retention = settings.log_retention
+        self.allocated_bytes: Callable[[], int] | None = None
+        """Returns the memory of all stored data in the process. If None, as when the process
+        has several nodes, only the logs are limited.
+        """
+        self.abort_backups: Callable[[], None] = lambda: None
+        self._overhead = 0
+        """Allocated minus charged bytes, as of the last time that no memory was retained."""
+        self._allowed = 0.0
+        """Usage above which writes are delayed."""
+        self._rate = 0.0
+        """Bytes per second by which the consumers progress, averaged over about 1 second."""
+        self._checked_at = self._released_at = self._resume_at = runtime.now()
+
+    def on_timer(self) -> None:
+        """Keep usage within the limit. Call every half heartbeat interval."""
+        replicas, now = [*self._replicas.values()], self._runtime.now()
+        retained = self._free_deleted(replicas)
+        if buggify("retained memory overestimated") and any(map(_retains, replicas)):
+            retained += int(self.limit * 1.25 * self._runtime.random.random())
+        if retained > LOW * self.limit / 2:
+            for replica in replicas:
+                replica.raft.snapshots.discard_old_state()
+        target = min(self._retention, int(LOW * self.limit) - retained)
+        used = retained + self._trim(replicas, target, log_trimming.trim_to_limit)
+        if used > self.limit:
+            mark("memory reserve exhausted")
+            if any(replica.raft.throttled for replica in replicas):
+                self._resume_at = now + BACKOFF_S
+            self._trim(replicas, int(HIGH * self.limit) - retained, log_trimming.abandon_followers)
+            if retained > HIGH * self.limit:
+                self.abort_backups()
+                for replica in replicas:
+                    replica.raft.state_check.cancel()
+        self._throttle(replicas, used, now)
+        self._request_snapshot(replicas)
+
+    def _free_deleted(self, replicas: list[Replica]) -> int:
+        """Free deleted data if it occupies the reserve, and return the retained bytes."""
+        if self.allocated_bytes is None:
+            return 0
+        machines = [replica.machine for replica in (*replicas, *self._deleted)]
+        charged = sum(each.cache.table.used + each.sessions.table.used for each in machines)
+        if not (self._deleted or free_dropped(0) or any(map(_retains, replicas))):
+            self._overhead = self.allocated_bytes() - charged
+            return 0
+        expected = max(charged, self._capacity) + self._overhead
+        for _ in range(MAX_FREE_STEPS):
+            if self.allocated_bytes() <= expected:
+                return 0
+            machine = next((each for each in machines if each.cache.discarded), None)
+            if machine is not None:
+                machine.reclaim(FREED_PER_TIMER)
+            elif not free_dropped(FREED_PER_TIMER):
+                break
+        return max(0, self.allocated_bytes() - expected)
+
+    @staticmethod
+    def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> int:
+        """Call ``trim`` on the largest logs until all use ``target`` bytes, and return their size.
+
+        Trimming few logs a lot causes fewer snapshots than trimming all of them a little.
+        """
+        total = sum(replica.raft.log.memory for replica in replicas)
+        if total > target:
+            for replica in sorted(replicas, key=lambda each: -each.raft.log.memory):
+                log, before = replica.raft.log, replica.raft.log.memory
+                keep = log.bytes * max(0, before - (total - target)) // max(1, before)
+                trim(replica.raft, keep)
+                total -= before - log.memory
+                if total <= target:
+                    break
+        return total
+
+    def _throttle(self, replicas: list[Replica], used: int, now: float) -> None:
+        """Decide which logs may grow until the next call, given that ``used`` bytes are in use."""
+        low, large = LOW * self.limit, LARGE_LOG * self.limit
+        streamed = trimmed = 0
+        for replica in replicas:
+            snapshots, log = replica.raft.snapshots, replica.raft.log
+            streamed += snapshots.progress_bytes
+            trimmed += log.trimmed_bytes if log.memory > large else 0
+            snapshots.progress_bytes = log.trimmed_bytes = 0
+        elapsed, self._checked_at = now - self._checked_at, now
+        self._rate = self._rate * max(0.0, 1 - elapsed) + streamed + trimmed
+        # Snapshots of the whole capacity fit between the two marks. A follower that is catching up
+        # must gain on the writes.
+        change = streamed * (HIGH - LOW) * self.limit / self._capacity - trimmed / 4
+        self._allowed = min(max(self._allowed + change, low), HIGH * self.limit)
+        if used <= low:
+            self._allowed = low
+        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify("stalled consumer awaited")
+        delay = used > self._allowed and progressing and now >= self._resume_at
+        if not delay or now - self._released_at > MAX_DELAY_S:
+            delay, self._released_at = False, now
+        for replica in replicas:
+            raft = replica.raft
+            if raft.snapshots.storing or replica.machine.cache.discarded:
+                # This work cannot be aborted, and depends on no other node.
+                throttled = delay or (used > self.limit and progressing)
+            elif raft.is_leader:
+                throttled = delay and (_retains(replica) or raft.log.memory > large)
+            else:
+                behind = raft.applied_index < raft.commit_index and not raft.fail_stop.stop
+                throttled = delay and behind and raft.log.memory > large
+            if throttled:
+                mark("writes delayed for memory")
+            replica.throttle(throttled)
+
+    def _request_snapshot(self, replicas: list[Replica]) -> None:
+        """Request a snapshot of a group that has shrunk, if a restart would need too much memory.
+
+        A restart replays each group from its own snapshot, so all groups can reach their largest
+        size since then at the same time.
+        """
+        for replica in replicas:
+            snapshots = replica.raft.snapshots
+            snapshots.peak_bytes = max(snapshots.peak_bytes, replica.machine.cache.table.used)
+        if sum(x.raft.snapshots.peak_bytes for x in replicas) > self._capacity + LOW * self.limit:
+            replica = max(replicas, key=_shrinkage)
+            if _shrinkage(replica) * len(replicas) > LOW * self.limit:
+                replica.raft.log.request_snapshot()
+
+
+def _retains(replica: Replica) -> bool:
+    """Return whether ``replica`` may hold stored data that is not part of its current state."""
+    cache = replica.machine.cache
+    return bool(cache.table.held_for_snapshots or cache.discarded) or replica.raft.snapshots.active
+
+
+def _shrinkage(replica: Replica) -> int:
+    return replica.raft.snapshots.peak_bytes - replica.machine.cache.table.used

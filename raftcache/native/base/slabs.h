@@ -1,0 +1,289 @@
+/* The slab allocator for cache entries and tree nodes. Callers must hold the GIL.
+ *
+ * A general-purpose allocator cannot reuse the memory of small values for large ones, or the reverse, as long as a few
+ * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``engine/defragment.h``).
+ *
+ * An arena is an aligned mapping that is divided into slabs. Its first slab holds the descriptors of the others. Each
+ * slab in use holds blocks of one size class. Blocks are aligned to 8 bytes. Larger blocks come from ``malloc``, as do
+ * all blocks under AddressSanitizer. */
+
+#pragma once
+
+#include "alloc.h"
+#include "tunables.h"
+#include <sys/mman.h>
+
+#define SLAB_SHIFT 16
+#define SLAB_BYTES ((size_t)1 << SLAB_SHIFT)
+#define ARENA_SHIFT 26
+#define ARENA_BYTES ((size_t)1 << ARENA_SHIFT)
+#define ADDRESS_BITS 48
+#define MAX_SLAB_BLOCK_BYTES 5120
+#define MAX_SIZE_CLASSES 160
+/* Number of empty slabs whose memory is kept for reuse. */
+#define SPARE_SLABS 32
+/* Defragmentation ranks slabs by their occupancy in this many steps. */
+#define OCCUPANCY_STEPS 8
+/* Size of the header that stores the size of a block outside the slabs. */
+#define LARGE_HEADER_BYTES 16
+/* Typical memory per entry in the index, an eviction queue and a deadline heap. */
+#define INDEXED_BYTES 40
+
+typedef struct Slab {
+    /* ``link`` is the pointer to this slab in its list, or NULL if the slab is in no list. */
+    struct Slab *next, **link;
+    /* List of freed blocks. If it is empty, the blocks from index ``used`` onward are free. */
+    void *free;
+    uint16_t used, blocks, block_bytes;
+    uint8_t size_class;
+    /* Whether the blocks should be moved elsewhere. Nothing is allocated from such a slab. */
+    uint8_t draining;
+} Slab;
+
+typedef struct {
+    /* The slabs that have free blocks. */
+    Slab *partial;
+    size_t block_bytes, slabs, free_blocks;
+} SizeClass;
+
+static struct {
+    SizeClass classes[MAX_SIZE_CLASSES];
+    /* The size class for each size, in units of 8 bytes, rounded up. */
+    uint8_t class_of[MAX_SLAB_BLOCK_BYTES / 8 + 1];
+    size_t class_count;
+    /* Lists of draining slabs, of empty slabs that are resident, and of empty slabs that are not. */
+    Slab *draining, *empty, *released;
+    size_t used_slabs, empty_slabs;
+    /* Size of the blocks and values outside the slabs, and number of entries. */
+    size_t other_bytes, entries;
+} heap;
+
+/* One bit for each possible arena address. Only the few pages that are written become resident. */
+static uint8_t arena_bits[(size_t)1 << (ADDRESS_BITS - ARENA_SHIFT - 3)];
+
+/* Define the size classes: multiples of 8 bytes up to 256, of 16 up to 1 KB, and then the sizes that fill a slab. */
+static void init_size_classes(void)
+{
+    heap.class_count = 0;
+    for (size_t bytes = 8, last = 0; bytes <= MAX_SLAB_BLOCK_BYTES; bytes += 8) {
+        if (bytes > last) {
+            last = bytes <= 256 ? bytes : bytes <= 1024 ? bytes + 8 : SLAB_BYTES / (SLAB_BYTES / bytes) / 8 * 8;
+            heap.classes[heap.class_count++].block_bytes = last;
+        }
+        heap.class_of[bytes / 8] = (uint8_t)(heap.class_count - 1);
+    }
+}
+
+/* Return the slab that contains a block, or NULL if the block is not in a slab. */
+static inline Slab *slab_of(const void *block)
+{
+    uintptr_t address = (uintptr_t)block, arena = address >> ARENA_SHIFT;
+    if (arena >> 3 >= sizeof arena_bits || !(arena_bits[arena >> 3] >> (arena & 7) & 1))
+        return NULL;
+    return (Slab *)(arena << ARENA_SHIFT) + (address % ARENA_BYTES >> SLAB_SHIFT);
+}
+
+static inline char *slab_memory(const Slab *slab)
+{
+    uintptr_t offset = (uintptr_t)slab % ARENA_BYTES;
+    return (char *)((uintptr_t)slab - offset + (offset / sizeof(Slab) << SLAB_SHIFT));
+}
+
+static inline void push_slab(Slab **list, Slab *slab)
+{
+    if ((slab->next = *list) != NULL)
+        slab->next->link = &slab->next;
+    *list = slab, slab->link = list;
+}
+
+static inline void unlink_slab(Slab *slab)
+{
+    if ((*slab->link = slab->next) != NULL)
+        slab->next->link = slab->link;
+    slab->link = NULL;
+}
+
+/* Map an arena and add its slabs to ``heap.released``. Returns false if out of memory. */
+static int add_arena(void)
+{
+    char *mapped = mmap(NULL, 2 * ARENA_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (mapped == MAP_FAILED)
+        return 0;
+    /* Mappings are placed from the top down, so the upper choice lets consecutive arenas be adjacent. */
+    size_t before = ARENA_BYTES - (uintptr_t)mapped % ARENA_BYTES;
+    uintptr_t arena = (uintptr_t)(mapped + before) >> ARENA_SHIFT;
+    if (arena >> 3 >= sizeof arena_bits) {
+        munmap(mapped, 2 * ARENA_BYTES);
+        return 0;
+    }
+    munmap(mapped, before);
+    if (before < ARENA_BYTES)
+        munmap(mapped + before + ARENA_BYTES, ARENA_BYTES - before);
+    arena_bits[arena >> 3] |= (uint8_t)(1 << (arena & 7));
+    for (size_t i = ARENA_BYTES / SLAB_BYTES - 1; i > 0; i--)
+        push_slab(&heap.released, (Slab *)(mapped + before) + i);
+    return 1;
+}
+
+/* Add an empty slab to a size class. Returns NULL if out of memory. */
+static Slab *new_slab(SizeClass *kind)
+{
+    if (heap.empty == NULL && heap.released == NULL && !add_arena())
+        return NULL;
+    Slab *slab = heap.empty != NULL ? heap.empty : heap.released;
+    heap.empty_slabs -= slab == heap.empty, heap.used_slabs++;
+    unlink_slab(slab);
+    *slab = (Slab){
+        .blocks = (uint16_t)(SLAB_BYTES / kind->block_bytes),
+        .block_bytes = (uint16_t)kind->block_bytes,
+        .size_class = (uint8_t)(kind - heap.classes),
+    };
+    kind->slabs++, kind->free_blocks += slab->blocks;
+    push_slab(&kind->partial, slab);
+    return slab;
+}
+
+static void *large_malloc(size_t bytes)
+{
+    size_t *header = raw_malloc(LARGE_HEADER_BYTES + bytes);
+    if (header == NULL)
+        return NULL;
+    heap.other_bytes += *header = bytes;
+    return (char *)header + LARGE_HEADER_BYTES;
+}
+
+static inline size_t *large_header(void *block)
+{
+    return (size_t *)((char *)block - LARGE_HEADER_BYTES);
+}
+
+/* Allocate a block for stored data. Returns NULL if out of memory. */
+static inline void *small_malloc(size_t bytes)
+{
+#ifdef __SANITIZE_ADDRESS__
+    return large_malloc(bytes);
+#endif
+    if (bytes > MAX_SLAB_BLOCK_BYTES)
+        return large_malloc(bytes);
+    SizeClass *kind = &heap.classes[heap.class_of[(bytes + 7) / 8]];
+    Slab *slab = kind->partial;
+    if (slab == NULL && (slab = new_slab(kind)) == NULL)
+        return NULL;
+    void *block = slab->free;
+    if (block != NULL)
+        memcpy(&slab->free, block, sizeof slab->free);
+    else
+        block = slab_memory(slab) + (size_t)slab->used * slab->block_bytes;
+    if (++slab->used == slab->blocks)
+        unlink_slab(slab);
+    kind->free_blocks--, live_blocks++;
+    return block;
+}
+
+/* Free a block from ``small_malloc``, which must not be NULL. */
+static inline void small_free(void *block)
+{
+    Slab *slab = slab_of(block);
+    if (slab == NULL) {
+        heap.other_bytes -= *large_header(block);
+        raw_free(large_header(block));
+        return;
+    }
+    SizeClass *kind = &heap.classes[slab->size_class];
+    memcpy(block, &slab->free, sizeof slab->free);
+    slab->free = block;
+    kind->free_blocks++, live_blocks--;
+    if (slab->used-- == slab->blocks)
+        push_slab(&kind->partial, slab);
+    else if (slab->used == 0) {
+        unlink_slab(slab);
+        push_slab(&heap.empty, slab);
+        kind->slabs--, kind->free_blocks -= slab->blocks, heap.used_slabs--, heap.empty_slabs++;
+    }
+}
+
+/* -- defragmentation */
+
+static inline int should_move(const void *block)
+{
+    const Slab *slab = slab_of(block);
+    return (slab != NULL && slab->draining) || !knobs.move_only_sparse;
+}
+
+/* Move a block to a slab that is not draining, and return its new address. If out of memory, the block stays. */
+static void *move_block(void *block)
+{
+    const Slab *slab = slab_of(block);
+    size_t bytes = slab != NULL ? slab->block_bytes : *large_header(block);
+    void *moved = small_malloc(bytes);
+    if (moved == NULL)
+        return block;
+    memcpy(moved, block, bytes);
+    small_free(block);
+    return moved;
+}
+
+/* Mark the sparsest slabs of a size class as draining, as many as the free blocks of the others can absorb. */
+static void drain_sparsest(SizeClass *kind)
+{
+    size_t count = kind->free_blocks / (SLAB_BYTES / kind->block_bytes);
+    for (size_t step = 1; count > 0 && step <= OCCUPANCY_STEPS; step++)
+        for (Slab *slab = kind->partial, *next; count > 0 && slab != NULL; slab = next) {
+            next = slab->next;
+            if (slab->used * (size_t)OCCUPANCY_STEPS <= slab->blocks * step) {
+                unlink_slab(slab);
+                push_slab(&heap.draining, slab);
+                slab->draining = 1, count--;
+            }
+        }
+}
+
+/* ``drain_slabs(enabled)``: end the current defragmentation pass, and begin a new one if ``enabled``. */
+static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
+{
+    for (Slab *slab; (slab = heap.draining) != NULL;) {
+        unlink_slab(slab);
+        push_slab(&heap.classes[slab->size_class].partial, slab);
+        slab->draining = 0;
+    }
+    for (size_t i = 0; enabled == Py_True && i < heap.class_count; i++)
+        drain_sparsest(&heap.classes[i]);
+    Py_RETURN_NONE;
+}
+
+/* ``release_slabs(limit)``: return the memory of up to ``limit`` empty slabs to the operating system. */
+static PyObject *release_slabs(PyObject *module, PyObject *argument)
+{
+    Py_ssize_t limit = PyLong_AsSsize_t(argument);
+    for (; limit > 0 && heap.empty_slabs > SPARE_SLABS; limit--, heap.empty_slabs--) {
+        Slab *slab = heap.empty;
+        unlink_slab(slab);
+        push_slab(&heap.released, slab);
+        madvise(slab_memory(slab), SLAB_BYTES, MADV_DONTNEED);
+    }
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+}
+
+/* ``allocated_bytes()``: estimate the memory of all stored data, including the free blocks in its slabs. */
+static PyObject *allocated_bytes(PyObject *module, PyObject *unused)
+{
+    return PyLong_FromSize_t(heap.used_slabs * SLAB_BYTES + heap.other_bytes + heap.entries * INDEXED_BYTES);
+}
+
+/* ``slab_block_bytes()``: return the size of the allocated blocks in slabs, which ``tracemalloc`` does not see. */
+static PyObject *slab_block_bytes(PyObject *module, PyObject *unused)
+{
+    size_t bytes = 0;
+    for (const SizeClass *kind = heap.classes; kind < heap.classes + heap.class_count; kind++)
+        bytes += (kind->slabs * (SLAB_BYTES / kind->block_bytes) - kind->free_blocks) * kind->block_bytes;
+    return PyLong_FromSize_t(bytes);
+}
+
+/* ``fragmented_bytes()``: return the size of the slabs that defragmentation could empty. */
+static PyObject *fragmented_bytes(PyObject *module, PyObject *unused)
+{
+    size_t bytes = 0;
+    for (const SizeClass *kind = heap.classes; kind < heap.classes + heap.class_count; kind++)
+        bytes += kind->free_blocks / (SLAB_BYTES / kind->block_bytes) * SLAB_BYTES;
+    return PyLong_FromSize_t(bytes);
+}

@@ -1,0 +1,110 @@
+/* Incremental relocation of a table's entries and tree nodes out of sparse slabs (``base/slabs.h``), like the active
+ * defragmentation of Redis. Only addresses change, so Python has no equivalent and replicas need not agree.
+ *
+ * A block stays if anything but the table may point to it: an entry that a snapshot has yet to read, or a shared tree
+ * node and its descendants. */
+
+#pragma once
+
+#include "packed.h"
+
+/* Cost of reading or moving a block, in visits of an index slot. */
+#define BLOCK_WORK 16
+
+/* Move the nodes of ``tree`` that hold the elements from ``*rank`` onward, until ``*work`` is used up. Returns whether
+ * the end of the tree was reached. If not, ``*rank`` is where to resume. */
+static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
+{
+    *work -= BLOCK_WORK;
+    if (should_move(tree->node) && tree->node->references == 1)
+        tree->node = move_block(tree->node), *work -= 2 * BLOCK_WORK;
+    if (!tree->node->is_branch || tree->node->references > 1)
+        return 1;
+    size_t start = 0;
+    for (Tree *child = children_of(tree), *end = child + tree->node->count; child < end; start += child++->count) {
+        if (start + child->count <= *rank)
+            continue;
+        size_t inner = *rank > start ? *rank - start : 0;
+        int finished = move_nodes(child, &inner, work);
+        *rank = start + (finished ? child->count : inner);
+        if (!finished || (*work <= 0 && child + 1 < end))
+            return 0;
+    }
+    return 1;
+}
+
+/* Move the tree nodes of a packed collection, starting at ``cursor``. Returns whether all have been visited. */
+static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
+{
+    for (size_t offset; (offset = PACKED_HEADER_BYTES + cursor->part * sizeof(Tree)) < inline_offset(packed);) {
+        Tree tree;
+        memcpy(&tree, packed + offset, sizeof tree);
+        int finished = move_nodes(&tree, &cursor->rank, work);
+        memcpy(packed + offset, &tree, sizeof tree);
+        if (!finished)
+            return 0;
+        cursor->part++, cursor->rank = 0;
+    }
+    return 1;
+}
+
+/* Move the entry in the index slot ``slot``, and update all pointers to it. */
+static void move_entry(Table *table, Slot *slot)
+{
+    Entry *entry = move_block(entry_in(*slot));
+    *slot = (*slot & ~ADDRESS_MASK) | (Slot)(uintptr_t)entry;
+    uint64_t *queued = slot_of(&table->order, entry);
+    *queued = make_slot(entry, mark_at(*queued));
+    if (entry->heap_index != NOT_IN_HEAP)
+        deadlines_of(table, entry)->items[entry->heap_index].entry = entry;
+}
+
+/* ``Table.defragment(work)``: continue a pass over the entries, and return whether it is unfinished. A pass can miss
+ * entries while the index is being resized. */
+static PyObject *table_defragment(Table *table, PyObject *argument)
+{
+    int64_t work = PyLong_AsLongLong(argument);
+    if (PyErr_Occurred())
+        return NULL;
+    DefragmentCursor *cursor = &table->defragmented;
+    const Slots *current = &table->index.current, *old = &table->index.old;
+    size_t size = current->mask + 1, end = size + (old->slots != NULL ? old->mask + 1 : 0);
+    for (; work > 0 && cursor->slot < end; work--, *cursor = (DefragmentCursor){cursor->slot + 1}) {
+        Slot *slot = cursor->slot < size ? &current->slots[cursor->slot] : &old->slots[cursor->slot - size];
+        if (cursor->slot + 32 < size && (table->collections > 0 || should_move(entry_in(slot[32]))))
+            __builtin_prefetch(entry_in(slot[32]));
+        if (*slot == EMPTY || *slot == REMOVED)
+            continue;
+        if (should_move(entry_in(*slot)) && snapshot_needing(table->snapshots, entry_in(*slot)) == NULL)
+            move_entry(table, slot), work -= 2 * BLOCK_WORK;
+        if (table->collections == 0)
+            continue;
+        work -= BLOCK_WORK;
+        if (is_packed(entry_in(*slot)) && !move_parts(value_storage(entry_in(*slot)), cursor, &work))
+            Py_RETURN_TRUE;
+    }
+    if (cursor->slot < end)
+        Py_RETURN_TRUE;
+    *cursor = (DefragmentCursor){0};
+    Py_RETURN_FALSE;
+}
+
+/* ``Table.shrink(limit)``: release memory that the index and the deadline heaps no longer need, for about the cost of
+ * freeing ``limit`` entries. Insertions also resize the index, but a few large values can replace millions of keys. */
+static PyObject *table_shrink(Table *table, PyObject *argument)
+{
+    int64_t limit = PyLong_AsLongLong(argument);
+    if (PyErr_Occurred())
+        return NULL;
+    Index *index = &table->index;
+    while (limit > 0 && index_reserve(index) && index->old.slots != NULL)
+        limit -= index->count * 8 <= index->old.mask ? 1 : 8;
+    for (int number = 0; number < 4; number++) {
+        DeadlineHeap *deadlines = &table->deadlines[number / 2][number % 2];
+        HeapItem *items;
+        if (deadlines->capacity > 8 && deadlines->count < deadlines->capacity / 3
+            && (items = raw_realloc(deadlines->items, deadlines->capacity / 2 * sizeof *items)) != NULL)
+            deadlines->items = items, deadlines->capacity /= 2;
+    }
+    Py_RETURN_NONE;
+}

@@ -1,0 +1,169 @@
+"""Tests that logs and retained values stay within the memory reserve, and that followers still
+catch up.
+"""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from raftcache.cache.ops import Set, Status
+from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
+from raftcache.cluster.replica import reserve
+from raftcache.config import memory
+from raftcache.native import ENABLED
+from tests.support.cluster.stage import Stage
+
+MB = 1024**2
+RESERVE = 4 * MB
+"""With a ``max_memory`` of 16 MB, the capacity is 12 MB."""
+VALUE = bytes(50_000)
+
+
+@pytest.fixture(autouse=True)
+def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "MIN_RESERVE_BYTES", RESERVE)
+
+
+def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
+    settings = {"max_memory": 16 * MB, "leader_placement": "first"}
+    stage = Stage(durable=durable, groups=groups, native=ENABLED, real_retention=True, **settings)
+    for group in range(groups):
+        stage.lead(group, "n1")
+    return stage
+
+
+def log_memory(stage: Stage, name: str = "n1") -> int:
+    return sum(replica.raft.log.memory for replica in stage.node(name).hosted.values())
+
+
+def write(stage: Stage, count: int, group: int = 0) -> None:
+    """Write ``count`` values of 50 KB at up to 25 MB/s."""
+    for number in range(count):
+        assert stage.set(stage.key_of(group, number), VALUE).status in (Status.OK, Status.CREATED)
+        stage.wait(0.002)
+
+
+def retain(stage: Stage, name: str, size: int) -> None:
+    """Make a node measure ``size`` bytes of retained memory whenever it may hold any."""
+    node = stage.node(name)
+
+    def allocated_bytes() -> int:
+        busy = node.backups.frozen.held or any(
+            x.raft.snapshots.active for x in node.hosted.values()
+        )
+        charged = sum(replica.machine.cache.table.used for replica in node.hosted.values())
+        return 12 * MB + size if busy else charged
+
+    node.reserve.allocated_bytes = allocated_bytes
+    stage.wait(0.1)
+
+
+def test_reserve_gives_all_log_retention_to_the_only_busy_group() -> None:
+    stage = make_stage(groups=4)
+    stage.isolate("n3")
+    write(stage, 25)
+    stage.cluster.network.heal()
+    stage.until(lambda: stage.stale(stage.key_of(0, 24), "n3").value == VALUE)
+    assert stage.node().replicas[0].raft.snapshots.sent == 0
+
+
+def test_reserve_limits_the_logs_of_all_groups_together() -> None:
+    stage = make_stage(groups=4)
+    stage.cluster.crash("n3", power=False)
+    for group in range(4):
+        write(stage, 25, group)
+    stage.wait(0.1)
+    assert all(MB < log_memory(stage, name) <= reserve.LOW * RESERVE for name in ("n1", "n2"))
+
+
+def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
+    stage = make_stage()
+    stage.cluster.crash("n3", power=False)
+    write(stage, 200)
+    stage.cluster.network.delay("n3", "n1", 0.05)  # snapshots progress at about 20 MB/s
+    stage.cluster.start("n3")
+    leader = stage.node().replicas[0].raft
+    stage.until(lambda: leader.snapshots.sent > 0)
+    for number in itertools.count():
+        assert stage.set(stage.key_of(0, number % 200), VALUE).status is Status.OK
+        assert leader.snapshots.sent == 1 and log_memory(stage) <= RESERVE
+        if leader.followers["n3"].match > leader.log.last_index - 20:
+            break
+        stage.wait(0.002)
+
+
+def test_reserve_abandons_a_stalled_follower_without_delaying_writes() -> None:
+    stage = make_stage()
+    stage.isolate("n3")
+    leader = stage.node().replicas[0].raft
+    for _ in range(15):
+        write(stage, 10)
+        assert not leader.throttled and log_memory(stage) < RESERVE + MB
+    assert stage.node().peers.connected("n3")
+    assert leader.log.first_index > leader.followers["n3"].match
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("retained", [0, RESERVE // 2])
+def test_follower_discards_old_state_only_if_snapshot_does_not_fit(
+    durable: bool, retained: int
+) -> None:
+    stage = make_stage(durable=durable)
+    stage.set(b"old", b"value")
+    retain(stage, "n3", retained)
+    stage.isolate("n3")
+    stage.until(lambda: not stage.node().peers.connected("n3"), 10.0)
+    write(stage, 60)
+    stage.cluster.network.heal()
+    stage.cluster.network.delay("n3", "n1", 0.05)
+    follower = stage.node("n3").hosted[0]
+    stage.until(lambda: follower.raft.snapshots.received > 0 or not len(follower.machine.cache))
+    assert follower.raft.fail_stop.discarded is bool(retained)
+    assert stage.node("n3").status().stopped == ()
+    assert stage.read(b"old", "n3").value == b"value"
+    stage.until(stage.ready)
+    assert len(follower.machine.cache) == 61 and follower.raft.fail_stop.stops == 0
+
+
+def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> None:
+    stage = make_stage()
+    stage.set(b"old", b"value")
+    retain(stage, "n3", RESERVE // 2)
+    stage.isolate("n3")
+    stage.until(lambda: not stage.node().peers.connected("n3"), 10.0)
+    write(stage, 60)
+    stage.cluster.network.heal()
+    stage.cluster.network.delay("n3", "n1", 0.05)
+    follower = stage.node("n3").hosted[0]
+    stage.until(lambda: follower.raft.fail_stop.discarded)
+    stage.cluster.crash("n1", power=False)
+    stage.until(lambda: stage.cluster.leader(0) == "n2")
+    assert stage.set(b"new", b"value", "n2").status is Status.CREATED
+    stage.until(lambda: len(follower.machine.cache) == 62)
+
+
+@pytest.mark.skipif(not ENABLED, reason="only the C table reports retained values")
+def test_backup_is_aborted_when_retained_values_exceed_the_reserve() -> None:
+    stage, replies = make_stage(), list[BackupReply]()
+    retain(stage, "n1", 2 * RESERVE)
+    backups = stage.node().backups.frozen
+    backups.on_request(BackupRequest(1, "b", BackupStep.FREEZE, 0, pause_ms=100), replies.append)
+    stage.until(lambda: not backups.held, 0.1)
+    backups.on_request(BackupRequest(2, "b", BackupStep.CONFIRM, 0), replies.append)
+    assert "exceed 25% of max_memory" in repr(replies[-1])
+
+
+def test_idle_leader_releases_large_last_entries() -> None:
+    stage = make_stage(groups=4)
+    stage.batch([Set(stage.key_of(0, number), VALUE) for number in range(12)], atomic=True)
+    stage.until(lambda: all(log_memory(stage, name) < 400_000 for name in stage.cluster.names))
+
+
+def test_shrunk_group_takes_a_snapshot_when_a_restart_would_not_fit() -> None:
+    stage = make_stage(durable=True)
+    stage.set(b"key", b"value")
+    raft = stage.node().replicas[0].raft
+    raft.snapshots.peak_bytes = 14 * MB
+    stage.until(lambda: raft.snapshots.peak_bytes < MB)

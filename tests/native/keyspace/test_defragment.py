@@ -1,0 +1,111 @@
+"""Tests of the slab allocator, defragmentation, and the entries that snapshots retain."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from benchmarks.measuring.shapes import KEY, fill
+from raftcache.cache import Machine
+from raftcache.cache.ops import Delete, LogCommand, Set
+from raftcache.native import core
+from tests.support.native.memory import live_blocks
+
+KEYS = [b"key:%d" % number for number in range(10_000)]
+
+
+@pytest.fixture
+def move_all() -> Iterator[None]:
+    core.set_knob("move_only_sparse", 0)
+    yield
+    core.set_knob("move_only_sparse", 1)
+
+
+def strings(keys: list[bytes], size: int) -> Machine:
+    machine = Machine()
+    machine.apply(LogCommand(1, (), tuple(Set(key, bytes(size), ttl_ms=1000) for key in keys)))
+    return machine
+
+
+def defragment(machine: Machine, work: int) -> int:
+    """Run one pass, and return the number of its steps."""
+    core.drain_slabs(True)
+    steps = 1
+    while machine.cache.table.defragment(work):
+        steps += 1
+    core.drain_slabs(False)
+    return steps
+
+
+def test_defragmentation_frees_the_slabs_between_surviving_entries() -> None:
+    live_blocks()
+    empty, machine = core.allocated_bytes(), strings(KEYS, 333)
+    deleted = Random(1).sample(KEYS, 9_000)
+    machine.apply(LogCommand(1, (), tuple(map(Delete, deleted))))
+    state = b"".join(machine.snapshot())
+    machine.reclaim(1)
+    assert defragment(machine, 1000) > 1
+    assert core.allocated_bytes() - empty < 2 * machine.stats.bytes  # 9 times before
+    assert b"".join(machine.snapshot()) == state
+    for _ in range(2):  # the deadline heap refers to the moved entries
+        machine.apply(LogCommand(5000, (), ()))
+    assert not len(machine.cache)
+
+
+@pytest.mark.usefixtures("move_all")
+def test_defragmentation_resumes_in_a_collection_and_spares_shared_nodes() -> None:
+    machine, blocks = Machine(), live_blocks()
+    fill(machine, [[b"ZADD", KEY, b"%d" % n, b"%040d" % n] for n in range(2000)], 2)
+    state = b"".join(machine.snapshot())
+    assert defragment(machine, 200) > 50
+    assert b"".join(machine.snapshot()) == state
+    entry = machine.cache.table.find(machine.cache.table.random_key(0))
+    members = entry.value.parts[0].items()
+    assert defragment(machine, 200) > 25
+    assert entry.value.parts[0].items() == members
+    del machine, entry
+    assert live_blocks() < blocks
+
+
+@pytest.mark.usefixtures("move_all")
+def test_defragmentation_leaves_the_entries_of_an_open_snapshot() -> None:
+    machine = strings(KEYS[:5000], 10)
+    state, chunks = b"".join(machine.snapshot()), machine.snapshot()
+    start = [next(chunks) for _ in range(3)]
+    machine.apply(LogCommand(1, (), tuple(Set(key, b"new") for key in KEYS[:5000:3])))
+    defragment(machine, 1000)
+    assert b"".join([*start, *chunks]) == state
+
+
+def test_snapshot_retains_only_the_entries_that_it_has_yet_to_read() -> None:
+    machine = strings(KEYS[:100], 10)
+    table, frozen = machine.cache.table, machine.cache.table.freeze()
+    assert frozen.keys(70) == KEYS[:70]
+    machine.apply(LogCommand(1, (), tuple(map(Delete, KEYS[:100]))))
+    assert table.held_for_snapshots == 1 + 30
+    assert frozen.keys(70) == KEYS[70:100]
+
+
+def test_older_snapshot_keeps_entries_that_a_newer_one_has_read() -> None:
+    machine = strings(KEYS[:100], 10)
+    older, newer = machine.cache.table.freeze(), machine.cache.table.freeze()
+    assert newer.keys(200) == KEYS[:100]
+    machine.apply(LogCommand(1, (), tuple(Set(key, b"0123456789") for key in KEYS[:100])))
+    assert older.read(False, 200, 10**6)[1] == [bytes(10)] * 100
+
+
+def test_shrink_releases_the_index_and_heap_without_insertions() -> None:
+    tracemalloc.start()
+    try:
+        machine = strings(KEYS, 1)
+        machine.apply(LogCommand(1, (), tuple(map(Delete, KEYS[10:]))))
+        before = tracemalloc.get_traced_memory()[0]
+        for _ in range(20):
+            machine.cache.table.shrink(4096)
+        assert before - tracemalloc.get_traced_memory()[0] > 30 * len(KEYS)
+    finally:
+        tracemalloc.stop()
+    assert [key for key in KEYS[:20] if machine.read(key).value] == KEYS[:10]
