@@ -203,7 +203,12 @@ TOPICS: Final[Mapping[str, Focus]] = {
         options=_REPLICATED,
     ),
     "snapshots": Focus(
-        code=("raft.snapshot_transfer", "raft.log_trimming", "cache.engine.snapshot"),
+        code=(
+            "raft.snapshot_transfer",
+            "raft.log_trimming",
+            "cache.engine.snapshot",
+            "cluster.replica.reserve",
+        ),
         faults=("snapshot", "disk-wipe", "disk-restore", "slow"),
         options=_REPLICATED,
     ),

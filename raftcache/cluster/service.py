@@ -185,8 +185,8 @@ class StoppedReplica(msgspec.Struct, frozen=True):
     """Index of the first entry that the replica has not applied."""
     cause: str
     """Why the replica stopped: ``diverged`` if its state differs from that of the group, ``failed``
-    if applying the log entry raised an exception, or ``crashed`` if applying it crashed the
-    process.
+    if applying the log entry raised an exception, ``crashed`` if applying it crashed the process,
+    or ``discarded`` if it dropped its state for a snapshot and became leader before receiving it.
     """
     leader: bool
     """Whether the replica is the Raft leader. An operator's request to skip the log entry at

@@ -86,3 +86,15 @@ def test_serve_warns_about_a_low_cgroup_limit(
     with structlog.testing.capture_logs() as events:
         serve._check_memory_limit(Settings.model_construct(max_memory=256 * MB, groups=6))
     assert ["896 MiB" in event["remedy"] for event in events] == [True] * warnings
+
+
+def test_sizing_guide_table_follows_the_formula() -> None:
+    guide = (ROOT / "docs/operate/sizing.md").read_text()
+    rows = re.findall(
+        r"(?m)^\| `(\d+[mg]b)`[^|]*\| ([\d,]+) MB \| ([\d,]+) MB \| ([\d,]+) MB", guide
+    )
+    assert rows
+    for name, *sizes in rows:
+        size = parse_size(name)
+        expected = capacity_bytes(size) // MB, resident_bound(size, 256 * MB) // MB, limit_mb(name)
+        assert sizes == [f"{each:,}" for each in expected]
