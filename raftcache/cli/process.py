@@ -17,12 +17,14 @@ import structlog
 from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.systemd import SystemdNotifier
 from raftcache.config import Settings
+from raftcache.config.memory import resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.addresses import describe_address_error
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
+from raftcache.runtime.process import resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
@@ -80,6 +82,8 @@ async def run(settings: Settings) -> None:
 async def _run(settings: Settings) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
     node = Node(settings, runtime)
+    bound = resident_bound(settings.max_memory, settings.max_memory_clients)
+    node.memory_pressure.resident = lambda: (resident_bytes() or 0, bound)
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     huge_pages, defragmenter = HugePages(runtime), Defragmenter(node)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.can_become_ready)
