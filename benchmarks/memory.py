@@ -15,6 +15,7 @@ This benchmark calibrates ``ENTRY_BYTES`` and ``Collection.size``. Linux only.
 from __future__ import annotations
 
 import argparse
+import ctypes
 import gc
 import multiprocessing
 import os
@@ -28,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import redis
-from measuring.shapes import SHAPES, Commands, charged_bytes, commands_for_keys, fill
+from measuring.shapes import SHAPES, Commands, charged_bytes, commands_for_keys, fill, key_name
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
@@ -45,7 +46,9 @@ CASES = [
 
 
 def resident_bytes() -> int:
-    """Return the resident set size of this process in bytes."""
+    """Return the resident set size of this process in bytes, after releasing unused memory."""
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -82,15 +85,17 @@ def measure_redis(shape: str, keys: int) -> float | None:
                 server.kill()
 
 
+def encode_resp(command: list[bytes]) -> bytes:
+    """Encode a command in RESP."""
+    return b"*%d\r\n" % len(command) + b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in command])
+
+
 def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
     """Return by how many bytes per key the ``used_memory`` of an empty Redis server grows."""
     with redis.Redis(unix_socket_path=str(socket)) as client:
         before = client.info("memory")["used_memory"]
-        data = b"".join(
-            b"*%d\r\n%b"
-            % (len(command), b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in command]))
-            for command in commands_for_keys(commands, keys)
-        )
+        template = b"".join(map(encode_resp, commands_for_keys(commands, 1)))
+        data = b"".join([template.replace(key_name(0), key_name(n)) for n in range(keys)])
         pipe = ["redis-cli", "-s", str(socket), "--pipe"]
         if subprocess.run(pipe, input=data, capture_output=True, check=False).returncode:
             return None

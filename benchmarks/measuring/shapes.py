@@ -110,11 +110,16 @@ A number in a description counts the elements, which have 10 bytes unless it sta
 """
 
 
+def key_name(number: int) -> bytes:
+    """Return the name of a key, which has 16 bytes."""
+    return b"key:%012d" % number
+
+
 def commands_for_keys(commands: Commands, keys: int) -> Iterator[list[bytes]]:
-    """Yield ``commands`` for each of ``keys`` keys, whose names have 16 bytes."""
+    """Yield ``commands`` for each of ``keys`` keys."""
     positions = [command.index(KEY) for command in commands]
     for number in range(keys):
-        key = b"key:%012d" % number
+        key = key_name(number)
         for command, position in zip(commands, positions, strict=True):
             yield [*command[:position], key, *command[position + 1 :]]
 
