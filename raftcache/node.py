@@ -43,6 +43,7 @@ from raftcache.cluster.control.shutdown import GracefulStop
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import (
+    Allocation,
     BackupReply,
     BackupRequest,
     BatchKind,
@@ -223,6 +224,7 @@ class Node:
         self.controller = Controller(
             runtime, peers, topology, self.replicas, self.reports, self.agreement
         )
+        self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
@@ -485,6 +487,7 @@ class Node:
         if self._timer is not None:
             self._timer.cancel()
         self.bootstrapper.close()
+        self.reports.close()
         self.router.close()
         self.sequencer.close()
         self.channels.close()
@@ -626,6 +629,8 @@ class Node:
                 self.bootstrapper.on_decided()
             case RebalancePlan() as body:
                 self.controller.on_plan(body)
+            case Allocation() as body:
+                self.budgets.on_allocation(body)
             case RemoveRequest() as body:
                 if (reply := self.controller.on_remove(body)) is not None:
                     self.peers.send(node, payload(reply))

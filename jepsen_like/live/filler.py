@@ -20,7 +20,7 @@ from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.system import System
 
 WRITERS: Final = 4
-MEMORY_KEYS, MEMORY_BYTES = 600, 32 * 1024
+MEMORY_KEYS, MEMORY_BYTES = 1200, 32 * 1024
 """Number and size of the values that fill memory."""
 DISK_KEYS, DISK_BYTES = 40, 64 * 1024
 """Number of keys, and value size in bytes, for the writes during a disk-full fault.
@@ -47,6 +47,7 @@ class Filler:
         self._memory_keys: list[str] = []
         if any(system.evicts(key) for key in self._disk_keys):
             self._memory_keys = _keys(MEMORY_KEYS, system.evicts)
+            self._disk_keys = _keys(DISK_KEYS, system.evicts)  # other groups must stay small
 
     async def run(self) -> None:
         """Write until canceled."""

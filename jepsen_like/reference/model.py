@@ -566,8 +566,8 @@ class ReferenceModel:
         """
         settings, sessions = self.settings, self.sessions
         max_bytes = settings.max_idempotency_keys * 1024
-        if settings.budget_bytes:
-            max_bytes = min(max_bytes, settings.budget_bytes // 8)
+        if share_bytes := settings.share_bytes or settings.budget_bytes:
+            max_bytes = min(max_bytes, share_bytes // 8)
         while sessions:
             oldest = next(iter(sessions))
             expired = sessions[oldest].used_ms + settings.idempotency_key_ttl_ms <= self.time_ms
@@ -1005,6 +1005,7 @@ class ReferenceModel:
         if (
             op.policy not in RULES
             or not 0 <= op.budget_bytes <= INT64_MAX
+            or not 0 <= op.share_bytes <= INT64_MAX
             or not 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
             or not 0 <= op.max_idempotency_keys < 2**32
             or len(op.cluster_id) > 64
@@ -1012,7 +1013,7 @@ class ReferenceModel:
         ):
             return Result(Status.INVALID)
         old = self.settings
-        op = replace(op, configured_policy="", configured_budget_bytes=0, configured_events=None)
+        op = replace(op, configured_policy="", memory_limit=0, configured_events=None)
         if old.configured_events == op.events:
             op = replace(op, events=old.events, configured_events=op.events)
         if old.cluster_id:
@@ -1021,15 +1022,15 @@ class ReferenceModel:
             old.configured_policy == op.policy
         ):  # the configured value is unchanged, so keep the override
             op = replace(op, policy=old.policy, configured_policy=op.policy)
-        if old.configured_budget_bytes == op.budget_bytes > 0:
-            op = replace(op, budget_bytes=old.budget_bytes, configured_budget_bytes=op.budget_bytes)
+        if old.configured_memory in (0, op.configured_memory):
+            op = replace(op, memory_limit=old.memory_limit)
         return self._apply_settings(op)
 
     def _apply_override(self, op: ConfigOverride) -> Result:
         new = self.settings
         if new.budget_bytes == 0:
             return Result(Status.LOCKED)
-        if (op.policy and op.policy not in RULES) or not 0 <= op.budget_bytes <= INT64_MAX:
+        if (op.policy and op.policy not in RULES) or not 0 <= (op.memory_limit or 0) <= INT64_MAX:
             return Result(Status.INVALID)
         if op.policy:
             configured = new.configured_policy or new.policy
@@ -1038,10 +1039,8 @@ class ReferenceModel:
                 policy=op.policy,
                 configured_policy=configured if configured != op.policy else "",
             )
-        if op.budget_bytes:
-            size, configured_size = op.budget_bytes, new.configured_budget_bytes or new.budget_bytes
-            configured_size = configured_size if configured_size != size else 0
-            new = replace(new, budget_bytes=size, configured_budget_bytes=configured_size)
+        if op.memory_limit is not None:
+            new = replace(new, memory_limit=op.memory_limit)
         if op.events is not None:
             configured_events = (
                 new.events if new.configured_events is None else new.configured_events

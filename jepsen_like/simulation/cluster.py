@@ -33,7 +33,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
 from raftcache.config import Member, Settings
@@ -75,6 +75,8 @@ ABORT_RESTART_S: Final = 0.05
 """Delay before restarting a process that aborted."""
 SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
+CLAIMED_BYTES: Final = 320 * 1024
+"""Part of the capacity of a node with ``SMALL_MEMORY`` that belongs to groups that never evict."""
 DEFAULT_MEMORY: Final = 256 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
 MAX_SCRIPT_STEPS: Final = 2_000_000
@@ -241,6 +243,20 @@ class SimReplica(Replica):
     node: SimNode
     observer: Observer
 
+    def claim_memory(self, size: int) -> None:
+        """Report at least ``size`` bytes of non-evictable data to the controller.
+
+        The group then never has to evict keys for another group, which most workloads rely on.
+        """
+        report = self.demand.report
+
+        def with_claim() -> Demand:
+            demand = report()
+            used, needed = max(size, demand.used), max(size, demand.needed)
+            return Demand(used, used, needed, needed, max(size, demand.peak))
+
+        self.demand.report = with_claim  # type: ignore[method-assign]
+
     def submit(self, batch: Batch) -> None:
         if not self.raft.closed:
             self.observer.on_batch(self.node, self.id, batch)
@@ -343,6 +359,8 @@ class SimNode(Node):
         replica = super().make_replica(group)
         assert isinstance(replica, SimReplica)
         replica.node, replica.observer = self, self._sim.observer
+        if self._sim.small_memory and group < self._sim.first_filled_group:
+            replica.claim_memory(CLAIMED_BYTES // self._sim.first_filled_group)
         self.peers.groups[group] = self._with_faults(replica.raft)
         self._instrument_raft(group, replica.raft)
         self._sim.observer.on_replica(self, group)
@@ -667,8 +685,9 @@ class Cluster:
         self.small_memory = groups > 1 and rng.random() < 0.3
         """Whether the nodes' ``max_memory`` is only ``SMALL_MEMORY``.
 
-        If so, the workload fills the highest-numbered group to force evictions.
+        If so, the workload fills the groups from ``first_filled_group`` on to force evictions.
         """
+        self.first_filled_group = max(1, groups - scheduler.make_rng("filled").choice((1, 2, 2)))
         self.large_bytes = rng.choice((10, 20, 64 * 1024))
         """Bytes of keys and values above which replicas treat a batch as large
         (``ReplicaOptions.large_bytes``).

@@ -51,6 +51,7 @@ from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
+from jepsen_like.simulation.workloads.backlog import Backlog
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
 from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
@@ -281,7 +282,7 @@ class SimRun:
             (self.strict if tester.strict else self.participants).extend(tester.clients(self))
         self.participants += self.strict[1:]
         if small:
-            self.fillers = [Filler(self.target)]
+            self.fillers = [Filler(self.target), Backlog(self.target)]
             self.participants += self.fillers
 
     def execute(self) -> None:

@@ -253,13 +253,16 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """Random ID of the cluster, which never changes once set (see ``raft.transport.identity``)."""
     no_evict_prefixes: tuple[bytes, ...] = ()
     """Prefixes of keys that are never evicted, regardless of the policy."""
-    configured_budget_bytes: int = 0
+    share_bytes: int = 0
+    """The budget that the group would have if each node divided its capacity equally, or 0.
+
+    Limits that must not change with the demand of other groups are derived from this value.
+    """
     configured_policy: str = ""
     """The configured eviction policy, saved here while a run-time ``ConfigOverride`` replaces
     ``policy``.
 
-    ``configured_budget_bytes`` does the same for ``budget_bytes``. Without an override, the fields
-    are empty and 0.
+    Without an override, the field is empty.
     """
     cluster_version: int = 0
     """The cluster version that governs the subsequent log entries.
@@ -268,7 +271,7 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     replicas switch to the new behavior at the same log entry. See ``runtime.cluster_version``.
     """
     revision: int = 0
-    """The revision of the cluster's membership list that was used to compute ``budget_bytes``."""
+    """The revision of the cluster's membership list that was used to compute ``share_bytes``."""
     members: bytes = b""
     """The cluster's encoded membership list, in group 0 only.
 
@@ -285,6 +288,20 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     near_cache_prefixes: tuple[bytes, ...] = ()
     """Prefixes of the keys that clients may cache under a lease (see ``AcquireLease``)."""
     near_cache_lease_ms: int = 0
+    budget_revision: int = 0
+    """The revision of the grant from which ``budget_bytes`` was taken, or 0."""
+    allocation: bytes = b""
+    """The encoded division of the nodes' memory among the groups, in group 0 only.
+
+    It is opaque to the state machine (see ``cluster.control.budgets``).
+    """
+    memory_limit: int = 0
+    """The capacity of every node as set by a ``ConfigOverride``, or 0; in group 0 only."""
+    configured_memory: int = 0
+    """The configured capacity that a majority of the members last had, or 0; in group 0 only.
+
+    A change of this value ends the override ``memory_limit``.
+    """
 
     @property
     def protected_prefixes(self) -> tuple[bytes, ...]:
@@ -297,14 +314,14 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
 
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
-    """Override the memory budget, eviction policy or keyspace notification flags at run time.
+    """Override the nodes' capacity, eviction policy or keyspace notification flags at run time.
 
-    A budget of 0 or an empty policy leaves that setting unchanged. An override lasts until the
-    setting changes in the node configuration and a ``Configure`` operation replicates the new
-    value.
+    An empty policy leaves that setting unchanged. An override lasts until the setting changes in
+    the node configuration and a ``Configure`` operation replicates the new value.
     """
 
-    budget_bytes: int = 0
+    memory_limit: int | None = None
+    """New capacity of every node in bytes, 0 for the configured one, or None for no change."""
     policy: str = ""
     events: str | None = None
     """New ``notify_keyspace_events`` flags, or None to leave the current flags unchanged."""

@@ -7,6 +7,7 @@ ACLs and backups.
 from __future__ import annotations
 
 import enum
+import math
 
 import msgspec
 
@@ -282,13 +283,95 @@ class TimeReply(msgspec.Struct, array_like=True, gc=False, tag=11):
     is_source: bool
 
 
+class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The memory that a group uses and needs, in bytes (see ``replica.demand``).
+
+    Attributes:
+        pinned: The part of ``used`` that cannot be evicted.
+        needed: The budget with which the waiting writes would evict nothing.
+        required: The budget with which none of the waiting writes would be rejected.
+        peak: The highest value of ``needed`` in the last few seconds.
+        age_s: The time for which the keys that are evicted next have not been used; infinite if it
+            is unknown.
+        idle_s: Quantiles of the evictable keys' idle times, longest first.
+        exact: Whether a waiting write must not evict, so that any free memory is worth moving.
+    """
+
+    used: int = 0
+    pinned: int = 0
+    needed: int = 0
+    required: int = 0
+    peak: int = 0
+    age_s: float = math.inf
+    idle_s: tuple[float, ...] = ()
+    exact: bool = False
+
+
+class ReplicaBudget(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The memory that one replica holds.
+
+    Attributes:
+        revision: The ``Grant.revision`` that the replica has applied.
+        held_bytes: The replica's budget, or its memory usage if that is higher.
+    """
+
+    group: int
+    revision: int
+    held_bytes: int
+
+
+class Keep(enum.IntEnum):
+    """The data that a group must keep when its memory budget shrinks."""
+
+    EVERYTHING = 0
+    PINNED = 1
+    """The keys that cannot be evicted."""
+    NOTHING = 2
+    """A node's capacity is too small even for those keys. They stay, and exceed the budget."""
+
+
+class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The memory that the controller has granted to one group, in bytes.
+
+    Attributes:
+        budget: The memory budget that the group is to apply.
+        target: The budget that the group gets once other groups have released the memory.
+        reserved: The most memory that a replica of the group may still hold.
+        nodes: The nodes on which that memory is reserved.
+        incoming: The node to which the leader may copy the group, or an empty string.
+        revision: The revision of the allocation that last changed ``budget`` or ``incoming``.
+    """
+
+    budget: int
+    target: int
+    reserved: int
+    nodes: tuple[str, ...] = ()
+    incoming: str = ""
+    keep: Keep = Keep.EVERYTHING
+    revision: int = 0
+
+
+class Allocation(msgspec.Struct, array_like=True, frozen=True, tag=60):
+    """The division of the nodes' memory among the groups (see ``control.budgets``).
+
+    Attributes:
+        revision: Increases with every change. 0 means that no allocation exists yet.
+        grants: The grant of each group.
+        memory_limit: The capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
+    """
+
+    revision: int = 0
+    grants: tuple[Grant, ...] = ()
+    memory_limit: int = 0
+
+
 class GroupReport(msgspec.Struct, array_like=True, gc=False):
     """The state of a group, reported by its leader in ``term``.
 
     Attributes:
         configuration: The last committed Raft configuration (set of voters).
         settled: Whether no configuration change is in progress.
-        revision: Revision of the membership list from which the memory budget was derived.
+        revision: Revision of the membership list from which the group's settings were derived.
         bytes: Size of the group's data.
         copied_bytes: Bytes of the group's data that the node ``learner`` has received so far.
     """
@@ -308,6 +391,9 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     """The voters that are reachable, have not lost their data, and are caught up with the leader's
     log.
     """
+    budget_revision: int = 0
+    """The ``Grant.revision`` that the leader has applied."""
+    demand: Demand = Demand()
 
 
 class Lifecycle(enum.IntEnum):
@@ -347,6 +433,10 @@ class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
     """The groups for which the sender has data. Replicas that are still recovering their state are
     excluded.
     """
+    replicas: tuple[ReplicaBudget, ...] = ()
+    """The memory that each of the sender's replicas holds."""
+    allocation_revision: int = 0
+    """The revision of the latest ``Allocation`` that the sender has received."""
 
 
 class MoveOrder(msgspec.Struct, array_like=True, frozen=True):
@@ -926,6 +1016,7 @@ Message = (
     | TimeReply
     | NodeReport
     | RebalancePlan
+    | Allocation
     | RemoveRequest
     | RemoveReply
     | PublishRequest

@@ -24,6 +24,7 @@ from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.bootstrap import BootstrapResult
+from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.messages import BatchKind, MoveStatus, RemoveReply, RemoveRequest
 from raftcache.cluster.metadata.script_cache import ScriptStore
 from raftcache.cluster.metadata.sentinel_names import ServiceNames
@@ -102,9 +103,11 @@ class Placement(msgspec.Struct, frozen=True):
     pinned_bytes: int = 0
     """Memory used by the group's keys that cannot be evicted, in bytes."""
     limit_bytes: int = 0
-    """The largest memory budget that the group can get, in bytes."""
+    """The largest memory budget that the group can reach if the other groups evict all that they
+    can, in bytes.
+    """
     limiting_node: str = ""
-    """The node whose memory determines ``limit_bytes``."""
+    """ID of the node whose capacity determines ``limit_bytes``."""
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
@@ -144,9 +147,9 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """Memory used by the keys, in bytes."""
     budget_bytes: int
     """Memory budget of the group, in bytes."""
-    configured_bytes: int
-    """Memory budget of the group according to the nodes' settings, in bytes, ignoring ``CONFIG SET
-    maxmemory``.
+    limit_bytes: int
+    """The largest memory budget that the group can reach if the other groups evict all that they
+    can, in bytes.
     """
     hits: int
     """Number of reads of a key that exists."""
@@ -169,10 +172,6 @@ class GroupStatus(msgspec.Struct, frozen=True):
     state_conflict: bool = False
     """Whether the state digests (hashes of the data) of the replicas differ and none has a
     majority.
-    """
-    full: bool = False
-    """Whether keys that cannot be evicted fill the group's memory budget, so that writes are
-    rejected.
     """
 
 
@@ -461,6 +460,11 @@ class Service(Protocol):
     @property
     def topology(self) -> Topology:
         """The members, replica placement and current leaders."""
+        ...
+
+    @property
+    def budgets(self) -> Budgets:
+        """The nodes' capacities and their division among the groups."""
         ...
 
     @property

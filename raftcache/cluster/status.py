@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftcache import __version__
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap
+from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
@@ -20,6 +21,7 @@ from raftcache.cluster.control.shutdown import GracefulStop
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
+from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.replica.manager import ReplicaManager, ReplicaOwner
 from raftcache.cluster.service import (
     ClusterStatus,
@@ -38,6 +40,7 @@ class StatusSources(ReplicaOwner, Protocol):
     agreement: SettingsAgreement
     balancer: LeaderBalancer
     bootstrapper: Bootstrap
+    budgets: Budgets
     clock: ClusterClock
     controller: Controller
     memory_pressure: MemoryPressure
@@ -285,7 +288,7 @@ class StatusReporter:
 
     def capacity_bytes(self, node: str) -> int:
         """Return the memory in bytes that the replicas on the member ``node`` share."""
-        return self._topology.memory_bytes(node)
+        return self._node.budgets.capacity(node)
 
     def recovery_tokens(self) -> dict[str, int]:
         """Return a mapping from each of ``ClusterStatus.recovery_tokens`` to its group."""
@@ -314,9 +317,16 @@ class StatusReporter:
         known = reports.last(group) if replica is None else replica.machine.settings
         if known is None:
             return found
-        pinned = 0 if replica is None else replica.machine.cache.table.pinned_bytes
-        found = replace(found, pinned_bytes=pinned, limit_bytes=known.budget_bytes)
-        return replace(found, budget_bytes=known.budget_bytes, policy=known.policy)
+        pinned = reports.pinned_size_of(group) if replica is None else usage(replica.machine)[1]
+        limit_bytes, limiting_node = self._node.budgets.limit(group)
+        return replace(
+            found,
+            budget_bytes=known.budget_bytes,
+            policy=known.policy,
+            pinned_bytes=pinned,
+            limit_bytes=max(limit_bytes, known.budget_bytes),
+            limiting_node=limiting_node,
+        )
 
     def _group_status(self, group: int) -> GroupStatus:
         replica = self._node.replica_manager.replicas[group]
@@ -328,6 +338,7 @@ class StatusReporter:
         else:
             role = "follower" if raft.leader is not None else "candidate"
         stats = machine.stats
+        limit_bytes = max(self._node.budgets.limit(group)[0], machine.settings.budget_bytes)
         return GroupStatus(
             id=group,
             # Elections use the latest voters in the log, even if they are uncommitted.
@@ -347,8 +358,7 @@ class StatusReporter:
             databases=tuple(machine.cache.table.databases()),
             bytes=stats.bytes,
             budget_bytes=machine.settings.budget_bytes,
-            configured_bytes=machine.settings.configured_budget_bytes
-            or machine.settings.budget_bytes,
+            limit_bytes=limit_bytes,
             hits=stats.hits,
             misses=stats.misses,
             evictions=stats.evictions,
@@ -358,7 +368,6 @@ class StatusReporter:
             recovering=raft.recovery.active,
             verified_index=raft.state_check.verified_index,
             state_conflict=raft.state_check.conflict,
-            full=machine.cache.full,
         )
 
 

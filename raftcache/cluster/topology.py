@@ -192,11 +192,10 @@ class Topology:
         entry = self.listed.get(node)
         return (entry and entry.memory_bytes) or self.me.memory_bytes
 
-    def budget_bytes(self, nodes: Iterable[str]) -> int:
-        """Return the memory budget, in bytes, of a group whose replicas are on ``nodes``.
+    def share_bytes(self, nodes: Iterable[str]) -> int:
+        """Return the equal share of memory, in bytes, of a group whose replicas are on ``nodes``.
 
-        Each node divides its memory into equal shares, one per group. The budget is the smallest
-        share among ``nodes``.
+        It is the smallest part that the group gets if each node divides its memory equally.
         """
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)

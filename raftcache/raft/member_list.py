@@ -94,8 +94,8 @@ class MemberEntry(msgspec.Struct, array_like=True, frozen=True):
     """An entry in the membership list.
 
     Attributes:
-        shares: Number of equal shares into which the member's memory is divided. Each replica on
-            the member may use one share, so there are at least as many shares as replicas.
+        shares: Number of equal shares into which the member's memory for logs and idempotency
+            records is divided. There are at least as many shares as replicas on the member.
         remove_up_to: An incarnation (process start ID) if the member is being removed, otherwise 0.
             The removal does not apply if the member restarts with a higher incarnation.
     """
@@ -142,6 +142,12 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         others = (each.profile for each in self.members if each.profile.id != profile.id)
         count = 1 + sum(other.memory_bytes == profile.memory_bytes for other in others)
         return profile.memory_confirmed or 2 * count > len(self.members)
+
+    def majority_memory(self) -> int:
+        """Return the effective memory limit that a majority of the members has, or 0 if none."""
+        limits = sorted(each.memory_bytes for each in self.members)
+        median = limits[len(limits) // 2] if limits else 0
+        return median if 2 * limits.count(median) > len(limits) else 0
 
     def newer_than(self, other: MemberList) -> bool:
         """Return whether this membership list supersedes ``other``.

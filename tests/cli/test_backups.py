@@ -199,15 +199,9 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
         restore(one, tmp_path / "cut", replace=True)
     try:
         keys.config_set("maxmemory", 2_000_000)
-
-        def budgets() -> list[int]:
-            return http_client.request_node(one.urls[0], "GET", "/v1/restore").json["budgets"]
-
-        wait_until(lambda: budgets()[0] <= 2_000_000, "the new memory budget")
-        with pytest.raises(BackupError, match=r"does not fit: group 0 needs 3\.0 MB"):
+        with pytest.raises(BackupError, match=r"does not fit: node \w+ needs 3\.0 MB"):
             restore(one, path, replace=True)
         keys.config_set("maxmemory", 4_000_000)
-        wait_until(lambda: budgets()[0] > 3_100_000, "the new memory budget")
         with pytest.raises(BackupError, match=r"does not fit: .*Group \d.* use --evict") as error:
             restore(one, path, merge=True)
         assert error.value.code == http_client.EXIT_UNKNOWN

@@ -34,7 +34,7 @@ def group_status(identifier: int, leader: str | None) -> GroupStatus:
         databases=((0, 10, 2),),
         bytes=300,
         budget_bytes=1000,
-        configured_bytes=1000,
+        limit_bytes=1000,
         hits=11,
         misses=12,
         evictions=13,

@@ -60,10 +60,11 @@ SMALL_MEMORY: Final = {
     "log_retention": "12mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }
-"""Node settings for eviction tests. They limit the memory budget of each group to 7 to 9 MB.
+"""Node settings for eviction tests. The filled group takes most of each node's capacity.
 
-This budget is small enough that about 1,000 large values cause evictions. It is still large enough
-for the idempotency keys that the clients use in several minutes.
+The capacity is small enough that about 1,000 large values cause evictions. It is still large enough
+for the idempotency keys that the clients use in several minutes, and the keys of the other groups
+fit into the minimum budget that every group keeps.
 """
 LOG_RETENTION: Final = "2mb"
 """The ``log_retention`` setting of the nodes.

@@ -13,6 +13,7 @@
 - ``freshness``: every read observes a sufficiently recent log index.
 - ``at_most_once``: no write is applied more often than clients submitted it.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
+- ``memory``: the memory budgets of a node's groups never exceed its capacity.
 - ``budgets``: no log entry or event-loop iteration exceeds its limit on work.
 - ``divergence``: state digests differ only after injected corruption, which is repaired.
 - ``leaks``: without keys and clients, a node holds no more resources than at startup.

@@ -217,9 +217,12 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Peers._logged_failures": lambda node, _: _members(node, _) + 1,
     "Peers._unauthenticated_logged_at": lambda *_: 30,  # one per rejection reason
     "PeerRanking.nodes|Followers.voters": _members_or_groups,
-    "NodeReport.led_groups|Reports._reported_state": _members_or_groups,
+    "NodeReport.led_groups": _members_or_groups,
+    "Reports._reported_state": lambda node, _: 2 * _groups(node, _),
     "NodeStatistics.led_groups|ClusterState.sizes|NodeReport.placement": _groups,
     "FastPath.led_groups|DataDirectory.groups": _groups,
+    "ClusterState.pinned|Budgets._views|Budgets._limits|Budgets._unapplied": _groups,
+    "_Policy.*": _members_or_groups,
     "Reports.epochs[]|ReplicaManager.peer_epochs[]": lambda node, _: (
         _members(node, _) * _groups(node, _)
     ),
@@ -265,6 +268,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     # These hold no resources: totals of work and statistics of other nodes.
     "Meter.bytes|Meter.steps|PythonMeter.bytes|PythonMeter.steps": _unbounded,
     "GroupStatistics.bytes|NodeStatistics.bytes|GroupReport.bytes|MoveStatus.bytes": _unbounded,
+    "Demand.used|ReplicaBudget.held_bytes": _unbounded,
     # The simulator's own record of the keys that the last entry evicted.
     "Table.evicted": _unbounded,
 }

@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
-from raftcache.cache.ops import Configure
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
 from raftcache.raft.configuration import Configuration
@@ -162,7 +161,7 @@ class MembershipChecker:
         controller = cluster.nodes.get(cluster.leader(0) or "")
         if controller is None or any(cluster.setting_overrides.values()):
             return
-        budgets = [_budget(node.hosted[group].machine.settings)]
+        budgets = [node.hosted[group].machine.settings.budget_bytes]
         for other in range(cluster.groups):
             leader, report = (
                 cluster.nodes.get(cluster.leader(other) or ""),
@@ -171,7 +170,7 @@ class MembershipChecker:
             if leader is None or report is None or report[0] != leader.name:
                 return
             if other != group and learner in cluster.committed(other).voters:
-                budgets.append(_budget(leader.hosted[other].machine.settings))
+                budgets.append(leader.hosted[other].machine.settings.budget_bytes)
         if sum(budgets) > (memory := node.topology.memory_bytes(learner)):
             details = (
                 f"the memory budgets {budgets} of the groups on {learner} add up to more than its"
@@ -303,11 +302,12 @@ class MembershipChecker:
         """Describe the groups whose memory budget is wrong.
 
         A node reserves up to half of its memory for the log, and divides the rest into equal quotas
-        for its groups. A group's budget must equal the smallest quota that any of its voters
-        provides. If a node's memory was reduced, the old amount still applies unless
+        for its groups. A group's share must equal the smallest quota that any of its voters
+        provides, and so must its budget if memory is ample. The budgets on a node must fit into its
+        memory. If a node's memory was reduced, the old amount still applies unless
         ``confirm_max_memory`` confirms the new amount or a majority of the members has it.
         """
-        cluster, shares = self._cluster, {}
+        cluster, shares, problems = self._cluster, {}, []
         listed = cluster.member_list()
         configured = {
             name: _memory(x.settings) for name, x in cluster.nodes.items() if name in listed
@@ -318,20 +318,22 @@ class MembershipChecker:
             approved = confirmed or 2 * [*configured.values()].count(memory) > len(listed)
             in_effect = memory if approved else max(memory, listed[name].memory_bytes)
             shares[name] = in_effect // max(1, len(node.hosted))
-        return [
+            if sum(x.machine.settings.budget_bytes for x in node.hosted.values()) > in_effect:
+                problems.append(f"the memory budgets on {name} exceed its {in_effect} bytes")
+        return problems + [
             f"group {group} on {node.name} has memory budget {budget}, expected the smallest"
             " memory quota that any of its voters provides; each node's quota per group is"
             f" {shares}"
             for group in range(cluster.groups)
             for node, replica in cluster.replicas(group)
-            if (budget := _budget(replica.machine.settings))
-            != min(shares[name] for name in cluster.committed(group).voters)
+            for settings in [replica.machine.settings]
+            for budget in {
+                settings.share_bytes,
+                *[settings.budget_bytes] * (not cluster.small_memory),
+            }
+            if budget != min(shares[name] for name in cluster.committed(group).voters)
         ]
 
 
 def _memory(settings: Settings) -> int:
     return capacity_bytes(settings.max_memory)
-
-
-def _budget(settings: Configure) -> int:
-    return settings.configured_budget_bytes or settings.budget_bytes

@@ -14,6 +14,7 @@
 - Acknowledged data is on disk (``durability``), is recoverable from it (``crash_consistency``), and
   is never lost (``log_acks``).
 - Configuration changes are safe (``membership``).
+- The memory budgets stay within each node's capacity (``memory``).
 - A restarted node receives no replies to its earlier requests, and a leader confirms reads with a
   quorum (``rpc_replies``).
 - No replica ever truncates an entry that it knows to be committed, even temporarily.
@@ -42,6 +43,7 @@ from jepsen_like.simulation.invariants.freshness import FreshnessChecker
 from jepsen_like.simulation.invariants.leaks import LeakChecker
 from jepsen_like.simulation.invariants.log_acks import LogAckChecker
 from jepsen_like.simulation.invariants.membership import MembershipChecker
+from jepsen_like.simulation.invariants.memory import MemoryChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
@@ -89,7 +91,7 @@ class InvariantChecker(Observer):
         self.state_checker = StateChecker(cluster, self.budgets)
         self.elections = 0
         self.freshness = FreshnessChecker(cluster)
-        self.members = MembershipChecker(cluster)
+        self.members, self._memory = MembershipChecker(cluster), MemoryChecker(cluster)
         self._degraded_at: dict[str, float] = {}
         """Simulated time at which each node was last paused or slowed down."""
         self._loaded_index: dict[tuple[int, str], int] = {}
@@ -146,12 +148,14 @@ class InvariantChecker(Observer):
             )
 
     def on_node(self, node: SimNode) -> None:
+        self._memory.on_node(node)
         self._rpc_replies.on_node(node)
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
         forwarder.send = partial(self._forward, forwarder.send)  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
+        self._memory.on_replica(node, group)
         self._log_acks.on_replica(node, group)
         self._loaded_index[group, node.name] = node.journals[group].last_index
         self._compared_up_to.pop((node.name, node.process.incarnation, group), None)
@@ -276,6 +280,7 @@ class InvariantChecker(Observer):
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
     ) -> None:
+        self._memory.on_applied(node, group, index, first=index > self._applied[group][0])
         if index > self._applied[group][0]:
             self._applied[group] = index, node.journals[group].term_at(index) or 0
             self.freshness.on_applied(node, group, index)
@@ -424,6 +429,7 @@ class InvariantChecker(Observer):
         """Describe why the replicas have not converged, or return an empty list if they have."""
         problems = [f"{name} has not recovered its data" for name in self._cluster.damaged()]
         problems += self.members.convergence_problems() + self._divergence.unrepaired()
+        problems += self._memory.convergence_problems()
         for group in range(self._cluster.groups):
             applied = {
                 node.settings.node: replica.raft.applied_index

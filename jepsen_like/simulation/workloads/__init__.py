@@ -4,6 +4,7 @@
 - ``clients``, ``load``: the general workload clients of ``jepsen_like.clients``, their request rate
   and their history.
 - ``near``: near caches, whose holders drift, pause, fork and fail to acknowledge.
+- ``backlog``: moves the demand for memory between groups.
 - ``backups``, ``pipelines``, ``queues``, ``ttl``, ``watch``: the feature workloads of
   ``jepsen_like.workloads``, extended with what only the simulator can observe or inject.
 """

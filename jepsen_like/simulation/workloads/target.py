@@ -221,11 +221,11 @@ class SimTarget(ClientHost):
         return _MonitoredClient(client, self, node)
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` may be evicted. In runs with little memory, only the last group
-        evicts.
+        """Return whether ``key`` may be evicted. In runs with little memory, only the last one or
+        two groups evict.
         """
         group = self._slots.group_of(key.encode())
-        return self._cluster.small_memory and group == self._cluster.groups - 1
+        return self._cluster.small_memory and group >= self._cluster.first_filled_group
 
 
 class _MonitoredClient:

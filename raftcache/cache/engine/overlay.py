@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -35,7 +35,16 @@ from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
 from raftcache.cache.engine.transaction import Transaction, evaluate, limit_result
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, LimitError
 from raftcache.cache.keyspace.store import RENAME_SLACK_DIVISOR, Cache
-from raftcache.cache.keyspace.table import Chunks, Edit, Entry, Table, new_entry, overwrite, size_of
+from raftcache.cache.keyspace.table import (
+    MAX_KEY_BYTES,
+    Chunks,
+    Edit,
+    Entry,
+    Table,
+    new_entry,
+    overwrite,
+    size_of,
+)
 from raftcache.cache.ops import (
     Atomic,
     Change,
@@ -126,11 +135,19 @@ class _CacheView(Cache):
     """A cache as command handlers see it at the time of an evaluation."""
 
     time_ms = 0
+    min_budget = 0
+    """The highest budget in bytes that a write needed and did not get, or 0."""
 
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
         self.__dict__.update(cache.__dict__)
         self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
         self.meter, self.reply_bytes = Meter(checkpoint), 0
+
+    def fits(self, key: bytes, cost: int) -> bool:
+        if 0 < self.table.budget < cost:
+            self.min_budget = max(self.min_budget, cost)
+            return False
+        return len(key) <= MAX_KEY_BYTES
 
 
 class _Leases:
@@ -238,6 +255,24 @@ class Overlay(Transaction):
     def size(self) -> int:
         """A generous estimate of the encoded size of the effects, in bytes."""
         return self._key_bytes + self.written + self.cache.meter.bytes
+
+    @property
+    def min_budget(self) -> int:
+        """A lower bound in bytes of the memory budget with which no operation would have been
+        rejected, or 0 if none was rejected for lack of memory.
+        """
+        return cast(_CacheView, self.cache).min_budget
+
+    def growth(self, exact_above: int) -> int:
+        """Return the bytes by which the changes increase memory usage. It may suspend the fiber.
+
+        A result of at most ``exact_above`` may be too high, which is cheaper to compute.
+        """
+        growth, cost, stored = self._total_cost, self.cache.cost, self._stored
+        for key in checkpointed(self._pending) if growth > exact_above else ():
+            if (entry := stored[key]) is not None:
+                growth -= cost(key, size_of(entry))
+        return max(0, growth)
 
     @property
     def keys_used(self) -> int:
@@ -687,6 +722,7 @@ class Overlay(Transaction):
         if limit is not None and after > before and others + after > limit:
             if table.unclassified:
                 raise KeyLockedError(changes[0][0])
+            cast(_CacheView, self.cache).min_budget = max(self.min_budget, others + after)
             return False
         self._pinned_bytes = others + pinned_after
         return True

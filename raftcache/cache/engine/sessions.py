@@ -34,7 +34,7 @@ SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
 BYTES_PER_SESSION: Final = 1024
 BUDGET_DIVISOR: Final = 8
 """Idempotency sessions (stored results of retryable writes) may use at most ``1 / BUDGET_DIVISOR``
-of the group's memory budget, in addition to the cache entries.
+of the group's equal share of memory (``Configure.share_bytes``), in addition to the cache entries.
 """
 SMALL_RECORD_BYTES: Final = 256
 """Size above which encoding or decoding a stored result counts toward the CPU budget of the log
@@ -114,8 +114,8 @@ class Sessions:
         self.ttl_ms = settings.idempotency_key_ttl_ms
         self.max_idempotency_keys = settings.max_idempotency_keys
         self.max_bytes = settings.max_idempotency_keys * BYTES_PER_SESSION
-        if settings.budget_bytes:
-            self.max_bytes = min(self.max_bytes, settings.budget_bytes // BUDGET_DIVISOR)
+        if share_bytes := settings.share_bytes or settings.budget_bytes:
+            self.max_bytes = min(self.max_bytes, share_bytes // BUDGET_DIVISOR)
         self.native = self.table, self.ttl_ms, self.max_idempotency_keys, self.max_bytes
         """The table and its limits, in the form that ``Table.run`` takes."""
 

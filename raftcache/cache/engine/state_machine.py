@@ -901,7 +901,7 @@ def merge_settings(old: Configure, new: Configure) -> Configure:
     A run-time override (``ConfigOverride``) of a setting stays in effect unless ``new`` changes the
     configured value of that setting. The cluster ID is preserved.
     """
-    budget = old.configured_budget_bytes > 0 and old.configured_budget_bytes == new.budget_bytes
+    same_memory = old.configured_memory in (0, new.configured_memory)
     policy = old.configured_policy != "" and old.configured_policy == new.policy
     events = old.configured_events == new.events
     return replace(
@@ -909,8 +909,7 @@ def merge_settings(old: Configure, new: Configure) -> Configure:
         events=old.events if events else new.events,
         configured_events=new.events if events else None,
         cluster_id=old.cluster_id or new.cluster_id,
-        budget_bytes=old.budget_bytes if budget else new.budget_bytes,
-        configured_budget_bytes=new.budget_bytes if budget else 0,
+        memory_limit=old.memory_limit if same_memory else 0,
         policy=old.policy if policy else new.policy,
         configured_policy=new.policy if policy else "",
     )
@@ -922,8 +921,7 @@ def apply_override(old: Configure, op: ConfigOverride) -> Configure:
     If ``op`` restores a setting to its value in the cluster's configuration, the setting no longer
     counts as overridden.
     """
-    budget_bytes, policy = op.budget_bytes or old.budget_bytes, op.policy or old.policy
-    configured_bytes = old.configured_budget_bytes or old.budget_bytes
+    policy = op.policy or old.policy
     configured_policy = old.configured_policy or old.policy
     events = old.events if op.events is None else op.events
     configured_events = old.events if old.configured_events is None else old.configured_events
@@ -931,8 +929,7 @@ def apply_override(old: Configure, op: ConfigOverride) -> Configure:
         old,
         events=events,
         configured_events=None if events == configured_events else configured_events,
-        budget_bytes=budget_bytes,
-        configured_budget_bytes=0 if budget_bytes == configured_bytes else configured_bytes,
+        memory_limit=old.memory_limit if op.memory_limit is None else op.memory_limit,
         policy=policy,
         configured_policy="" if policy == configured_policy else configured_policy,
     )
@@ -943,6 +940,8 @@ def valid_settings(op: Configure) -> bool:
     return (
         op.policy in RULES
         and 0 <= op.budget_bytes <= INT64_MAX
+        and 0 <= op.share_bytes <= INT64_MAX
+        and 0 <= op.memory_limit <= INT64_MAX
         and 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
         and 0 <= op.max_idempotency_keys <= MAX_FLAGS
         and len(op.cluster_id) <= 64

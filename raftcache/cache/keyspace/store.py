@@ -242,22 +242,6 @@ class Cache:
             )
         return by_scope or key in self.protected
 
-    @property
-    def full(self) -> bool:
-        """Whether non-evictable entries leave no memory for typical writes.
-
-        That is the case if they leave less than 1% of the memory budget. It is also the case if
-        they leave less than 10%, and another non-evictable entry of average size would not fit.
-
-        This property is only for status reports. ``has_capacity`` decides whether an individual
-        write is accepted.
-        """
-        table = self.table
-        if not (table.budget and table.pinned_bytes):
-            return False
-        free, average = table.budget - table.pinned_bytes, table.pinned_bytes // table.pinned
-        return free < max(table.budget // 100, min(average, table.budget // 10))
-
     def has_capacity(self, changed: Mapping[bytes, int | None], renames: bool = False) -> bool:
         """Return whether the new values would fit after evicting every other evictable entry.
 

@@ -28,7 +28,10 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.runtime.effects import Runtime
 
-_DERIVED: Final = ("budget_bytes", "cluster_id", "cluster_version", "revision", "members")
+_DERIVED: Final = (
+    *("budget_bytes", "budget_revision", "share_bytes", "allocation", "memory_limit"),
+    *("cluster_id", "cluster_version", "revision", "members"),
+)
 SHARED_FIELDS: Final = tuple(
     name
     for name in Configure.__struct_fields__
@@ -147,17 +150,16 @@ class SettingsAgreement:
         """
         if not self._reduction_pending():
             return None
-        topology = self._topology
-        share = topology.me.memory_bytes // topology.listed[topology.node].shares
-        for group, replica in self._replicas.items():
-            if (stored := replica.machine.stats.bytes) > share:
-                return (
-                    f"max_memory is too low: group {group} stores {stored} bytes, and this node's"
-                    f" setting allows {share}. The setting is ignored and evicts nothing. Raise"
-                    " max_memory, or accept the eviction: set the same value on a majority of the"
-                    " members, or set confirm_max_memory to that value on this node"
-                )
-        return None
+        capacity = self._topology.me.memory_bytes
+        stored = sum(replica.machine.stats.bytes for replica in self._replicas.values())
+        if stored <= capacity:
+            return None
+        return (
+            f"max_memory is too low: this node's groups store {stored} bytes, and its setting"
+            f" allows {capacity}. The setting is ignored and evicts nothing. Raise max_memory, or"
+            " accept the eviction: set the same value on a majority of the members, or set"
+            " confirm_max_memory to that value on this node"
+        )
 
     def _log_pending(self) -> None:
         pending, conflict = self.pending(), self.memory_conflict()

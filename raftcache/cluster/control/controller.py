@@ -9,8 +9,7 @@ A connected node that is not in the membership list is added, unless it was remo
 restarted since. A leaving or dead node is removed from the list once it hosts no replicas. One
 replica moves at a time (see ``rebalance``).
 
-Each node's memory is divided into equal *shares*, one per hosted group. The number of shares is
-increased before the node receives another group, and decreased once all moves are done. A lower
+The controller also divides each node's memory among its groups (see ``budgets``). A lower
 ``max_memory`` takes effect only once a majority of the members is configured with it, or the
 operator confirms it with ``confirm_max_memory`` (see ``agreement``).
 """
@@ -27,6 +26,7 @@ from msgspec.structs import replace
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control import planner
 from raftcache.cluster.control.agreement import SettingsAgreement
+from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.decommission import lost_majority, rejection_reason
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove
 from raftcache.cluster.control.rebalance import Rebalancer
@@ -88,6 +88,7 @@ class Controller:
         reports: Reports,
         agreement: SettingsAgreement,
     ) -> None:
+        self.budgets = Budgets(runtime, peers, topology, replicas, reports, lambda: self.plan.move)
         self._runtime = runtime
         self._peers = peers
         self._topology = topology
@@ -138,6 +139,7 @@ class Controller:
         elif self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count
             self._decide()
+        self.budgets.on_timer()
         order = self.plan.order
         for replica in self._replicas.values():
             replica.target_voters = (
@@ -203,7 +205,7 @@ class Controller:
     def _decide(self) -> None:
         before, situation = self._topology.member_list, self._situation()
         self._moves, now = (
-            self._moves or Rebalancer(self._topology, self._reports),
+            self._moves or Rebalancer(self._topology, self._reports, self.budgets),
             self._runtime.now(),
         )
         moves = self._moves.pending_moves(situation, now)
@@ -301,7 +303,7 @@ class Controller:
     ) -> MemberList:
         """Return the membership list with each member's ``shares`` updated.
 
-        A node's memory is divided into ``shares`` equal parts, and each hosted group gets one part.
+        A node's memory for logs is divided into ``shares`` equal parts, one per hosted group.
         The target of the next replica move gets an additional part for the incoming group. Once all
         moves are done, ``shares`` equals the number of hosted groups.
         """
@@ -400,6 +402,7 @@ class Controller:
             topology.member_list.replication,
             [reports.size_of(group) for group in groups],
             frozenset(group for group in groups if reports.leader_report(group) is None),
+            [reports.pinned_size_of(group) for group in groups],
         )
 
     # -- removals

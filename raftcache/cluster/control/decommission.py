@@ -5,6 +5,7 @@ that manages membership and rebalancing).
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -75,7 +76,13 @@ def rejection_reason(
             f" {len(staying)} nodes for a replication factor of {situation.target_replicas}: add"
             " a node first, or pass --allow-under-replication"
         )
-    capacity, stored = _remaining_capacity(situation, departing), sum(situation.sizes)
+    placement = _placement_without(situation, departing)
+    if placement is None:
+        return (
+            "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
+            " raise max_memory, or delete keys"
+        )
+    capacity, stored = _remaining_capacity(situation, placement), sum(situation.sizes)
     if capacity < stored and not request.evict:
         return (
             f"the remaining nodes have capacity for {capacity // _MB} of {-(-stored // _MB)} MB:"
@@ -84,9 +91,9 @@ def rejection_reason(
     return None
 
 
-def _remaining_capacity(situation: ClusterState, departing: Sequence[str]) -> int:
-    """Return how many bytes of the cached data would still fit in the groups' memory budgets after
-    the ``departing`` nodes have left the cluster.
+def _placement_without(situation: ClusterState, departing: Sequence[str]) -> list[Voters] | None:
+    """Return the voters of each group after the ``departing`` nodes have left the cluster, or None
+    if their replicas cannot be moved.
     """
     nodes = {
         name: NodeState(node.memory_bytes, node.zone, leaving=node.leaving or name in departing)
@@ -95,13 +102,25 @@ def _remaining_capacity(situation: ClusterState, departing: Sequence[str]) -> in
     placement = [*situation.placement]
     for move in planner.plan(situation._replace(nodes=nodes, leaderless=frozenset())):
         placement[move.group] = move.voters
+    stuck = any(name in departing for voters in placement for name in voters)
+    return None if stuck and any(situation.pinned) else placement
 
-    def budgets(placement: Sequence[Voters]) -> list[int]:
-        hosted = planner.hosted(placement)
-        return [min(nodes[x].memory_bytes // hosted[x] for x in voters) for voters in placement]
 
-    per_group = zip(situation.sizes, budgets(situation.placement), budgets(placement), strict=True)
-    return sum(size if after >= before else min(size, after) for size, before, after in per_group)
+def _remaining_capacity(situation: ClusterState, placement: Sequence[Voters]) -> int:
+    """Return how many bytes of the cached data would still fit if the groups had ``placement``."""
+    stored, receivers = Counter[str](), set[str]()
+    for before, after, size in zip(situation.placement, placement, situation.sizes, strict=True):
+        stored.update(dict.fromkeys(after, size))
+        receivers.update({*after} - {*before})
+
+    def kept(size: int, node: str) -> int:
+        memory = situation.nodes[node].memory_bytes
+        return (
+            size * memory // stored[node] if node in receivers and stored[node] > memory else size
+        )
+
+    groups = zip(situation.sizes, placement, strict=True)
+    return sum(min(kept(size, node) for node in voters) for size, voters in groups)
 
 
 class RemovalClient:

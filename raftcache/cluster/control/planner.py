@@ -14,8 +14,8 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
    also restores redundancy.
 6. Make each node the preferred leader of the same number of groups.
 
-Only step 2 may reduce a group below the replication factor, and nothing moves to an unreachable
-node.
+Only step 2 may reduce a group below the replication factor. Nothing moves to an unreachable node,
+or to a node that has no capacity for the non-evictable keys.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class ClusterState(NamedTuple):
         sizes: The bytes stored by each group.
         leaderless: Groups whose replicas must not be moved for now, because the group has no leader
             or its previous move has stalled.
+        pinned: The bytes of each group that cannot be evicted; empty if there are none.
     """
 
     placement: Sequence[Voters]
@@ -68,6 +69,7 @@ class ClusterState(NamedTuple):
     replication: int
     sizes: Sequence[int]
     leaderless: frozenset[int] = frozenset()
+    pinned: Sequence[int] = ()
 
     @property
     def target_replicas(self) -> int:
@@ -124,6 +126,12 @@ def blocked_reason(cluster: ClusterState) -> str | None:
             continue
         if group in cluster.leaderless:
             return f"group {group} is waiting for a leader"
+        targets = [name for name, x in nodes.items() if not x.leaving and name not in voters]
+        if not unavailable and targets and not cluster.leaderless and any(cluster.pinned):
+            return (
+                f"the other nodes have no capacity for the non-evictable keys of group {group}:"
+                " add a node, raise max_memory, or delete keys"
+            )
         if not unavailable:  # after a restart, nothing moves until every group has had a leader
             return f"group {min(cluster.leaderless, default=group)} is waiting for a leader"
         if not lost:
@@ -153,6 +161,11 @@ class _Planner:
         self._target_replicas = cluster.target_replicas
         self._placement = [*cluster.placement]
         self._hosted = hosted(self._placement)
+        self._pinned = cluster.pinned or [0] * len(self._placement)
+        self._stored, self._stored_pinned = Counter[str](), Counter[str]()
+        """The bytes on each node, and those among them that cannot be evicted."""
+        for group in range(len(self._placement)):
+            self._count(group, 1)
         self._groups = [x for x in range(len(self._placement)) if x not in cluster.leaderless]
         self._running = {name for name, node in nodes.items() if node.up and not node.draining}
         self._targets = [x for x, node in nodes.items() if x in self._running and not node.leaving]
@@ -183,7 +196,14 @@ class _Planner:
         """Update the planner's model of the replica placement as if ``move`` had completed."""
         self._hosted.subtract(self._placement[move.group])
         self._hosted.update(move.voters)
+        self._count(move.group, -1)
         self._placement[move.group] = move.voters
+        self._count(move.group, 1)
+
+    def _count(self, group: int, sign: int) -> None:
+        for node in self._placement[group]:
+            self._stored[node] += sign * self._sizes[group]
+            self._stored_pinned[node] += sign * self._pinned[group]
 
     def _move(self, group: int, target: str | None, source: str | None) -> ReplicaMove:
         staying = tuple(node for node in self._placement[group] if node != source)
@@ -210,13 +230,15 @@ class _Planner:
         """Return the candidate moves that add a replica to ``group``, best first.
 
         The new replica replaces the one on ``source``, if given. Moves are ordered by the number of
-        replicas that would share a zone, and then by the number of groups per byte of memory that
-        the target node would host.
+        replicas that would share a zone, then by whether they evict keys, and then by the number of
+        groups per byte of memory that the target node would host.
         """
         targets = [node for node in self._targets if node not in self._placement[group]]
         targets.sort(key=lambda node: self._load(node, 1))
         moves = [self._move(group, node, source) for node in targets]
-        return sorted(moves, key=lambda move: self._zone_conflicts(move.voters))
+        return sorted(
+            moves, key=lambda move: (self._zone_conflicts(move.voters), not self._fits(move))
+        )
 
     # -- planning steps, each of which yields candidate moves
 
@@ -235,13 +257,13 @@ class _Planner:
             # Adding a voter to an even number of voters does not raise the quorum.
             if len(self._placement[group]) % 2 == 0 or self._others_up(group, None):
                 moves = self._replacements(group, None)
-                yield from moves if self._all_present else filter(self._fits, moves)
+                yield from filter(self._fits_pinned if self._all_present else self._fits, moves)
 
     def _drain(self) -> Iterator[ReplicaMove]:
         """Yield replica moves that preserve each group's majority when in-memory nodes shut down.
 
         A stopping node's replica is moved to a node that has enough memory for it. If the group has
-        no other running replica, the memory requirement is waived. Otherwise, if no node has
+        no other running replica, only its non-evictable keys must fit. Otherwise, if no node has
         capacity, the group shrinks to its running voters, and grows again when nodes return.
         """
         nodes = self._nodes
@@ -255,7 +277,7 @@ class _Planner:
             yield from filter(self._fits, moves)
             unavailable = [name for name in voters if name not in (*draining, *running)]
             if not running:
-                yield from moves
+                yield from filter(self._fits_pinned, moves)
             elif all(nodes[name].absent for name in unavailable):
                 yield self._move(group, None, (*unavailable, *draining)[0])
 
@@ -280,16 +302,19 @@ class _Planner:
             for group in self._groups:
                 if name in self._placement[group]:
                     moves = self._replacements(group, name)
-                    yield from moves if may_evict else filter(self._fits, moves)
+                    yield from filter(self._fits_pinned if may_evict else self._fits, moves)
 
     def _fits(self, move: ReplicaMove) -> bool:
         """Return whether the target of ``move`` can host the group without evicting anything."""
         assert move.target is not None
-        target_groups = [
-            group for group, voters in enumerate(self._placement) if move.target in voters
-        ]
-        share = self._nodes[move.target].memory_bytes // (len(target_groups) + 1)
-        return all(self._sizes[group] <= share for group in (*target_groups, move.group))
+        free = self._nodes[move.target].memory_bytes - self._stored[move.target]
+        return self._sizes[move.group] <= free
+
+    def _fits_pinned(self, move: ReplicaMove) -> bool:
+        """Return whether the target of ``move`` can host the group if it evicts all that it can."""
+        assert move.target is not None
+        free = self._nodes[move.target].memory_bytes - self._stored_pinned[move.target]
+        return self._pinned[move.group] <= free
 
     def _spread_zones(self) -> Iterator[ReplicaMove]:
         for group in self._groups:
@@ -313,14 +338,21 @@ class _Planner:
         """Yield replica moves from ``source`` to ``target``.
 
         Groups that ``source`` does not lead come first, because they need no leader change. Group
-        0, whose leader runs the rebalancing, comes last.
+        0, whose leader runs the rebalancing, comes last. A move that evicts keys is the last
+        resort, and is never made to a smaller node.
         """
+        evicting = []
         for group in sorted(self._groups, key=lambda x: (self._placement[x][0] == source, -x)):
             voters = self._placement[group]
             if source in voters and target not in voters and self._others_up(group, source):
                 move = self._move(group, target, source)
-                if self._zone_conflicts(move.voters) <= self._zone_conflicts(voters):
+                if self._zone_conflicts(move.voters) > self._zone_conflicts(voters):
+                    continue
+                if self._fits(move):
                     yield move
+                elif self._nodes[target].memory_bytes >= self._nodes[source].memory_bytes:
+                    evicting.append(move)
+        yield from filter(self._fits_pinned, evicting)
 
     def _balance_leaders(self) -> Iterator[ReplicaMove]:
         """Yield moves that even out the number of groups for which each node is the preferred

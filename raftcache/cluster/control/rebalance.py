@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcache.cluster.control import planner
+from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.decommission import lost_majority
 from raftcache.cluster.control.planner import ClusterState, ReplicaMove
 from raftcache.cluster.control.reports import Reports
@@ -68,7 +69,8 @@ class Rebalancer:
     The state starts empty each time a node is elected controller.
     """
 
-    def __init__(self, topology: Topology, reports: Reports) -> None:
+    def __init__(self, topology: Topology, reports: Reports, budgets: Budgets) -> None:
+        self._budgets = budgets
         self._topology = topology
         self._reports = reports
         self._cached: _CachedPlan | None = None
@@ -96,7 +98,7 @@ class Rebalancer:
         self._deferred = {group: each for group, each in self._deferred.items() if each[0] > now}
         cluster = cluster._replace(leaderless=cluster.leaderless.union(self._deferred))
         if last is not None and now - last.at < SIZE_REFRESH_S * topology.groups:
-            cluster = cluster._replace(sizes=last.cluster.sizes)
+            cluster = cluster._replace(sizes=last.cluster.sizes, pinned=last.cluster.pinned)
         if last is None or cluster != last.cluster:
             moves = [*islice(planner.plan(cluster), PLANNING_BUDGET // topology.groups)]
             self._cached = last = _CachedPlan(cluster, moves, now)
@@ -132,38 +134,30 @@ class Rebalancer:
             move.group,
             move.voters,
         )
-        may_begin = started or move.target is None or self._has_reserved_share(move)
+        may_begin = started or move.target is None or self._has_reserved_memory(move)
         if now - self._step_at > STALL_TIMEOUT_S:
             reason = _stall_reason(status, may_begin)
             if move.target is None or not status.copied_bytes:
                 self._deferred[move.group], self._step = (now + DEFER_S, reason), None
         return RebalancePlan(revision, order if may_begin else None, status, reason)
 
-    def _has_reserved_share(self, move: ReplicaMove) -> bool:
-        """Return whether the target of ``move`` has set aside memory for one more Raft group.
+    def _has_reserved_memory(self, move: ReplicaMove) -> bool:
+        """Return whether the target of ``move`` has set aside memory for the group.
 
         The groups on a node share its memory, so the existing ones must first lower their memory
-        budgets. The share is not free while an earlier move, which the controller has withdrawn,
-        can still add another group to the target.
+        budgets. A move also waits while an earlier one, which the controller has withdrawn, can
+        still change the voters of another group.
         """
-        topology, node = self._topology, move.target
-        assert node is not None
-        for group in range(topology.groups):
+        for group in range(self._topology.groups):
             led = self._reports.leader_report(group)
             if (
                 led
                 and group != move.group
-                and (led.report.learner == node or not led.report.settled)
+                and (led.report.learner == move.target or not led.report.settled)
             ):
                 return False
-        groups = [group for group, voters in enumerate(topology.placement) if node in voters]
-        reports = [
-            leader_report.report
-            for leader_report in map(self._reports.leader_report, groups)
-            if leader_report
-        ]
-        known = all(each.revision >= topology.member_list.revision for each in reports)
-        return known and topology.listed[node].shares > len(groups)
+        grant = self._budgets.grant(move.group)
+        return grant is not None and grant.incoming == move.target
 
     def _status(
         self, cluster: ClusterState, moves: Sequence[ReplicaMove], now: float

@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control.leader_balancer import MAX_LAG_ENTRIES
-from raftcache.cluster.messages import GroupReport, Lifecycle, NodeReport, broadcast, payload
+from raftcache.cluster.messages import (
+    GroupReport,
+    Lifecycle,
+    NodeReport,
+    ReplicaBudget,
+    broadcast,
+    payload,
+)
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.raft.messages import WireError
@@ -56,7 +63,7 @@ class Reports:
         hosted: Mapping[int, Replica],
         disk_writable: Callable[[], bool],
     ) -> None:
-        self._now = runtime.now
+        self._runtime, self._now = runtime, runtime.now
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
@@ -64,6 +71,8 @@ class Reports:
         self._disk_writable = disk_writable
         self.nodes: dict[str, NodeReport] = {}
         """The latest status report of this node and of each connected peer."""
+        self.received_at: dict[str, float] = {}
+        """The monotonic time at which each report in ``nodes`` arrived."""
         self.epochs: dict[str, list[int]] = {}
         """For each connected peer, the epoch of each group as known to that peer.
 
@@ -97,6 +106,11 @@ class Reports:
         both before the first report is sent.
         """
         self._lifecycle = Lifecycle.RUNNING
+        self.allocation_revision = 0
+        """The revision of the latest memory allocation that this node has received."""
+        self.listener: Callable[[str, NodeReport], None] = lambda node, report: None
+        """Called with each recorded status report and its sender, which may be this node."""
+        self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
         """Return the ID of ``group``'s leader and its latest status report, or None if there is no
@@ -121,6 +135,10 @@ class Reports:
     def size_of(self, group: int) -> int:
         """Return the last reported size of ``group`` in bytes, or 0 if unknown."""
         return self._groups[group][1].bytes if group in self._groups else 0
+
+    def pinned_size_of(self, group: int) -> int:
+        """Return the last reported bytes of ``group`` that cannot be evicted, or 0 if unknown."""
+        return self._groups[group][1].demand.pinned if group in self._groups else 0
 
     def live(self, group: int) -> list[str]:
         """Return the voters of ``group`` that are reachable, caught up and not stopping.
@@ -170,6 +188,22 @@ class Reports:
             self._lifecycle, self._next_report_at = lifecycle, 0.0
             self.on_timer()
 
+    def send_soon(self) -> None:
+        """Broadcast a status report in the next event-loop iteration."""
+        self._next_report_at = 0.0
+        if not self._sending and self.count:
+            self._sending = True
+            self._runtime.call_soon(self._send_requested)
+
+    def _send_requested(self) -> None:
+        self._sending = False
+        if not self._closed:
+            self.on_timer()
+
+    def close(self) -> None:
+        """Cancel the report that ``send_soon`` has requested, if any."""
+        self._closed = True
+
     def on_timer(self) -> None:
         """Broadcast a status report if the state has changed or the reporting interval has elapsed.
 
@@ -180,6 +214,7 @@ class Reports:
         self._announce_epochs()
         led_replicas = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
         state = [(*_state(replica), self._live_voters(replica)) for replica in led_replicas]
+        state += [(group, _excess(replica)) for group, replica in self._hosted.items()]
         with_data = self._groups_with_data()
         last = self.nodes.get(self._topology.node)
         unchanged = (
@@ -225,6 +260,8 @@ class Reports:
             self.dead_node_timeout_s,
             lifecycle=self._lifecycle,
             with_data=self._groups_with_data(),
+            replicas=(*map(_replica_budget, self._hosted.values()),),
+            allocation_revision=self.allocation_revision,
         )
 
     def on_up(self, node: str) -> None:
@@ -259,11 +296,12 @@ class Reports:
         """
         mark("node report received")
         topology, now = self._topology, self._now()
-        known = all(0 <= group_report.id < topology.groups for group_report in report.led_groups)
+        groups = (*(x.id for x in report.led_groups), *(x.group for x in report.replicas))
+        known = all(0 <= group < topology.groups for group in groups)
         complete = len(report.placement) in (0, topology.groups)
         if report.profile.id != node or not known or not complete:
             raise WireError("invalid status report: wrong node ID or unknown Raft groups")
-        self.nodes[node] = report
+        self.nodes[node], self.received_at[node] = report, now
         self.count += 1
         for group, configuration in enumerate(report.placement):
             topology.on_committed(group, configuration)
@@ -279,11 +317,26 @@ class Reports:
             if before is None or before.report.term <= group_report.term:
                 self._groups[group_report.id] = node, group_report, now
         self._announce_epochs()
+        self.listener(node, report)
 
     def on_down(self, node: str) -> None:
         """Discard the status report of a disconnected peer."""
         self.nodes.pop(node, None)
+        self.received_at.pop(node, None)
         self.epochs.pop(node, None)
+
+
+def _excess(replica: Replica) -> int:
+    """Return by how much a replica exceeds its budget, in steps of 1/16 of its equal share."""
+    machine = replica.machine
+    excess = max(0, machine.cache.table.used - machine.settings.budget_bytes)
+    return -(-16 * excess // max(1, machine.settings.share_bytes))
+
+
+def _replica_budget(replica: Replica) -> ReplicaBudget:
+    settings = replica.machine.settings
+    held_bytes = max(settings.budget_bytes, replica.machine.cache.table.used)
+    return ReplicaBudget(replica.id, settings.budget_revision, held_bytes)
 
 
 def _state(replica: Replica) -> tuple[object, ...]:
@@ -318,4 +371,6 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         settings.policy,
         settings.events,
         live,
+        settings.budget_revision,
+        replica.demand.report(),
     )

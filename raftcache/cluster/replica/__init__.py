@@ -9,5 +9,7 @@
   for them. ``near_holders``: the connections of these clients.
 - ``large_replies``: encodes large replies over several event-loop iterations.
 - ``touches``: records which keys were read, for eviction.
+- ``demand``: the group's demand for memory, and the writes that wait for a larger budget.
+- ``idle_times``: estimates how long the group's keys have not been used.
 - ``scans``: iterations over the keys of a replica.
 """

@@ -19,7 +19,7 @@ rest.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -29,6 +29,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine import staging
+from raftcache.cache.engine.cost import WorkEstimator
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
@@ -47,9 +48,10 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster import packing
-from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, sub_batch
+from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, size_of, sub_batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
+from raftcache.cluster.replica.demand import DemandTracker, entry_overhead
 from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.raft.proposals import ProposalOutcome
@@ -98,6 +100,7 @@ class Leader(Protocol):
     metrics: GroupMetrics
     locks: lock_table.LockTable
     leases: NearLeases
+    demand: DemandTracker
 
     def overlay(self) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
@@ -214,6 +217,7 @@ class _Evaluation:
         "bytes",
         "effects",
         "fiber",
+        "needs_memory",
         "operations",
         "pipelines",
         "prepared",
@@ -230,6 +234,8 @@ class _Evaluation:
         self.operations = self.bytes = 0
         self.staged = False
         """Whether log entries with a part of the effects have been proposed."""
+        self.needs_memory = False
+        """Whether the operations must be evaluated again once the memory budget has grown."""
         self.stage_proposed: float | None = None
         """Monotonic time since which the evaluation has been waiting for a stage to be stored."""
         self.pipelines: dict[_Pipeline, None] = {}
@@ -383,7 +389,21 @@ class Evaluator:
             unserved = [each for each in queue if each not in evaluation.pipelines]
             self._runnable.extendleft(reversed(unserved))
         if evaluation.operations or evaluation.serving:
-            evaluation.effects = self._stage(evaluation, overlay.effects())
+            ops = (
+                op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
+            )
+            if self._admit(overlay, ops):
+                evaluation.effects = self._stage(evaluation, overlay.effects())
+            else:
+                evaluation.needs_memory = True
+
+    def _admit(self, overlay: Overlay, ops: Iterable[Op]) -> bool:
+        """Return whether the outcome of ``ops`` may be logged without waiting for more memory."""
+        demand, min_budget = self._leader.demand, overlay.min_budget
+        if min_budget:  # a large command stops when it reaches the budget, but needs more
+            sizes = (sum(map(len, op.chunks)) for op in ops if type(op) is Packed)
+            min_budget = max(min_budget, max(sizes, default=0))
+        return demand.admit(overlay.growth(demand.credit), min_budget=min_budget)
 
     def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
         """If ``effects`` is large, log most of it in advance. Return what remains to be logged.
@@ -488,10 +508,16 @@ class Evaluator:
                 evaluation.bytes += batch.size
                 for op in batch.ops:
                     logged: Any = op
-                    if batch.kind is not BatchKind.WRITE:
+                    if batch.kind is BatchKind.WRITE:
+                        admitted = leader.demand.admit(_growth_of(op), size_of(op))
+                    else:
                         overlay = leader.overlay()
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
+                        admitted = self._admit(overlay, ())
+                    if not admitted:
+                        self._postpone_rest(evaluation, batch)
+                        return
                     if staging.has_large_part(logged):
                         if prepared or len(evaluation.prepared) > 1:
                             self._postpone_rest(evaluation, batch)  # it must start a log entry
@@ -567,6 +593,8 @@ class Evaluator:
             self._accept(pipelines)
         elif any(each.batch.is_abandoned(now) for each in submissions):
             mark("evaluation discarded after a timeout")
+            self._discard(pipelines)
+        elif evaluation.needs_memory:
             self._discard(pipelines)
         elif evaluation.effects is None:
             self._isolate(pipelines, _INVALID)
@@ -815,6 +843,11 @@ def _end_serving(
         serving.end(_NOT_APPLIED if invalid else outcome)
     finally:
         ended(batch, outcome, results)
+
+
+def _growth_of(op: Op) -> int:
+    """Estimate the bytes by which committing the ``Prepare`` ``op`` increases memory usage."""
+    return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op))
 
 
 def has_large_effects(batch: Batch) -> bool:

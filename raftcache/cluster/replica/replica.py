@@ -27,8 +27,19 @@ from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
+from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
-from raftcache.cache.ops import POSTPONED, Configure, Eval, Result, Stage, Status
+from raftcache.cache.ops import (
+    POSTPONED,
+    Configure,
+    Eval,
+    Idempotent,
+    Op,
+    Restore,
+    Result,
+    Stage,
+    Status,
+)
 from raftcache.cluster.batches import (
     MAX_SHARED_BATCH_BYTES,
     MUTATING_KINDS,
@@ -37,6 +48,7 @@ from raftcache.cluster.batches import (
     sub_batch,
 )
 from raftcache.cluster.messages import BatchKind, Touches, payload
+from raftcache.cluster.replica.demand import BudgetSource, DemandTracker, entry_overhead, usage
 from raftcache.cluster.replica.evaluation import BUSY_S, Evaluator, has_large_effects, is_evaluated
 from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
@@ -192,6 +204,11 @@ class ReplicaHost(Protocol):
         """The source of cluster time (the Unix time that all nodes share)."""
         ...
 
+    @property
+    def budgets(self) -> BudgetSource:
+        """The node's knowledge of the memory budgets."""
+        ...
+
     def on_group_change(self, group: int) -> None:
         """Handle a possible change in the leader of ``group`` or in whether that leader can serve
         requests.
@@ -253,6 +270,7 @@ class Replica:
         self.id = group
         self.machine = Machine(table_type=options.table_type)
         self.machine.cache.limits = options.work
+        self._known_settings = self.machine.settings
         self.metrics = host.group_metrics[group]
         self.serves = False
         """Whether client requests are routed to this replica. Only a voter that has not stopped
@@ -282,6 +300,12 @@ class Replica:
         cost of copying one byte.
         """
         self._configuring = False
+        """Whether a ``Configure`` operation has been issued and has not ended."""
+        self._configure_next = False
+        """Whether the next log entry is reserved for a ``Configure`` operation."""
+        self.demand = DemandTracker(
+            group, runtime.now, host.budgets, lambda: self.machine, self._schedule
+        )
         self._pauses = 0
         """Number of backups that have paused this replica's proposals and not yet resumed them."""
         self._transfers: list[Batch] = []
@@ -348,6 +372,8 @@ class Replica:
             table, results = self._advanced
             self._end_steps()
         self.clock.advance_to(machine.time_ms)
+        if machine.settings is not self._known_settings:
+            self._on_settings()
         if self._listeners:
             self._notify_listeners(index, cleared=machine.cache.table is not table)
         if self.locks.waiting:
@@ -355,6 +381,10 @@ class Replica:
         if self.evaluator.blocked:
             self.evaluator.release()
         return results
+
+    def _on_settings(self) -> None:
+        self._known_settings, self.demand.credit = self.machine.settings, 0
+        self._host.budgets.on_settings(self.id)
 
     @property
     def needs_steps(self) -> bool:
@@ -452,6 +482,8 @@ class Replica:
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms)
+        self.demand.reset()
+        self._on_settings()
         restored.cache.table.changed = [] if self._listeners else None
         for listener in [*self._listeners]:
             listener.on_gap(self)
@@ -510,12 +542,12 @@ class Replica:
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._small or self._large or self.evaluator.active:
+        if self._small or self._large or self.evaluator.active or self._configure_next:
             self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
 
     def _propose_waiting(self) -> None:
         evaluator = self.evaluator
-        while self._small or self._large or evaluator.active:
+        while self._small or self._large or evaluator.active or self._configure_next:
             if not self.raft.accepts_proposals:
                 self._reject_waiting(self.raft.rejection_outcome())
                 return
@@ -525,6 +557,14 @@ class Replica:
                 return  # expiration times need the epoch; ``_update_epoch`` resumes
             if self._pauses or self.raft.throttled:
                 return
+            if self._configure_next and not evaluator.started:
+                # The budget can be checked against the memory usage only if nothing is in flight.
+                if not self._may_propose(LARGE_OPERATIONS, alone=True):
+                    return
+                self._propose_settings()
+                continue
+            if self.demand.holding and not evaluator.started:
+                return  # ``DemandTracker`` resumes
             plain_first = (
                 self._plain_next and not evaluator.started and (self._small or self._large)
             )
@@ -536,10 +576,37 @@ class Replica:
             if batches := self._admit_next():
                 self._propose(batches)
 
-    def _admit_next(self) -> list[Batch]:
-        """Dequeue the batches for the next log entry, except for operations on locked keys."""
+    def _admit_next(self, evaluated: int = 0) -> list[Batch]:
+        """Dequeue the batches for the next log entry, except for those that wait for memory and for
+        operations on locked keys.
+
+        Args:
+            evaluated: Number of leading batches whose memory an evaluation has already checked.
+        """
         self._plain_next = False
-        batches = self._drop_abandoned(self._next_entry())
+        batches, growth = self._next_entry()
+        if len(batches) > evaluated and not self._has_memory(batches, growth):
+            self._requeue(batches[evaluated:])
+            batches = batches[:evaluated]
+        return self._admit(batches)
+
+    def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
+        """Return whether ``batches``, which need ``growth`` bytes, need not wait for memory."""
+        demand = self.demand
+        if growth <= demand.credit:
+            return not demand.holding and demand.admit(growth)
+        largest = max(batch.size // max(1, len(batch.ops)) for batch in batches)
+        exact = any(x.ops.heavy and _must_not_evict(x.ops[0]) for x in batches)
+        return not demand.holding and demand.admit(growth, largest, exact=exact)
+
+    def _requeue(self, batches: Sequence[Batch]) -> None:
+        """Return ``batches`` to the front of their queues."""
+        for batch in reversed(batches):
+            queue = self._small if batch.size <= self._options.large_bytes else self._large
+            queue.insert(0, batch)
+
+    def _admit(self, batches: list[Batch]) -> list[Batch]:
+        batches = self._drop_abandoned(batches)
         if self.machine.settings.near_cache_prefixes:
             batches = self.leases.admit(batches)
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
@@ -571,7 +638,7 @@ class Replica:
         extra = evaluated - sum(len(batch.ops) for batch in batches)
         if batches:
             self._small[:0], self._large_next = batches, False
-        if (self._small or self._large) and (batches := self._admit_next()):
+        if (self._small or self._large) and (batches := self._admit_next(len(batches))):
             self._propose(batches, extra, self._evaluation_epoch_ms)
         self._plain_next = bool(self._small or self._large)
         self._schedule()
@@ -684,8 +751,8 @@ class Replica:
         for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
         return [batch for batch in batches if batch not in abandoned]
 
-    def _next_entry(self) -> list[Batch]:
-        """Dequeue the batches for the next log entry.
+    def _next_entry(self) -> tuple[list[Batch], int]:
+        """Dequeue the batches for the next log entry, and estimate the memory that they need.
 
         An entry with large values is slow to replicate and delays all later writes. Small and large
         batches therefore share an entry only up to ``MIXED_ENTRY_FACTOR``. Beyond that, entries of
@@ -703,15 +770,19 @@ class Replica:
         self._large_next = True
         return self._dequeue(small, 0 if buggify("entry of one batch") else MAX_ENTRY_BYTES)
 
-    def _dequeue(self, waiting: list[Batch], max_bytes: int) -> list[Batch]:
+    def _dequeue(self, waiting: list[Batch], max_bytes: int) -> tuple[list[Batch], int]:
         """Dequeue the first batch from ``waiting`` and as many more as fit into the same log entry.
 
         If the estimated cost of the first batch alone exceeds ``MAX_ENTRY_WORK``, only its leading
         operations are taken.
+
+        Returns:
+            The batches, and an estimate of the bytes by which they increase memory usage.
         """
         first = waiting[0].ops
         if len(waiting) == 1 and not first.heavy and ENTRY_WORK * first.changes <= MAX_ENTRY_WORK:
-            return [waiting.pop()]
+            batch = waiting.pop()
+            return [batch], batch.size + ENTRY_BYTES * len(first)
         machine = self.machine
         work = WorkEstimator(machine.cache.size, machine.participant.count_changes)
         remaining_work, size, count = MAX_ENTRY_WORK, 0, 0
@@ -723,12 +794,14 @@ class Replica:
             if fitting < len(batch.ops):
                 if not count:
                     del waiting[0]
-                    return [sub_batch(batch, range(fitting), POSTPONED)]
+                    part = sub_batch(batch, range(fitting), POSTPONED)
+                    return [part], part.size + work.copied + entry_overhead(MAX_ENTRY_WORK)
                 break
             count += 1
         taken = waiting[:count]
         del waiting[:count]
-        return taken
+        overhead = work.copied + entry_overhead(MAX_ENTRY_WORK - remaining_work)
+        return taken, sum(batch.size for batch in taken) + overhead
 
     def _propose(self, batches: Sequence[Batch], extra: int = 0, epoch_ms: int = 0) -> None:
         """Propose one log entry that contains ``batches``, a timestamp for key expiration, and the
@@ -760,6 +833,7 @@ class Replica:
         if self.machine.settings.near_cache_prefixes:
             self.leases.on_propose(ops)
         self._in_flight.dispatch()
+        self.demand.on_propose(touched)
         self.raft.propose(entry, ops, applied)
 
     def _reject_oversized(self, batches: Sequence[Batch]) -> bool:
@@ -817,6 +891,12 @@ class Replica:
         else:
             metrics.not_applied += operations
         self._in_flight.end(single=operations == 1)
+        self.demand.on_entry_ended()
+        table = self.machine.cache.table
+        if table.used < self.demand.report_below:
+            self._host.budgets.report_soon()  # other groups may need the memory at once
+        if table.used > table.budget:
+            self._runtime.call_soon(self._continue_eviction)
         if self.locks.proposed:
             self.locks.entry_ended(op for batch in batches for op in batch.ops)
         if results is None:
@@ -840,9 +920,7 @@ class Replica:
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
             batch.in_flight_write = False
-            (self._small if batch.size <= self._options.large_bytes else self._large).insert(
-                0, batch
-            )
+            self._requeue([batch])
         self._schedule()
 
     def _end_applied(
@@ -878,7 +956,7 @@ class Replica:
 
     def _reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
         waiting = self._small + self._large
-        self._small, self._large = [], []
+        self._small, self._large, self._configure_next = [], [], False
         self._isolated(self.evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
@@ -1077,6 +1155,7 @@ class Replica:
         self._update_epoch()
         if not self.raft.is_leader:
             self._recency.clear()
+            self.demand.reset()
             self._reject_waiting()
             self.locks.expire_waiters(force=True)
         self._schedule()
@@ -1122,6 +1201,7 @@ class Replica:
             if self._recency.due:
                 self._send_touches()
         elif self.raft.leader_ready and self.raft.accepts_proposals:
+            self._isolated(self.demand.on_timer)
             if not self._pauses:
                 self._run_leader_duties()
         elif self._recency.due:
@@ -1142,48 +1222,111 @@ class Replica:
         leader also proposes an entry when a key is due to expire, because the state machine's time
         advances only with log entry timestamps.
         """
-        settings, desired = self.machine.settings, self._desired_settings()
-        if settings != merge_settings(settings, desired) or buggify("unchanged settings rewritten"):
-            if not self._configuring:
-                self._configuring = True
-                configure = Batch(self.id, BatchKind.WRITE, self._on_configured)
-                configure.ops = CommandBatch([desired])
-                self._write(configure)
+        if self.update_settings():
             return
-        if settings.revision == self._topology.member_list.revision:
-            self.raft.reconfiguration.advance(
-                self.target_voters
-            )  # the budget already fits the new voters
+        if self.machine.settings.revision == self._topology.member_list.revision:
+            self.raft.reconfiguration.advance(self.target_voters if self._is_reserved() else None)
         if not self.raft.accepts_proposals:
             return  # a leadership transfer is in progress
         if self.evaluator.started:
             return  # any log entry could invalidate the evaluation
         if self._recency.due or buggify("entry without operations"):
             self._propose(())
-        elif not self._small and not self._large and not self._in_flight.in_flight:
+        elif self._is_idle:
             deadline = self.machine.next_deadline_ms()
             tail_bytes = sum([len(entry[0]) for entry in self.raft.log.entries[-2:]])
             expired = deadline is not None and deadline <= self.clock.now_ms()
             if expired or (tail_bytes > self._options.max_idle_log_bytes and not self.raft.lag):
                 self._propose(())
 
+    @property
+    def _is_idle(self) -> bool:
+        """Whether no log entry is in flight or about to be proposed."""
+        queued = (self._small or self._large) and not self.demand.holding
+        return not (queued or self._in_flight.in_flight or self._configure_next)
+
+    @property
+    def _may_lead(self) -> bool:
+        """Whether this replica may propose log entries of its own."""
+        raft = self.raft
+        return not raft.closed and raft.leader_ready and raft.accepts_proposals and not self._pauses
+
+    def _continue_eviction(self) -> None:
+        """Propose an empty log entry if the group still exceeds its budget.
+
+        Each entry evicts a bounded number of keys, and another group may be waiting for the memory.
+        """
+        idle = self._is_idle and not self.evaluator.started
+        if idle and self._may_lead and self.machine.cache.over_budget():
+            self._propose(())
+
+    def _is_reserved(self) -> bool:
+        """Return whether memory is reserved on the node that ``target_voters`` adds, if any."""
+        grant, settings = self._host.budgets.grant(self.id), self.machine.settings
+        current = grant is not None and grant.revision == settings.budget_revision
+        incoming = grant.incoming if grant is not None and current else ""
+        return all(x in self.raft.voters or x == incoming for x in self.target_voters or ())
+
+    def on_budgets(self) -> None:
+        """Handle a new allocation of memory, or new status reports."""
+        if self.raft.leader_ready:
+            grant = self._host.budgets.grant(self.id)
+            if grant is not None and grant.revision > self.machine.settings.budget_revision:
+                self.update_settings()
+            self.demand.recheck()
+
+    def update_settings(self) -> bool:
+        """Return whether the group's settings are outdated. If so, the leader logs the new ones."""
+        if not self._may_lead:
+            return False
+        settings = self.machine.settings
+        outdated = settings != merge_settings(settings, self._desired_settings())
+        if not (outdated or buggify("unchanged settings rewritten")):
+            return False
+        if not self._configuring:
+            self._configure_next = True
+            self._schedule()
+        return True
+
+    def _propose_settings(self) -> None:
+        self._configure_next, self._configuring = False, True
+        configure = Batch(self.id, BatchKind.WRITE, self._on_configured)
+        configure.ops = CommandBatch([self._desired_settings()])
+        if batches := self._admit([configure]):
+            self._propose(batches)
+
     def _desired_settings(self) -> Configure:
         settings, members = self.machine.settings, self._topology.member_list
-        # Keep the budget if an earlier leader had a newer list, or if there is no list yet.
-        if settings.budget_bytes and members.revision < max(1, settings.revision):
-            budget_bytes = settings.configured_budget_bytes or settings.budget_bytes
-        else:
-            budget_bytes = self._topology.budget_bytes(
+        # Keep the share if an earlier leader had a newer list, or if there is no list yet.
+        share_bytes = settings.share_bytes
+        if not share_bytes or members.revision >= max(1, settings.revision):
+            share_bytes = self._topology.share_bytes(
                 (*self.raft.voters, *(self.target_voters or ()))
             )
-        cluster_id, listed = self._host.cluster_metadata(settings) if self.id == 0 else ("", b"")
-        return replace(
+        budgets = self._host.budgets
+        budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
+        grant = budgets.grant(self.id)
+        if grant is not None and grant.revision > budget_revision:
+            budget_bytes = budgets.granted_budget(grant, budget_bytes, *usage(self.machine))
+            budget_revision = grant.revision
+        desired = replace(
             self._host.agreed_settings(settings),
-            budget_bytes=budget_bytes,
+            budget_bytes=budget_bytes or share_bytes,
+            budget_revision=budget_revision,
+            share_bytes=share_bytes,
             cluster_version=max(settings.cluster_version, members.cluster_version),
             revision=max(settings.revision, members.revision),
+        )
+        if self.id != 0:
+            return desired
+        cluster_id, listed = self._host.cluster_metadata(settings)
+        current = members.revision >= settings.revision
+        return replace(
+            desired,
             cluster_id=cluster_id,
             members=listed,
+            allocation=budgets.log_allocation(settings),
+            configured_memory=(current and members.majority_memory()) or settings.configured_memory,
         )
 
     def _on_configured(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
@@ -1218,6 +1361,12 @@ class Replica:
         ``Cache.reclaim`` frees the memory of the old state machine incrementally.
         """
         self.install(Machine(table_type=self._options.table_type))
+
+
+def _must_not_evict(op: Op) -> bool:
+    """Return whether ``op`` fails instead of evicting keys."""
+    inner = op.op if type(op) is Idempotent else op
+    return type(inner) is Restore and not inner.evict
 
 
 def _count_fitting(ops: CommandBatch, work: WorkEstimator, remaining_work: int) -> tuple[int, int]:

@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupRejectedError, BackupUnavailableError
+from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.messages import BackupStep
 from raftcache.cluster.metadata import users
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
@@ -177,6 +178,17 @@ class PageQuery(TimeoutQuery, frozen=True, kw_only=True):
     ]
 
 
+class NodeCapacity(msgspec.Struct):
+    """The memory that a node has for the keys of its Raft groups."""
+
+    id: str
+    """Node ID."""
+    capacity_bytes: int
+    """Memory that the groups share, in bytes."""
+    groups: list[int]
+    """IDs of the groups that have a replica on the node."""
+
+
 class RestoreTarget(msgspec.Struct):
     """Contents, capacity and limits of the cluster, for planning a restore."""
 
@@ -191,13 +203,10 @@ class RestoreTarget(msgspec.Struct):
         int,
         Meta(description="Current time in Unix milliseconds, on the clock that all nodes share."),
     ]
-    budgets: Annotated[
-        list[int],
-        Meta(
-            description="Maximum bytes that the cache entries of each Raft group may use, indexed"
-            " by group ID; 0 if unknown."
-        ),
-    ]
+    groups: int
+    """Number of Raft groups."""
+    nodes: list[NodeCapacity]
+    """The nodes that host replicas."""
     colocate_prefixes: list[str]
     """The cluster's ``colocate_prefixes``, which determine the group of each key."""
     max_key_bytes: int
@@ -468,11 +477,20 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
         request, dict.fromkeys(range(service.topology.groups), counts), deadline
     )
     (stored,) = await _submit_to_groups(request, {libraries.GROUP: [ReadLibraries(b"")]}, deadline)
+    placement = service.topology.placement
     target = RestoreTarget(
         sum(result.number for result in results),
         len(libraries.decode_libraries(stored.value or b"")),
         int(service.wall() * 1000),
-        [group.budget_bytes for group in service.status().placement],
+        len(placement),
+        [
+            NodeCapacity(
+                node,
+                service.budgets.capacity(node),
+                [group for group, nodes in enumerate(placement) if node in nodes],
+            )
+            for node in hosted(placement)
+        ],
         [*service.topology.colocate_prefixes],
         limits.max_key_bytes,
         limits.max_value_bytes,
@@ -563,7 +581,16 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         ]
         for group, part in parts.items()
     }
-    results = await _submit_to_groups(request, ops_by_group, deadline_of(request, query))
+    deadline = deadline_of(request, query)
+    try:
+        results = await _submit_to_groups(request, ops_by_group, deadline)
+    except ProblemError as error:
+        if error.kind is not ProblemType.OUT_OF_MEMORY:
+            raise
+        # The groups may have competed for the last free memory, so let them take turns.
+        results = []
+        for group, ops in ops_by_group.items():
+            results += await _submit_to_groups(request, {group: ops}, deadline)
     return json_response(Restored(sum(result.number for result in results)))
 
 

@@ -60,7 +60,7 @@ def general(backend: MemcachedBackend) -> Statistics:
         "cas_badval": lookups["badval", False],
         "bytes_read": counters.received_bytes,
         "bytes_written": counters.sent_bytes,
-        "limit_maxbytes": sum(group.budget_bytes for group in groups),
+        "limit_maxbytes": status.capacity_bytes,
         "accepting_conns": 1,
         "listen_disabled_num": 0,
         "threads": 1,
@@ -81,7 +81,7 @@ def _settings(backend: MemcachedBackend) -> Statistics:
     ascii_auth = "yes" if backend.context.access.requires_auth else "no"
     sasl = "yes" if backend.context.access.has_logins else "no"
     return {
-        "maxbytes": sum(group.budget_bytes for group in status.groups),
+        "maxbytes": status.capacity_bytes,
         "maxconns": backend.context.clients.max_clients,
         "tcpport": backend.counters.port,
         "udpport": 0,

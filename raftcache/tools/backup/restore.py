@@ -18,6 +18,7 @@ import msgspec
 from raftcache.cache.databases import name_of
 from raftcache.cache.engine.records import Record, StringRecord, is_first, longest_value
 from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
 from raftcache.tools import http_client
 from raftcache.tools.backup import storage
@@ -169,7 +170,7 @@ class RestoreRequirements:
     """
 
     def __init__(self, target: Mapping[str, Any], header: BackupHeader) -> None:
-        self._slots = SlotMap(len(target["budgets"]), target["colocate_prefixes"])
+        self._slots = SlotMap(target["groups"], target["colocate_prefixes"])
         self._now_ms = target["time_ms"]
         self._bytes: Counter[int] = Counter()
         """Required memory in bytes, by group."""
@@ -207,8 +208,8 @@ class RestoreRequirements:
     def check(self, target: Mapping[str, Any], evict: bool) -> None:
         """Raise ``BackupError`` if the backup exceeds a size limit of the target cluster.
 
-        Unless ``evict`` is true, also raise it if a group's keys would not fit even if the group
-        were empty.
+        Unless ``evict`` is true, also raise it if a node's keys would not fit even if the node were
+        empty.
         """
         for kind, size, limit, setting in (
             ("key", self._max_key_bytes, target["max_key_bytes"], "max_key_bytes"),
@@ -221,18 +222,15 @@ class RestoreRequirements:
                     f"the backup contains a {kind} of {size:,} bytes, but the cluster's limit is"
                     f" {limit:,}; raise {setting}. Nothing was written"
                 )
-        budgets = target["budgets"]
-        over_budget = [
-            group for group, budget in enumerate(budgets) if 0 < budget < self._bytes[group]
-        ]
-        if over_budget and not evict:
-            group = max(over_budget, key=lambda each: self._bytes[each] / budgets[each])
-            raise BackupError(
-                f"the backup does not fit: group {group} needs {format_size(self._bytes[group])}"
-                f" but is limited to {format_size(budgets[group])} (all groups:"
-                f" {format_size(self._bytes.total())} of {format_size(sum(budgets))});"
-                f" {_CAPACITY_HINT}, or use --evict. Nothing was written"
-            )
+        for node in () if evict else target["nodes"]:
+            capacity, groups = node["capacity_bytes"], node["groups"]
+            least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
+            if (needed := sum(max(least, self._bytes[group]) for group in groups)) > capacity:
+                raise BackupError(
+                    f"the backup does not fit: node {node['id']} needs {format_size(needed)} but"
+                    f" is limited to {format_size(capacity)}; {_CAPACITY_HINT}, or use --evict."
+                    " Nothing was written"
+                )
 
 
 class Restorer:

@@ -130,10 +130,9 @@ def test_max_memory_reduction_takes_effect_with_approval(approval: str) -> None:
     elif approval == "confirmation":
         restart(stage, "n1", confirm_max_memory=MB)
     else:
-        for group in range(2):
-            stage.submit(ConfigOverride(MB // 4), group)
+        stage.submit(ConfigOverride(MB // 2), 0)
     stage.until(lambda: stage.ready() and count_keys(stage) <= 10)
-    assert settings_of(stage).budget_bytes == MB // 4
+    stage.until(lambda: sum(settings_of(stage, x).budget_bytes for x in range(2)) == MB // 2)
 
 
 def test_shared_settings_change_only_with_majority() -> None:

@@ -227,9 +227,15 @@ def test_plan_adds_fifth_replica_while_a_voter_is_unreachable() -> None:
 
 def test_plan_replaces_dead_node_with_one_that_has_capacity() -> None:
     placement = [("n1", "n2", "n3"), ("n1", "n2", "n4"), *[("n1", "n2", "n5")] * 2]
-    cluster = ClusterState(placement, new_cluster(5).nodes, 3, [MB, 200 * MB, MB, MB])
+    cluster = ClusterState(placement, new_cluster(5).nodes, 3, [50 * MB, 200 * MB, MB, MB])
     cluster = with_nodes(cluster, n3=NodeState(240 * MB, up=False, lost=True))
     assert next(plan(cluster)).target == "n5"
+
+
+def test_plan_never_evicts_to_fill_a_smaller_node() -> None:
+    nodes = {"n1": NodeState(240 * MB), "n2": NodeState(120 * MB)}
+    cluster = ClusterState([("n1",)] * 3, nodes, 1, [MB, MB, 200 * MB])
+    assert [move.group for move in plan(cluster)] == [1]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> Non
         [("COPY", other, new)],
         [("EVAL", SET_ALL, "1", new, size)],
         [too_large_script],
-        [("EVAL", SET_ALL, "2", stage.key_of(0, 1), new, size)],
+        [("EVAL", SET_ALL, "2", other, new, size)],
         [("MULTI",), ("SET", new, large), ("EXEC",)],
         [("MULTI",), too_large_script, ("EXEC",)],
         [("MULTI",), ("INCR", stage.key_of(0, 2)), ("SET", new, large), ("EXEC",)],

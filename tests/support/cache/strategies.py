@@ -265,7 +265,7 @@ wild_operations = st.one_of(
         wild_integers,
         wild_integers,
         no_evict_prefixes=no_evict_prefixes,
-        configured_budget_bytes=wild_integers,
+        share_bytes=wild_integers,
         configured_policy=st.one_of(policies, st.text(max_size=5)),
     ),
     st.builds(ConfigOverride, wild_integers, st.one_of(policies, st.text(max_size=5))),

@@ -211,7 +211,7 @@ class FakeService:
                 databases=((0, 10, 3_000),),
                 bytes=(i + 1) * 14 * 2**20,
                 budget_bytes=64 * 2**20,
-                configured_bytes=64 * 2**20,
+                limit_bytes=64 * 2**20,
                 hits=9000 - 1500 * i,
                 misses=1000,
                 evictions=17 * i,

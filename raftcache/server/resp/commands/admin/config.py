@@ -1,7 +1,8 @@
 """``CONFIG``: reads settings under their Redis names, and changes some of them at runtime.
 
-``maxmemory``, ``maxmemory-policy`` and ``notify-keyspace-events`` are replicated through the log of
-every group, because all replicas must agree on them. Other changes apply only to the local node and
+``maxmemory-policy`` and ``notify-keyspace-events`` are replicated through the log of every group,
+because all replicas must agree on them. ``maxmemory`` is stored in the log of group 0, whose leader
+divides it among the groups. Other changes apply only to the local node and
 last until it restarts. Settings that have no effect in raftcache, such as ``save``, are accepted
 because applications set them at startup. Settings that require a restart are rejected with an error
 that names the raftcache equivalent.
@@ -20,7 +21,6 @@ from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.glob import glob
 from raftcache.cache.ops import ConfigOverride, Status
-from raftcache.cluster.control.planner import hosted
 from raftcache.config.types import event_flags
 from raftcache.runtime.process import allow_clients
 from raftcache.server.resp.backend import Backend
@@ -135,7 +135,7 @@ def config(session: Session, args: list[bytes]) -> Plan:
 def _configuration(backend: Backend) -> dict[str, Reply]:
     """Return all settings that ``CONFIG GET`` reports."""
     status, log = backend.service.status(), backend.shared(SlowLog)
-    limit = sum(status.placement[group].budget_bytes for group in _groups_of_fullest_node(backend))
+    limit = min(map(backend.service.budgets.capacity, backend.topology.listed))  # same on all nodes
     slow = log.slower_than_s
     return {
         **NO_EFFECT_SETTINGS,
@@ -159,17 +159,6 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
         "appendonly": "yes" if backend.service.durable else "no",
         "appendfsync": "always" if backend.service.durable else "no",
     }
-
-
-def _groups_of_fullest_node(backend: Backend) -> list[int]:
-    """Return the Raft groups of the node that hosts the most replicas.
-
-    ``maxmemory`` is reported as the sum of these groups' memory limits. All nodes therefore report
-    the same value, even if they host different numbers of replicas.
-    """
-    placement = backend.topology.placement
-    ((fullest, _),) = hosted(placement).most_common(1)
-    return [group for group, nodes in enumerate(placement) if fullest in nodes]
 
 
 # -- CONFIG SET
@@ -213,9 +202,8 @@ def _set(session: Session, args: Sequence[bytes]) -> Plan:
 
 def _merge_overrides(first: ConfigOverride, other: ConfigOverride) -> ConfigOverride:
     events = other.events if first.events is None else first.events
-    return ConfigOverride(
-        first.budget_bytes or other.budget_bytes, first.policy or other.policy, events
-    )
+    limit = other.memory_limit if first.memory_limit is None else first.memory_limit
+    return ConfigOverride(limit, first.policy or other.policy, events)
 
 
 def _apply_overrides(
@@ -231,7 +219,7 @@ def _apply_overrides(
         record_change: Writes the change to the audit log.
     """
     record_change()
-    for override in dict.fromkeys(overrides):
+    for override in dict.fromkeys(each for each in overrides if each != ConfigOverride()):
         groups = [group for group, candidate in enumerate(overrides) if candidate == override]
         results = yield InGroups(override, groups)
         if any(result.status is not Status.OK for result in results):
@@ -239,10 +227,10 @@ def _apply_overrides(
                 "CLUSTERDOWN Some groups have no leader and may not have applied the change;"
                 " retry the command"
             )
-    deadline = backend.deadline()
+    deadline, budgets = backend.deadline(), backend.service.budgets
     while backend.now() < deadline and not all(
         group.policy == (requested.policy or group.policy)
-        and group.budget_bytes == (requested.budget_bytes or group.budget_bytes)
+        and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))
         and requested.events in (None, backend.service.feeds.flags(group.group))
         for group, requested in zip(backend.service.status().placement, overrides, strict=True)
     ):
@@ -302,15 +290,12 @@ def _parse_memory(value: bytes, minimum: int) -> int:
 
 
 def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
-    """Convert a ``maxmemory`` value to one operation per group that sets the group's memory budget.
+    """Convert a ``maxmemory`` value to the operation that sets the capacity of every node.
 
-    In Redis, 0 means unlimited. Here, it restores the budgets from the raftcache configuration.
+    In Redis, 0 means unlimited. Here, it restores the capacities from the raftcache configuration.
     """
-    topology, fullest = backend.topology, _groups_of_fullest_node(backend)
-    if _parse_memory(value, 0) == 0:
-        return [ConfigOverride(topology.budget_bytes(nodes)) for nodes in topology.placement]
-    share, rest = divmod(_parse_memory(value, MIN_MEMORY_BYTES), len(fullest))
-    return [ConfigOverride(share + (group in fullest[:rest])) for group in range(backend.groups)]
+    limit = _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)
+    return [ConfigOverride(limit), *[ConfigOverride()] * (backend.groups - 1)]
 
 
 def _policy(backend: Backend, value: bytes) -> ConfigChange:

@@ -150,7 +150,7 @@ def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dic
     covers the whole process.
     """
     used = sum(group.bytes for group in groups)
-    limit = sum(group.budget_bytes for group in groups)
+    limit = backend.service.budgets.capacity(backend.service.name)
     sizes = {
         "used_memory": used,
         "used_memory_rss": resident_bytes(),

@@ -57,7 +57,7 @@ def test_maxmemory_is_the_same_on_every_node() -> None:
             assert setting(client, "maxmemory") == configured
             stage.wait(0.1)
             groups = stage.node().status().groups
-            assert all(group.budget_bytes == group.configured_bytes for group in groups)
+            assert all(group.limit_bytes <= int(configured) for group in groups)
 
 
 def test_empty_node_gets_and_sets_maxmemory_and_policy(empty: Stage) -> None:

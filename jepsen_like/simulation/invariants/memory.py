@@ -1,0 +1,125 @@
+"""Checker for the redistribution of memory among groups (``raftcache.cluster.control.budgets``).
+
+- A group never returns to an older grant.
+- A budget grows only if the committed budgets then fit on every voter of the group.
+- A node that the controller has kept track of never applies budgets that exceed its capacity,
+  however far some of its replicas lag.
+- A budget does not shrink below the non-evictable data, unless a node has lost capacity.
+- Once the load is steady, every budget reaches its target and stays there.
+
+``membership`` checks that a node has made room before it receives a replica.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from jepsen_like.simulation.cluster import Cluster, SimNode
+from raftcache.cache.ops import Configure
+from raftcache.cluster.control import budgets
+from raftcache.cluster.replica.replica import Replica
+
+
+class MemoryChecker:
+    """Checks every change of a memory budget."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._committed: dict[int, Configure] = {}
+        """The settings of each group after the last log entry that any node has applied."""
+        self._applied: dict[tuple[str, int], tuple[int, Configure]] = {}
+        """The index and the settings after each replica's last applied entry, by (node, group)."""
+        self._capacities: Counter[str] = Counter()
+        """The highest capacity that each node has had. A grant may predate a reduction."""
+        self._untracked: set[str] = set()
+        """Nodes whose replicas may hold memory that a controller has counted as released."""
+
+    def on_node(self, node: SimNode) -> None:
+        """Make ``node`` record which nodes it disregards when it plans as the controller."""
+        plan, reports = node.budgets._plan, node.reports
+
+        def traced_plan(group_zero: Replica) -> None:
+            for name, other in self._cluster.nodes.items():
+                self._capacities[name] = max(self._capacities[name], node.budgets.capacity(name))
+                report = reports.nodes.get(name)
+                if (
+                    report is None
+                    or node.now() - reports.received_at[name] > budgets.SILENCE_S - 0.2
+                    or {each.group for each in report.replicas} != other.hosted.keys()
+                ):
+                    self._untracked.add(name)
+            plan(group_zero)
+
+        node.budgets._plan = traced_plan  # type: ignore[method-assign]
+
+    def on_replica(self, node: SimNode, group: int) -> None:
+        """Record that a replica was created. It applies older budgets again."""
+        self._applied.pop((node.name, group), None)
+        self._untracked.add(node.name)
+
+    def on_applied(self, node: SimNode, group: int, index: int, first: bool) -> None:
+        """Check the budget of a replica that has applied the entry at ``index``.
+
+        Args:
+            first: Whether no other node has applied that entry yet.
+        """
+        machine = node.hosted[group].machine
+        new, (last_index, old) = machine.settings, self._applied.get((node.name, group), (0, None))
+        self._applied[node.name, group] = index, new
+        if first:
+            self._committed[group] = new
+        if old is None or old is new or last_index >= index or not old.budget_revision:
+            return
+        if any(self._cluster.committed(each).epoch for each in range(self._cluster.groups)):
+            return  # a forced recovery discards committed budgets
+        change = f"group {group} on {node.name}: {old.budget_bytes} -> {new.budget_bytes} bytes"
+        if new.budget_revision < old.budget_revision:
+            revisions = f"revision {old.budget_revision} -> {new.budget_revision}"
+            self._violation("outdated memory budget applied", f"{change}, {revisions}")
+        if new.budget_bytes > old.budget_bytes:
+            self._cluster.counts["memory budgets raised"] += first
+            for name in self._cluster.committed(group).voters if first else ():
+                self._check_committed(name, change)
+            self._check_local(node, change)
+        elif first and new.budget_bytes < min(old.budget_bytes, machine.cache.table.pinned_bytes):
+            cluster = self._cluster
+            if not (cluster.membership_changed or any(cluster.setting_overrides.values())):
+                pinned = f"{machine.cache.table.pinned_bytes} bytes cannot be evicted"
+                self._violation("memory budget below non-evictable data", f"{change}, but {pinned}")
+
+    def _violation(self, kind: str, details: str) -> None:
+        self._cluster.scheduler.violation(kind, details)
+
+    def _check_committed(self, name: str, change: str) -> None:
+        hosted = {
+            x: s for x, s in self._committed.items() if name in self._cluster.committed(x).voters
+        }
+        self._check_sum("memory budgets exceed a node's capacity", name, hosted, change)
+
+    def _check_local(self, node: SimNode, change: str) -> None:
+        hosted = {group: replica.machine.settings for group, replica in node.hosted.items()}
+        if node.name not in self._untracked:
+            self._check_sum("applied memory budgets exceed the capacity", node.name, hosted, change)
+        elif all(settings == self._committed.get(group) for group, settings in hosted.items()):
+            self._untracked.remove(node.name)
+
+    def _check_sum(self, kind: str, name: str, hosted: dict[int, Configure], change: str) -> None:
+        sizes = {group: each.budget_bytes for group, each in hosted.items() if each.budget_revision}
+        if 0 < self._capacities[name] < sum(sizes.values()):
+            self._violation(
+                kind, f"{change}; {name} has {self._capacities[name]} bytes for the budgets {sizes}"
+            )
+
+    def convergence_problems(self) -> list[str]:
+        """Describe each budget that has yet to reach its target."""
+        cluster = self._cluster
+        controller = cluster.nodes.get(cluster.leader(0) or "")
+        if controller is None or not controller.budgets.allocation.grants:
+            return ["no memory allocation exists"]
+        return [
+            f"group {group} on {node.name} has not reached its memory budget: {grant}"
+            for group, grant in enumerate(controller.budgets.allocation.grants)
+            for node, replica in cluster.replicas(group)
+            if replica.machine.settings.budget_revision != grant.revision
+            or replica.machine.settings.budget_bytes != grant.target
+        ]

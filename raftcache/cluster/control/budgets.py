@@ -1,0 +1,292 @@
+"""Redistribution of each node's memory among its groups.
+
+The controller (the leader of group 0) computes an ``Allocation`` from the status reports, with the
+functions in ``budget_planner``. It commits the allocation to the log of group 0, and only then
+broadcasts it. A deposed controller therefore cannot grant memory, and its successor knows all that
+was granted. The leader of each group writes its grant to the group's own log, so that all replicas
+evict the same keys. It ignores a grant that is older than the one that the group has applied.
+
+Every node receives the same reports as the controller. A leader can therefore predict whether its
+group will get more memory, and delays writes only in that case (see ``replica.demand``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftcache.cache.ops import Configure
+from raftcache.cluster.control import budget_planner
+from raftcache.cluster.control.budget_planner import GroupView
+from raftcache.cluster.control.reports import REPORT_INTERVAL_S, Reports
+from raftcache.cluster.messages import (
+    Allocation,
+    Demand,
+    Grant,
+    MoveStatus,
+    NodeReport,
+    ReplicaBudget,
+    broadcast,
+    payload,
+)
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.topology import Topology
+from raftcache.raft.messages import WireError
+from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.effects import Runtime
+
+SILENCE_S: Final = 1.4 * REPORT_INTERVAL_S
+"""Time without a status report after which a node no longer delays the reuse of memory."""
+APPLY_TIMEOUT_S: Final = SILENCE_S + 0.2
+"""Time after which planning no longer counts on a group that has not applied its grant."""
+ELECTION_TIMEOUT_S: Final = 3.0
+"""Time for which a leader expects that a group without a leader will soon release memory."""
+UPDATE_S_PER_GROUP: Final = 0.0002
+"""Minimum interval between two plans, per group. It bounds the CPU time in a large cluster."""
+RELAY_AFTER_S: Final = 0.5
+"""Age of an allocation after which any node sends it to a peer that reports an older one."""
+
+
+class Budgets:
+    """One node's knowledge of the memory budgets, and the controller's part in changing them.
+
+    Args:
+        replicas: The local replicas that receive client requests, by group.
+        current_move: Returns the replica move that the controller has planned next.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        topology: Topology,
+        replicas: Mapping[int, Replica],
+        reports: Reports,
+        current_move: Callable[[], MoveStatus | None],
+    ) -> None:
+        self._runtime = runtime
+        self._peers = peers
+        self._topology = topology
+        self._replicas = replicas
+        self._reports, reports.listener = reports, self._on_report
+        self.allocation = Allocation()
+        """The latest committed allocation that this node has received."""
+        self._received_at = 0.0
+        self._logged = b""
+        """The encoded allocation in the local state machine of group 0."""
+        self._proposed = 0, b""
+        """The term in which this node last proposed an allocation, and that allocation."""
+        self._current_move = current_move
+        self._planned_for: object = None
+        """The member list revision and the replica move at the last timer call."""
+        self._unapplied: dict[int, tuple[object, float]] = {}
+        """For each group that has no leader or has not applied its grant, what it is waiting for
+        and the monotonic time at which that was first observed.
+        """
+        self._views: list[GroupView] | None = None
+        self._limits: list[tuple[int, str]] | None = None
+        self._forecast: Callable[[int, Demand], int] | None = None
+        self._scheduled = False
+        self._next_update_at = 0.0
+
+    # -- queries
+
+    def capacity(self, node: str) -> int:
+        """Return the bytes that the groups on ``node`` share, including the effect of ``CONFIG SET
+        maxmemory``.
+        """
+        return self.allocation.memory_limit or self._topology.memory_bytes(node)
+
+    def grant(self, group: int) -> Grant | None:
+        """Return the latest known grant of ``group``, or None if there is none yet."""
+        return self.allocation.grants[group] if self.allocation.grants else None
+
+    def limit(self, group: int) -> tuple[int, str]:
+        """Return the largest budget in bytes that ``group`` can reach if the other groups evict all
+        that they can, and the node that limits it.
+        """
+        if self._limits is None:
+            views = self._current_views()
+            self._limits = budget_planner.limits(self._capacities(views), views)
+        return self._limits[group]
+
+    def expected_budget(self, group: int, demand: Demand) -> int:
+        """Return the budget that ``group`` is expected to get if its leader reports ``demand``."""
+        if self._forecast is None:
+            views = self._current_views()
+            self._forecast = budget_planner.forecast(
+                self.allocation, self._capacities(views), views
+            )
+        return self._forecast(group, demand)
+
+    def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
+        """Return the budget that a leader sets for ``grant``, given the group's present state."""
+        return budget_planner.granted_budget(grant, budget, used, pinned)
+
+    def is_in_effect(self, memory_limit: int) -> bool:
+        """Return whether the groups have adapted their budgets to a ``CONFIG SET maxmemory``."""
+        allocation, views = self.allocation, self._current_views()
+        return allocation.memory_limit == memory_limit and all(
+            grant.budget >= grant.target and view.has_applied(grant)
+            for grant, view in zip(allocation.grants, views, strict=False)
+        )
+
+    def _capacities(
+        self, views: list[GroupView], memory_limit: int | None = None
+    ) -> dict[str, int]:
+        limit = self.allocation.memory_limit if memory_limit is None else memory_limit
+        nodes = {node for view in views for node in (*view.hosts, *view.replicas)}
+        nodes.update(node for grant in self.allocation.grants for node in grant.nodes)
+        return {node: limit or self._topology.memory_bytes(node) for node in nodes}
+
+    def _current_views(self) -> list[GroupView]:
+        if self._views is None:
+            replicas: list[dict[str, ReplicaBudget]] = [{} for _ in range(self._topology.groups)]
+            for node, report in self._reports.nodes.items():
+                silent = self._runtime.now() - self._reports.received_at[node] > SILENCE_S
+                for each in () if silent else report.replicas:
+                    replicas[each.group][node] = each
+            move = self._current_move()
+            self._views = [self._view(group, each, move) for group, each in enumerate(replicas)]
+        return self._views
+
+    def _view(
+        self, group: int, replicas: Mapping[str, ReplicaBudget], move: MoveStatus | None
+    ) -> GroupView:
+        nodes, report = self._topology.placement[group], self._reports.last(group)
+        incoming = (move.target or "") if move is not None and move.group == group else ""
+        view = GroupView(nodes, Demand(), 0, 0, replicas, False, incoming=incoming)
+        if report is not None:
+            learner = () if report.learner in (None, *nodes) else (str(report.learner),)
+            view = view._replace(
+                nodes=nodes + learner,
+                demand=report.demand,
+                budget=report.budget_bytes,
+                revision=report.budget_revision,
+                settled=report.settled,
+            )
+        grant, has_leader = self.grant(group), self._reports.leader_report(group) is not None
+        if has_leader and (grant is None or view.has_applied(grant)):
+            self._unapplied.pop(group, None)
+            return view
+        awaited, now = (has_leader, grant and grant.revision, view.revision), self._runtime.now()
+        if self._unapplied.get(group, (None, 0.0))[0] != awaited:
+            self._unapplied[group] = awaited, now
+        timeout_s = APPLY_TIMEOUT_S if has_leader else ELECTION_TIMEOUT_S
+        return view._replace(frozen=now - self._unapplied[group][1] > timeout_s)
+
+    # -- events
+
+    def report_soon(self) -> None:
+        """Send a status report without waiting for the timer."""
+        self._reports.send_soon()
+
+    def _on_report(self, node: str, report: NodeReport) -> None:
+        """Handle a status report of any node, including this one."""
+        if self._runtime.now() >= self._next_update_at:
+            self._forget()
+        outdated = report.allocation_revision < self.allocation.revision
+        overdue = self._runtime.now() - self._received_at > RELAY_AFTER_S
+        if outdated and overdue and node != self._topology.node:
+            self._peers.send(node, payload(self.allocation))
+        self._schedule()
+
+    def on_allocation(self, allocation: Allocation) -> None:
+        """Record a committed allocation, unless a later one is already known.
+
+        Raises:
+            WireError: The allocation does not have one grant per group.
+        """
+        if len(allocation.grants) != self._topology.groups:
+            raise WireError("invalid memory allocation: wrong number of Raft groups")
+        if allocation.revision > self.allocation.revision:
+            self.allocation, self._received_at = allocation, self._runtime.now()
+            self._reports.allocation_revision = allocation.revision
+            self._forget()
+            self._schedule()
+
+    def on_settings(self, group: int) -> None:
+        """Handle a change of the replicated settings in the local replica of ``group``."""
+        self.report_soon()
+        if group == 0:
+            self._schedule()
+
+    def on_timer(self) -> None:
+        """Plan again if a node, a replica move or a timeout requires it. Called every half
+        heartbeat.
+        """
+        move = self._current_move()
+        situation = self._topology.member_list.revision, move and (move.group, move.target)
+        recent = self._runtime.now() - ELECTION_TIMEOUT_S - REPORT_INTERVAL_S
+        if situation != self._planned_for or any(x > recent for _, x in self._unapplied.values()):
+            self._planned_for = situation
+            self._schedule()
+
+    def _forget(self) -> None:
+        """Discard what was derived from the reports and the allocation."""
+        self._views = self._limits = self._forecast = None
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            delay_s = self._next_update_at - self._runtime.now()
+            if buggify("memory budgets planned later"):
+                delay_s = 0.1
+            if delay_s > 0:
+                self._runtime.call_later(delay_s, self._update)
+            else:
+                self._runtime.call_soon(self._update)
+
+    def _update(self) -> None:
+        self._next_update_at = self._runtime.now() + UPDATE_S_PER_GROUP * self._topology.groups
+        self._forget()
+        try:
+            group_zero = self._replicas.get(0)
+            if group_zero is not None and not group_zero.raft.closed:
+                self._read_log(group_zero)
+                if group_zero.raft.leader_ready and self._pending(group_zero) is None:
+                    self._plan(group_zero)
+        finally:
+            self._scheduled = False
+        for replica in [*self._replicas.values()]:
+            replica.on_budgets()
+
+    # -- log of group 0
+
+    def _read_log(self, group_zero: Replica) -> None:
+        logged = group_zero.machine.settings.allocation
+        if logged != self._logged:
+            self._logged, self._proposed = logged, (0, b"")
+            if logged:
+                self.on_allocation(msgspec.msgpack.decode(logged, type=Allocation))
+                if group_zero.raft.is_leader:
+                    broadcast(self._peers, self.allocation)
+
+    def _pending(self, group_zero: Replica) -> bytes | None:
+        term, proposed = self._proposed
+        return proposed if proposed and term == group_zero.raft.log.term else None
+
+    def log_allocation(self, settings: Configure) -> bytes:
+        """Return the encoded allocation to write to the log of group 0, which has ``settings``."""
+        group_zero = self._replicas.get(0)
+        return (group_zero and self._pending(group_zero)) or settings.allocation
+
+    def _plan(self, group_zero: Replica) -> None:
+        if not self._topology.member_list.revision:
+            return  # the capacities are not known yet
+        views = [
+            view if self._reports.leader_report(group) else view._replace(frozen=True)
+            for group, view in enumerate(self._current_views())
+        ]
+        before, limit = self.allocation, group_zero.machine.settings.memory_limit
+        after = budget_planner.next_allocation(before, self._capacities(views, limit), views)
+        if after is not before or limit != before.memory_limit:
+            mark("memory budgets redistributed")
+            after = replace(after, revision=max(after.revision, before.revision + 1))
+            encoded = msgspec.msgpack.encode(replace(after, memory_limit=limit))
+            self._proposed = group_zero.raft.log.term, encoded
+            group_zero.update_settings()

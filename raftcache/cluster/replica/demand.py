@@ -1,0 +1,256 @@
+"""A group's demand for memory, and the writes that wait for a larger memory budget.
+
+The controller enlarges a budget before it is used up (see ``control.budgets``), but a burst or one
+large write can be faster. The leader therefore estimates the memory that each log entry needs. If
+the entry would evict keys or be rejected, and the group can expect a larger budget, the leader
+reports the demand at once and proposes no writes until the budget has grown. If that takes too
+long, the writes proceed within the present budget.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from raftcache.cache import Machine
+from raftcache.cache.engine.cost import ENTRY_WORK
+from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.ops import Configure
+from raftcache.cluster.messages import Allocation, Demand, Grant
+from raftcache.cluster.replica.idle_times import IdleTimes
+from raftcache.runtime.buggify import mark
+
+MAX_WAIT_S: Final = 2.0
+"""Maximum time for which writes wait while the group's memory budget does not grow."""
+RETRY_AFTER_S: Final = 30.0
+"""Time for which writes do not wait again after a timeout, unless the controller becomes active."""
+PEAK_WINDOW_S: Final = 2.0
+"""Minimum time for which the highest demand is remembered. The maximum is twice as long."""
+CHECKS_PER_BUDGET: Final = 32
+"""Number of times that the demand is checked while as many bytes are written as fit the budget."""
+
+
+class _Request(NamedTuple):
+    """The memory needs of the writes for one log entry (see ``DemandTracker.admit``)."""
+
+    growth: int
+    largest: int
+    min_budget: int
+    exact: bool
+
+
+class BudgetSource(Protocol):
+    """The node's knowledge of the memory budgets (see ``control.budgets.Budgets``)."""
+
+    allocation: Allocation
+
+    def grant(self, group: int) -> Grant | None: ...
+
+    def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int: ...
+
+    def limit(self, group: int) -> tuple[int, str]: ...
+
+    def expected_budget(self, group: int, demand: Demand) -> int: ...
+
+    def log_allocation(self, settings: Configure) -> bytes: ...
+
+    def report_soon(self) -> None: ...
+
+    def on_settings(self, group: int) -> None: ...
+
+
+def usage(machine: Machine) -> tuple[int, int]:
+    """Return the bytes that a group uses, and how many of them cannot be evicted.
+
+    Both include the writes of cross-group transactions that are prepared but not yet committed.
+    """
+    cache, prepared = machine.cache, machine.participant.bytes
+    table = cache.table
+    pinned = table.pinned_bytes + (table.unclassified_bytes if cache.has_pinned else 0)
+    return table.used + prepared, pinned + prepared
+
+
+def entry_overhead(work: int) -> int:
+    """Estimate the memory in bytes that writes need in addition to their keys and values.
+
+    Args:
+        work: Their estimated cost (see ``cache.engine.cost``), which counts the changed entries.
+    """
+    return work // ENTRY_WORK * ENTRY_BYTES
+
+
+class DemandTracker:
+    """The memory demand of one group, while the local replica is its leader.
+
+    Args:
+        machine: Returns the replica's current state machine.
+        resume: Called when writes that have waited may be proposed.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        now: Callable[[], float],
+        budgets: BudgetSource,
+        machine: Callable[[], Machine],
+        resume: Callable[[], None],
+    ) -> None:
+        self._group, self._now, self._budgets = group, now, budgets
+        self._machine, self._resume = machine, resume
+        self.credit = 0
+        """Bytes that may be written before the demand is checked again."""
+        self.holding = False
+        """Whether writes are waiting for a larger budget."""
+        self.report_below = 0
+        """Memory usage below which the last status report overstates the demand."""
+        self._admitted = 0
+        """Estimated growth in bytes of the log entry that is being assembled."""
+        self._in_flight: deque[int] = deque()
+        """Estimated growth in bytes of each log entry in flight."""
+        self._request: _Request | None = None
+        """The writes that last needed a larger budget that the group could expect to get."""
+        self._requested_at = 0.0
+        self._deadline, self._held_budget = 0.0, 0
+        """The end of the current wait, or 0, and the budget when the wait began."""
+        self._gave_up = -1, 0.0
+        """The allocation revision at the last timeout, and when writes may wait again."""
+        self._peaks, self._peak_at = [0, 0], 0.0
+        self._reported = 0
+        self._idle_times: IdleTimes | None = None
+
+    def reset(self) -> None:
+        """Discard all state, because the replica is not the leader."""
+        self.credit = self.report_below = self._admitted = 0
+        self.holding, self._deadline, self._request, self._idle_times = False, 0.0, None, None
+
+    def _sample(self) -> IdleTimes:
+        if self._idle_times is None:
+            self._idle_times = IdleTimes(self._machine().cache, self._now())
+        return self._idle_times
+
+    # -- log entries
+
+    def admit(
+        self, growth: int, largest: int = 0, min_budget: int = 0, *, exact: bool = False
+    ) -> bool:
+        """Return whether writes may be proposed now. If not, ``resume`` is called later.
+
+        No other group has to evict keys for a write that could not be stored in any case.
+
+        Args:
+            growth: An estimate of the bytes by which the writes increase memory usage.
+            largest: The part of ``growth`` that a single write needs.
+            min_budget: The budget that a write needs which the present budget rejects, or 0.
+            exact: Whether a write fails instead of evicting keys.
+        """
+        if growth <= self.credit and not min_budget:
+            self.credit -= growth
+        elif self._must_wait(_Request(growth + self._admitted, largest, min_budget, exact)):
+            self._admitted = 0
+            return False
+        self._admitted += growth
+        return True
+
+    def on_propose(self, touched: Sequence[bytes]) -> None:
+        """Record a new log entry with the admitted writes and with reads of ``touched``."""
+        self._in_flight.append(self._admitted)
+        self._admitted = 0
+        if touched:
+            self._sample().on_read(touched, self._now())
+
+    def on_entry_ended(self) -> None:
+        """Record that the oldest log entry in flight was applied or has failed."""
+        self._in_flight.popleft()
+
+    def _must_wait(self, request: _Request) -> bool:
+        """Return whether the writes of ``request`` have to wait, and report their demand."""
+        now, machine, budgets = self._now(), self._machine(), self._budgets
+        budget, (used, pinned) = machine.settings.budget_bytes, usage(machine)
+        pending = request.growth + sum(self._in_flight)
+        self._sample().update(now)
+        self._report_if_changed(used, budget)
+        self._note_peak(used + pending, now)
+        earlier, self._request, self.holding = self._request, None, False
+        free = budget - used - pending
+        if free < 0 or request.min_budget > budget:
+            demand, free = self._demand(request, now), budget - pinned - pending
+            # Before its first ``Configure``, a group has no limit and could store too much.
+            if not budget or demand.needed > budget < budgets.expected_budget(self._group, demand):
+                self._request, self._requested_at = request, now
+                self.holding = self._may_wait(budget, now)
+                if earlier is None or (self.holding and request != earlier):
+                    budgets.report_soon()
+        self.credit = 0 if self.holding else max(0, min(free, budget // CHECKS_PER_BUDGET))
+        if not self.holding:
+            self._deadline = 0.0
+        if earlier is not None and self._request is None:
+            budgets.report_soon()
+        return self.holding
+
+    def _may_wait(self, budget: int, now: float) -> bool:
+        revision = self._budgets.allocation.revision
+        if revision == self._gave_up[0] and now < self._gave_up[1]:
+            return False
+        if not self._deadline or budget > self._held_budget:
+            mark("writes wait for a larger memory budget")
+            self._deadline, self._held_budget = now + MAX_WAIT_S, budget
+        elif now >= self._deadline:
+            mark("writes stop waiting for a larger memory budget")
+            self._gave_up = revision, now + RETRY_AFTER_S
+        return now < self._deadline
+
+    def recheck(self) -> None:
+        """Handle a change of the budget or of the other groups' demand."""
+        self.credit = 0
+        if self.holding and self._request is not None and not self._must_wait(self._request):
+            self._resume()
+
+    def on_timer(self) -> None:
+        """Check the waiting writes and report a changed demand. Called every half heartbeat."""
+        machine = self._machine()
+        self._sample().update(self._now())
+        self._report_if_changed(usage(machine)[0], machine.settings.budget_bytes)
+        if self.holding:
+            self.recheck()
+
+    # -- reports
+
+    def _report_if_changed(self, used: int, budget: int) -> None:
+        if 0 < budget < 16 * abs(used - self._reported):
+            self._budgets.report_soon()
+
+    def _note_peak(self, needed: int, now: float) -> int:
+        """Record a demand of ``needed`` bytes, and return the highest recent demand."""
+        if (elapsed := now - self._peak_at) > PEAK_WINDOW_S:
+            self._peaks = [self._peaks[1] if elapsed < 2 * PEAK_WINDOW_S else 0, 0]
+            self._peak_at = now
+        self._peaks[1] = max(self._peaks[1], needed)
+        return max(self._peaks)
+
+    def _demand(self, request: _Request | None, now: float) -> Demand:
+        machine = self._machine()
+        needed, required = used, pinned = usage(machine)
+        if request is not None:
+            limit = self._budgets.limit(self._group)[0]
+            if max(pinned + request.largest, request.min_budget) <= limit:
+                pending = request.growth + sum(self._in_flight)
+                required = max(min(pinned + pending, limit), request.min_budget)
+                needed = max(used + pending, required)
+        # Hardly any evictable keys are as good as keys that are evicted at once.
+        few = used - pinned <= machine.settings.budget_bytes // CHECKS_PER_BUDGET
+        age_s = 0.0 if few else self._sample().oldest_s(now)
+        peak, exact = self._note_peak(needed, now), request is not None and request.exact
+        return Demand(used, pinned, needed, required, peak, age_s, exact=exact)
+
+    def report(self) -> Demand:
+        """Return the demand for a status report."""
+        now, settings = self._now(), self._machine().settings
+        if not self.holding and now - self._requested_at > MAX_WAIT_S:
+            self._request = None
+        demand = replace(self._demand(self._request, now), idle_s=self._sample().quantiles(now))
+        self._reported = demand.used
+        self.report_below = demand.used - max(settings.share_bytes, settings.budget_bytes // 4) // 8
+        return demand

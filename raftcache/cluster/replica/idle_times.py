@@ -1,0 +1,109 @@
+"""An estimate of how long a group's evictable keys have not been used.
+
+Entries do not store their access time, so the leader follows a small random sample of keys. The
+controller compares the samples of the groups, and moves memory to the group whose keys are evicted
+soonest. Together, the groups then behave like one cache. The sample is not replicated.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from raftcache.cache.keyspace.store import Cache
+
+SAMPLES_PER_TURNOVER: Final = 256
+"""Number of keys that are sampled while as many keys are created as the group holds."""
+MAX_SAMPLES: Final = 192
+MIN_SAMPLES: Final = 48
+"""Sample size below which each call of ``IdleTimes.quantiles`` adds keys."""
+MAX_DRAWS: Final = 32
+"""Maximum number of keys that are sampled at a time."""
+QUANTILES: Final = 16
+_GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
+
+
+class IdleTimes:
+    """A sample of a group's evictable keys, with a lower bound of each key's idle time."""
+
+    def __init__(self, cache: Cache, now: float) -> None:
+        self._cache = cache
+        self._keys: dict[bytes, tuple[float, int]] = {}
+        """The monotonic time of each key's last use and the key's version, oldest first."""
+        self._inherited = cache.table.version
+        """The highest version that was written before the sampling began."""
+        self._started_at = now
+        self._version, self._creations = cache.table.version, cache.table.creations
+        self._active_at = now
+        """Monotonic time after which no key of the group was used."""
+        self._draw = 0
+
+    def on_read(self, keys: Sequence[bytes], now: float) -> None:
+        """Record that the log reports a read of ``keys``."""
+        self._active_at = now
+        for key in filter(self._keys.__contains__, keys):
+            self._keys[key] = now, self._keys.pop(key)[1]
+
+    def update(self, now: float) -> None:
+        """Sample further keys, in proportion to the keys that were created since the last call."""
+        table = self._cache.table
+        if table.version != self._version:
+            self._version, self._active_at = table.version, now
+            created = abs(table.creations - self._creations)
+            if draws := created * SAMPLES_PER_TURNOVER // max(1, len(table)):
+                self._creations = table.creations
+                self._sample(min(draws, created, MAX_DRAWS))
+
+    def _sample(self, draws: int) -> None:
+        cache, keys = self._cache, self._keys
+        for _ in range(draws if cache.table.evictable else 0):
+            self._draw = (self._draw + _GOLDEN_RATIO) % 2**64
+            key = cache.table.random_key(self._draw >> 1)
+            if key is not None and key not in keys:
+                entry = cache.table.find(key)
+                if entry is not None and not cache.is_pinned(key, entry):
+                    keys[key] = self._active_at, entry.version
+        if len(keys) > MAX_SAMPLES:
+            self._check_all()
+            if len(keys) > MAX_SAMPLES * 3 // 4:
+                for key in [*keys][1::4]:
+                    del keys[key]
+
+    def _is_unused(self, key: bytes) -> bool:
+        """Return whether ``key`` is unchanged. If not, update or remove its sample."""
+        entry = self._cache.table.find(key)
+        if entry is not None and entry.version == self._keys[key][1]:
+            return True
+        del self._keys[key]
+        if entry is not None and not self._cache.is_pinned(key, entry):
+            self._keys[key] = self._active_at, entry.version
+        return False
+
+    def _check_all(self) -> None:
+        for key in [*self._keys]:
+            self._is_unused(key)
+
+    def oldest_s(self, now: float) -> float:
+        """Return the longest idle time in seconds, or infinity if it is unknown."""
+        self.update(now)
+        while self._keys:
+            key = next(iter(self._keys))
+            if self._is_unused(key):
+                used_at, version = self._keys[key]
+                unknown = version <= self._inherited and used_at <= self._started_at
+                return math.inf if unknown else now - used_at
+        return math.inf
+
+    def quantiles(self, now: float) -> tuple[float, ...]:
+        """Return ``QUANTILES`` idle times in seconds, longest first, or none without a sample.
+
+        At least ``(i + 1) / QUANTILES`` of the keys have been idle for the time at index ``i``.
+        """
+        self.update(now)
+        self._check_all()
+        if len(self._keys) < min(MIN_SAMPLES, self._cache.table.evictable):
+            self._sample(MAX_DRAWS if self._active_at == self._started_at else MAX_DRAWS // 8)
+        times = [now - used_at for used_at, _ in self._keys.values()]
+        counts = (math.ceil(len(times) * (i + 1) / QUANTILES) for i in range(QUANTILES))
+        return tuple(times[count - 1] for count in counts if count)

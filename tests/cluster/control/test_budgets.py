@@ -1,0 +1,229 @@
+"""Memory budgets that follow demand, on simulated nodes in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+import pytest
+
+from raftcache.cache.ops import Set, Status
+from raftcache.cluster.messages import RemoveRequest
+from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
+from raftcache.server.resp.replies import OK
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+from tests.support.resp.wire import strings
+
+MB = 1024 * 1024
+CAPACITY = 2 * MB
+VALUE = bytes(8000)
+FULL = CAPACITY // len(VALUE)
+"""Approximate number of values that fill a node."""
+
+Command = tuple[bytes | str, ...]
+
+
+def start(**options: Any) -> Stage:
+    defaults = {"durable": False, "groups": 6, "max_memory": 2 * CAPACITY, "native": True}
+    defaults["max_value_bytes"] = 4 * MB
+    stage = Stage(**defaults | {"policy": "cache-lru"} | options)
+    assert stage.node().status().capacity_bytes == CAPACITY
+    return stage
+
+
+def send(client: Client, commands: Iterable[Command], depth: int = 16) -> list[bytes]:
+    replies, remaining = [], iter(commands)
+    while pipeline := [*islice(remaining, depth)]:
+        replies += client.pipeline(*pipeline)
+    return replies
+
+
+def errors(replies: Iterable[bytes]) -> list[bytes]:
+    return [reply for reply in replies if reply.startswith(b"-")]
+
+
+def leaders(stage: Stage) -> list[Any]:
+    return [stage.node(stage.leader(g)).replicas[g] for g in range(stage.cluster.groups)]
+
+
+def budgets(stage: Stage) -> list[int]:
+    return [replica.machine.settings.budget_bytes for replica in leaders(stage)]
+
+
+def evictions(stage: Stage) -> int:
+    return sum(replica.machine.stats.evictions for replica in leaders(stage))
+
+
+def fill_cache(client: Client, count: int = 2 * FULL, prefix: str = "page") -> None:
+    assert not errors(send(client, (("SET", f"{prefix}:{n}", VALUE) for n in range(count))))
+
+
+def push(client: Client, count: int, key: str = "jobs") -> list[bytes]:
+    return send(client, [("RPUSH", key, VALUE)] * count)
+
+
+def maxmemory(client: Client) -> int:
+    return int(strings(client.pipeline(("CONFIG", "GET", "maxmemory"))[0])[1])
+
+
+BURSTS: dict[str, list[Command]] = {
+    "queue and job hashes": [
+        command
+        for n in range(FULL * 8 // 10)
+        for command in (("HSET", f"{{q}}:{n}", "data", VALUE), ("LPUSH", "{q}:wait", str(n)))
+    ],
+    "one hash": [("HSET", "hash", str(n), VALUE) for n in range(FULL * 8 // 10)],
+    "stream and sessions": [
+        *[("XADD", "audit", "*", "data", VALUE)] * (FULL * 7 // 10),
+        *(("SET", f"session:{n}", VALUE) for n in range(FULL // 10)),
+    ],
+    "hash tag": [("SET", f"{{tag}}:{n}", VALUE) for n in range(FULL * 8 // 10)],
+    "one value": [("SET", "large", bytes(CAPACITY // 2 - 100))],
+    "one edit": [("SETRANGE", "large", str(CAPACITY // 2), "x")],
+    "one script": [
+        ("EVAL", "for n = 1, 150 do redis.call('RPUSH', KEYS[1], ARGV[1]) end", "1", "q", VALUE)
+    ],
+    "one transaction": [("MULTI",), *[("RPUSH", "q", VALUE)] * (FULL // 3), ("EXEC",)],
+    "transaction on two groups": [
+        ("MULTI",),
+        *(("SET", f"{{{'ab'[n % 2]}}}:{n}", VALUE) for n in range(FULL // 2)),
+        ("EXEC",),
+    ],
+}
+
+
+@pytest.mark.parametrize("name", BURSTS)
+def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> None:
+    stage = start()
+    replies = send(Client(stage, "n2"), BURSTS[name], depth=500)
+    assert not errors(replies) and b"OOM" not in replies[-1]
+    assert evictions(stage) == 0
+    assert CAPACITY // 6 < max(budgets(stage)) < sum(budgets(stage)) <= CAPACITY
+
+
+@pytest.mark.parametrize(
+    "options", [{"size": 1}, {"size": 5, "replication": 3, "groups": 10}, {"durable": True}]
+)
+def test_queue_displaces_cached_keys_and_returns_memory(options: dict[str, Any]) -> None:
+    stage = start(**options)
+    client, shares = Client(stage, "n1"), budgets(stage)
+    fill_cache(client, 3 * FULL)
+    replies = push(client, FULL)
+    stored = len(replies) - len(errors(replies))
+    assert 0.85 * FULL < stored < FULL and not errors(replies[:stored])
+    assert client.pipeline(("LLEN", "jobs")) == [b":%d\r\n" % stored]
+    group = stage.slots.group_of(b"jobs")
+    assert stage.node(stage.leader(group)).replicas[group].demand.holding is False
+    others = [stage.key_of(other) for other in range(len(shares)) if other != group]
+    assert send(client, (("SET", key, "x") for key in others)) == [OK] * len(others)
+    client.pipeline(("FLUSHALL",))
+    stage.until(lambda: budgets(stage) == shares, 3 * PEAK_WINDOW_S)
+
+
+def test_freed_memory_is_available_to_another_group_at_once() -> None:
+    stage = start(policy="noeviction")
+    client = Client(stage, "n1")
+    assert stage.slots.group_of(b"a") != stage.slots.group_of(b"b")
+    assert errors(push(client, FULL, "a"))
+    stage.wait(1.5)
+    assert stage.node().status().memory.alarm is not None
+    client.pipeline(("DEL", "a"))
+    assert not errors(push(client, FULL * 8 // 10, "b"))
+
+
+def test_recent_keys_of_one_tag_displace_older_keys_of_other_groups() -> None:
+    stage = start()
+    client = Client(stage, "n1")
+    fill_cache(client)
+    stage.wait(1)
+    fill_cache(client, FULL * 8 // 10, "{tag}")
+    keys = [f"{{tag}}:{n}" for n in range(FULL * 8 // 10)]
+    assert int(client.pipeline(("EXISTS", *keys))[0][1:]) >= 0.95 * len(keys)
+
+
+def test_impossible_write_evicts_nothing() -> None:
+    stage = start()
+    client = Client(stage, "n1")
+    fill_cache(client, FULL // 2)
+    large = bytes(CAPACITY)
+    assert len(errors(send(client, [("SET", "a", large), ("RPUSH", "b", large)], depth=1))) == 2
+    assert evictions(stage) == 0
+
+
+def test_idle_cluster_logs_nothing() -> None:
+    stage = start()
+    client = Client(stage, "n1")
+    push(client, FULL // 2)
+    fill_cache(client)
+    stage.wait(3 * PEAK_WINDOW_S)
+    before = [replica.raft.log.last_index for replica in leaders(stage)]
+    stage.wait(3 * PEAK_WINDOW_S)
+    assert [replica.raft.log.last_index for replica in leaders(stage)] == before
+
+
+def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
+    stage = start(groups=2)
+    stage.node(stage.leader(0)).replicas[0].pause()
+    key, value = stage.key_of(1), bytes(CAPACITY // 2 - 1000)
+    stage.set(stage.key_of(1, 1), bytes(2000))
+    waits = []
+    for number in range(3):
+        started = stage.scheduler.now
+        assert stage.write(Set(b"{%b}%d" % (key, number), value)).status is Status.CREATED
+        waits.append(stage.scheduler.now - started >= MAX_WAIT_S)
+    assert waits == [True, False, False]
+
+
+def test_budget_grows_while_a_node_is_down() -> None:
+    stage = start(durable=True)
+    for group in range(6):
+        stage.lead(group, "n1")
+    stage.isolate("n3")
+    assert not errors(push(Client(stage, "n1"), FULL * 8 // 10))
+
+
+def test_memory_of_a_lagging_replica_is_not_given_away() -> None:
+    stage = start(groups=2)
+    lagging = stage.node(stage.followers(1)[0])
+    lagging.peers.groups[1] = lambda *_: None
+    queue = stage.key_of(0).decode()
+    assert errors(push(Client(stage, "n1"), FULL * 6 // 10, queue))
+    assert sum(x.machine.settings.budget_bytes for x in lagging.replicas.values()) <= CAPACITY
+    lagging.peers.groups[1] = lagging.replicas[1].raft.on_message
+    stage.wait(3)
+    assert not errors(push(Client(stage, "n1"), FULL * 3 // 10, queue))
+
+
+def test_maxmemory_survives_redistribution_and_restart() -> None:
+    stage = start(durable=True)
+    client = Client(stage, "n1")
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", str(MB))) == [OK]
+    assert sum(budgets(stage)) <= MB
+    assert 0.4 * FULL < FULL - len(errors(push(client, FULL))) < 0.5 * FULL
+    for name in stage.cluster.names:
+        stage.cluster.crash(name, power=False)
+    stage.cluster.start_all()
+    stage.until(stage.ready, 10)
+    client = Client(stage, "n2")
+    assert errors(push(client, 10))
+    assert maxmemory(client) == MB >= sum(budgets(stage))
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", "0")) == [OK]
+    assert maxmemory(client) == CAPACITY and not errors(push(client, FULL // 3))
+
+
+def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
+    stage = start(size=2, replication=1, groups=2)
+    client, node = Client(stage, "n1"), stage.node("n1")
+    first, second = (stage.key_of(group).decode() for group in range(2))
+    assert not errors(push(client, FULL * 7 // 10, first) + push(client, FULL * 7 // 10, second))
+    stage.wait(1.5)
+    reply = stage.result(node.remove_nodes(RemoveRequest(("n2",), evict=True), node.now() + 5))
+    assert reply is not None and "cannot be evicted" in str(reply)
+    client.pipeline(("LTRIM", first, "0", str(FULL // 10)))
+    stage.wait(1.5)
+    stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    stage.until(lambda: len(node.replicas) == 2, 10)
+    assert client.pipeline(("LLEN", second)) == [b":%d\r\n" % (FULL * 7 // 10)]
+    assert sum(budgets(stage)) <= CAPACITY
