@@ -203,7 +203,7 @@ def print_status(
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 160
-    wide, memory = console.width >= 130, memory_of(queried, nodes)
+    wide, memory = console.width >= 140, memory_of(queried, nodes)
     console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
     console.print(members_table(queried, nodes, wide=wide))
     for name, view in {queried["node"]: queried, **nodes}.items():
@@ -404,9 +404,10 @@ def groups_table(
     unavailable.
     """
     log_columns = ("term", "commit", "slots") if wide else ()
-    removal_columns = ("evicted", "rejected", "expired") if wide else ("evicted", "rejected")
-    memory_columns = ("memory", "protected") if wide else ("memory",)
-    right = (*log_columns, "keys", *memory_columns, *removal_columns, "hit rate")
+    removal_columns = (
+        ("evicted", "rejected", "expired", "hit rate") if wide else ("evicted", "rejected")
+    )
+    right = (*log_columns, "keys", "memory", "protected", *removal_columns)
     memory = memory_of(queried, nodes)["groups"]
     hosted = [group for view in (queried, *nodes.values()) if view for group in view["groups"]]
     policies = ", ".join(sorted({group["policy"] for group in hosted})) or "unknown"
@@ -432,11 +433,10 @@ def groups_table(
             ),
             f"{group['entries']:,}",
             f"{format_percent(group['bytes'], limit)} of {format_bytes(limit)}",
-            *([format_percent(usage["pinned_bytes"], limit)] if wide else ()),
+            format_percent(usage["pinned_bytes"], limit),
             _format_evictions(group),
             f"{usage['rejected_writes']:,}",
-            *([f"{group['expirations']:,}"] if wide else ()),
-            format_percent(group["hits"], reads),
+            *([f"{group['expirations']:,}", format_percent(group["hits"], reads)] if wide else ()),
             style="red" if usage["state"] in ("rejecting", "nearly_full") else None,
         )
     return table

@@ -20,7 +20,7 @@ const formatBytes = bytes => {
 const formatUsage = (bytes, total) => {
   const [number, unit] = formatBytes(total).split(" ");
   const used = total ? number * bytes / total : 0;
-  const text = `${used.toFixed(used < 10 ? 1 : 0)} of ${Number(number)} ${unit}`;
+  const text = `${used.toFixed(used < 100 ? 1 : 0)} of ${Number(number)} ${unit}`;
   return text.replaceAll(" ", "\u00a0");  // prevent line breaks
 };
 const formatLatency = ms => ms === null ? "–"
