@@ -43,7 +43,7 @@ def test_full_group_is_reported_by_every_node_until_it_has_recovered() -> None:
     assert f'raftcache_memory_group_recent_rejected_writes{{group="1"}} {total}.0' in metrics
 
     stage.wait(RECENT_S + 2 * STEP_S)
-    assert ("ok", "nearly_full") in states(stage)
+    assert states(stage) == {("ok", "nearly_full")}
     for number in range(5):
         stage.write(Delete(stage.key_of(1, number)))
     stage.wait(2 * STEP_S)
