@@ -25,6 +25,7 @@ from tests.support.cluster.stage import Stage
 MAX_FRAME: Final = 1100 * 1024
 SETTINGS: Final[dict[str, Any]] = {
     "max_frame": MAX_FRAME,
+    "max_key_bytes": 1024,
     **dict.fromkeys(("max_batch_bytes", "max_response_bytes"), 50_000),
 }
 LARGE: Final = bytes(MAX_FRAME)

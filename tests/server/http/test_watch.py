@@ -37,7 +37,7 @@ def wait_for(
         ("/v1/watch?key=", 400),
         ("/v1/watch?key=a&prefix=a", 400),
         ("/v1/watch?key=a&cursor=17", 400),
-        ("/v1/watch?prefix=" + "a" * 1025, 413),
+        ("/v1/watch?prefix=" + "a" * (32 * 1024 + 1), 413),
         ("/v1/keys/a?wait=11m", 400),
         ("/v1/keys/a?wait=1s&consistency=stale", 400),
         ("/v1/keys/a?wait=1s&recache=1s", 400),

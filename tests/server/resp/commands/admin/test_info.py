@@ -55,7 +55,7 @@ async def test_info_reports_current_watched_keys_and_memory(served: Served) -> N
     fields = await info(wire)
     assert (fields["watching_clients"], fields["total_watched_keys"]) == ("1", "2")
     assert 50_000 < int(fields["used_memory"]) < 51_000 < int(fields["used_memory_rss"])
-    assert "used_memory_human:48.94K" in (await wire.call("INFO", "memory")).decode()
+    assert fields["used_memory_human"] == f"{int(fields['used_memory']) / 1024:.2f}K"
 
 
 @pytest.mark.parametrize(
