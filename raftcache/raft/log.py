@@ -45,7 +45,11 @@ class Log:
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
         self.trimmed_bytes = 0
-        """Memory that ``trim`` has released since the node last reset this counter."""
+        """Memory that ``trim`` has released since the node last reset this counter.
+
+        It measures the progress of lagging replicas, so it omits entries that were dropped although
+        a connected follower lacks them.
+        """
         self.configurations = ConfigurationTracker()
         self.skips: dict[int, Skip] = {}
         """The ``Skip`` entries in the log, keyed by their own log index.

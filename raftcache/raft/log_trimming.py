@@ -51,22 +51,29 @@ def trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
     """Trim the log to ``max_bytes``, even if some replicas lack the dropped entries.
 
     A leader makes two exceptions. For a connected follower that lags, it keeps up to
-    ``log_lag_bytes``. For a follower that is receiving a snapshot, it keeps all entries after the
-    snapshot, as long as the transfer is at least half as fast as the log's growth.
+    ``log_lag_bytes``, unless the follower needs entries that are already gone. For a follower that
+    is receiving a snapshot, it keeps all entries after the snapshot, as long as the transfer is at
+    least half as fast as the log's growth.
     """
     log, snapshots = group.log, group.snapshots
     lag_bytes = group.options.log_lag_bytes or 4 * group.options.log_retention_bytes
     snapshots.abort_slow(log.bytes - lag_bytes)
-    pinned = snapshots.pinned_index
+    pinned, awaited = snapshots.pinned_index, not group.is_leader
     group.replication.flush_deferred()
     if group.is_leader and log.bytes < lag_bytes:
         connected, followers = group.network.connected, group.followers.values()
-        needed = [follower.match for follower in followers if connected(follower.node)]
-        pinned = min([*needed, pinned or log.last_index])
+        reached = [max(each.match, each.installed) for each in followers if connected(each.node)]
+        needed = [index for index in reached if index >= log.first_index]
+        pinned, awaited = min([*needed, pinned or log.last_index]), needed == reached
+    trimmed_bytes = log.trimmed_bytes
     log.trim(group.applied_index, max_bytes, pinned)
+    if not awaited:
+        log.trimmed_bytes = trimmed_bytes
 
 
 def abandon_followers(group: RaftGroup, max_bytes: int) -> None:
     """Abort the group's snapshot transfers, and trim the log to ``max_bytes`` unconditionally."""
     group.snapshots.abort_slow(sys.maxsize)
+    trimmed_bytes = group.log.trimmed_bytes
     group.log.trim(group.applied_index, max_bytes, None)
+    group.log.trimmed_bytes = trimmed_bytes

@@ -58,6 +58,7 @@ class Progress:
         "deferred",
         "disk_writable",
         "healthy",
+        "installed",
         "last_reply_at",
         "node",
         "rewound_at",
@@ -104,6 +105,11 @@ class Progress:
         """
         self.last_reply_at = NEVER
         """Monotonic time of the follower's last reply."""
+        self.installed = 0
+        """Index of the last snapshot from this node that the follower has installed.
+
+        ``match`` reaches this index only when the snapshot is durable.
+        """
         self.rewound_to = 0
         """Log index after which the leader last resent entries, because the follower rejected an
         AppendEntries.

@@ -358,6 +358,7 @@ class Replication:
         """Record that ``node`` has installed a snapshot up to ``index``, not necessarily
         durably.
         """
+        self._followers[node].installed = index
         self._engine.resume_after(node, max(self._followers[node].sent, index))
 
     # -- follower: receiving entries

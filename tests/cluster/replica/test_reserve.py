@@ -24,6 +24,8 @@ VALUE = bytes(50_000)
 @pytest.fixture(autouse=True)
 def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MIN_RESERVE_BYTES", RESERVE)
+    # The ratio of this rate to the reserve is the same as with a ``max_memory`` of 256 MB.
+    monkeypatch.setattr(reserve, "MIN_PROGRESS_BYTES_PER_S", RESERVE // 64)
 
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
@@ -94,15 +96,25 @@ def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
         stage.wait(0.002)
 
 
-def test_reserve_abandons_a_stalled_follower_without_delaying_writes() -> None:
+@pytest.mark.parametrize("groups", [1, 3])
+def test_reserve_abandons_a_stalled_follower_without_delaying_writes(groups: int) -> None:
+    stage = make_stage(groups)
+    stage.isolate("n3")
+    leaders = [replica.raft for replica in stage.node().replicas.values()]
+    for number in range(200):
+        write(stage, 1, number % groups)
+        assert not any(leader.throttled for leader in leaders) and log_memory(stage) < RESERVE + MB
+    assert stage.node().peers.connected("n3")
+    assert any(leader.log.first_index > leader.followers["n3"].match for leader in leaders)
+
+
+def test_reserve_frees_the_entries_of_an_abandoned_follower() -> None:
     stage = make_stage()
     stage.isolate("n3")
-    leader = stage.node().replicas[0].raft
-    for _ in range(15):
-        write(stage, 10)
-        assert not leader.throttled and log_memory(stage) < RESERVE + MB
+    write(stage, 120)
+    stage.wait(0.1)
     assert stage.node().peers.connected("n3")
-    assert leader.log.first_index > leader.followers["n3"].match
+    assert log_memory(stage) <= reserve.LOW * RESERVE
 
 
 @pytest.mark.parametrize("durable", [False, True])
