@@ -18,10 +18,12 @@ sys.path.insert(0, str(ROOT))
 
 from tests.support.cache.access_trace import (  # noqa: E402
     Trace,
+    grouped_hits,
     load_trace,
     machine_hits,
     reference_hits,
     served_hits,
+    skewed_groups,
 )
 
 PAGE = ROOT / "docs" / "concepts" / "eviction.md"
@@ -62,6 +64,10 @@ def main() -> None:
     lines = [header, ["---"] * len(header), *rows(load_trace())]
     table = "\n".join("| " + " | ".join(line) + " |" for line in lines)
     print(table)
+    trace = load_trace()
+    for name, groups in skewed_groups(trace).items():
+        hits, _ = grouped_hits(trace, groups, sum(trace.costs()) // 10)
+        print(f"lru at 10%, {name}: {hits / len(trace.requests):.2%}")
     if write:
         text = PAGE.read_text()
         before, rest = text.split(BEGIN)

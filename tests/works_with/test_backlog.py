@@ -1,7 +1,7 @@
 """Tests that job queue libraries can build up, work on, maintain and purge a large backlog.
 
 Each program in ``backlog`` takes the number of jobs as its argument, and checks the results itself.
-All limits except ``max_memory`` have their default values.
+All limits have their default values.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 900.0
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
     # Leaders that follow the clients are transferred, which counts as an election.
-    settings = {"max_memory": "2gb", "leader_placement": "spread"}
+    settings = {"leader_placement": "spread"}
     with LocalCluster(ClusterSpec(port=0, settings=settings)) as cluster:
         cluster.wait_until_ready()
         wait_for_spread_leaders(cluster)

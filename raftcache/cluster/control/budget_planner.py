@@ -28,7 +28,7 @@ UNITS_PER_SHARE: Final = 16
 
 Other groups always leave a group one unit, and less than a unit is not worth redistributing.
 """
-AGE_RATIO: Final = 1.15
+AGE_RATIO: Final = 1.6
 """Factor by which a group's oldest keys must be older than those of another group to be evicted in
 their place. The margin keeps sampling errors from moving memory back and forth.
 """
@@ -286,26 +286,30 @@ class _Policy:
 
     def _grow(self, group: int) -> None:
         """Raise the target of ``group`` if the group needs more memory and can get it."""
-        demand, unit, targets = self._demands[group], self._units[group], self.targets
+        demand, targets = self._demands[group], self.targets
         if 8 * demand.needed <= 7 * targets[group]:
             return
         floors: list[_Floor] = [self._with_headroom]
         self._take(group, max(2 * demand.needed, self._shares[group]), floors)
         if demand.needed <= targets[group]:
             return
-        floors.append(self._needed)
         if demand.exact:
-            self._take(group, demand.needed, floors, minimum=1)
+            self._take(group, demand.needed, [*floors, self._needed], minimum=1)
             return
+        floors.append(partial(self._about_to_use, demand.age_s))
         # Leave half of the last free memory to the others, so that it does not move back and forth.
         reachable = targets[group] + self._available(group, floors)
         self._take(group, max(demand.needed, (demand.needed + reachable) // 2), floors)
-        headroom = max(2 * unit, targets[group] // 16)
+        headroom = self._headroom(group)
         if demand.needed > targets[group]:
             floors.append(partial(self._recently_used, demand.age_s))
             self._take(group, demand.needed + headroom, floors)
         if demand.required > targets[group]:
-            self._take(group, demand.required + headroom, [*floors, self._required])
+            self._take(group, demand.required + headroom, [*floors, self._needed, self._required])
+
+    def _headroom(self, group: int) -> int:
+        """Return the bytes beyond its need that ``group`` gets when others must evict for it."""
+        return max(2 * self._units[group], self.targets[group] // 16)
 
     def _unallocated(self, node: str) -> int:
         targets, frozen = self.targets, self._frozen
@@ -361,6 +365,14 @@ class _Policy:
     def _needed(self, group: int) -> int:
         return max(self._units[group], self._demands[group].needed)
 
+    def _about_to_use(self, age_s: float, group: int) -> int:
+        """Return the memory that ``group`` keeps from a group whose keys reach ``age_s``.
+
+        Memory that was freed for a group with young keys must not go back to one with older keys.
+        """
+        younger = 0 < self._demands[group].age_s < age_s
+        return self._needed(group) + younger * self._headroom(group)
+
     def _used(self, group: int) -> int:
         return max(self._units[group], self._demands[group].used)
 
@@ -378,6 +390,6 @@ class _Policy:
         demand = self._demands[group]
         idle_s = demand.idle_s
         if not idle_s or (idle_s[0] <= AGE_RATIO * age_s and idle_s[-1] <= age_s):
-            return self._needed(group)
+            return self.targets[group]
         older = (demand.used - demand.pinned) * sum(x > age_s for x in idle_s) // len(idle_s)
         return max(self._required(group), demand.needed - older)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ from raftcache.cluster.control.budget_planner import (
     next_allocation,
 )
 from raftcache.cluster.messages import Allocation, Demand, ReplicaBudget
+from tests.support.cache.access_trace import grouped_hits, load_trace, machine_hits, skewed_groups
 
 NODES = "abcd"
 
@@ -203,3 +205,14 @@ def test_non_evictable_data_is_never_displaced() -> None:
     model.settle()
     assert model.groups[1].used == 70_000 <= model.groups[1].budget
     assert model.groups[0].used > 120_000
+
+
+@pytest.mark.nightly
+def test_hit_ratio_of_skewed_groups_matches_one_lru_without_oscillation() -> None:
+    trace = load_trace()
+    capacity = sum(trace.costs()) // 10
+    expected = machine_hits(trace, "cache-lru", capacity)
+    for name, groups in skewed_groups(trace).items():
+        hits, changes = grouped_hits(trace, groups, capacity)
+        assert hits > expected - len(trace.requests) // 100, name
+        assert changes < 50, name

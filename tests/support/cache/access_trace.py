@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import lzma
 import struct
+from collections import Counter
+from collections.abc import Sequence
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure, Get, LogCommand, Op, Set, Status
+from raftcache.cluster.control.budget_planner import GroupView, next_allocation
+from raftcache.cluster.messages import Allocation, Demand
+from raftcache.cluster.replica.demand import CHECKS_PER_BUDGET
+from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from tests.support.paths import ROOT
 
@@ -92,6 +100,67 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
             machine.apply(LogCommand(0, recency.take(), ops))
         clock.now_s += CLIENTS / rate
     return hits
+
+
+def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[int, int]:
+    """Replay ``trace`` on the LRU groups of one node, whose budgets follow the controller's plan.
+
+    Args:
+        groups: The group of each object.
+        capacity: The bytes that the groups share.
+
+    Returns:
+        The number of hits, and the number of budget changes in the second half of the trace.
+    """
+    count, allocation = max(groups) + 1, Allocation()
+    machines = [Machine() for _ in range(count)]
+    for machine in machines:
+        machine.apply(LogCommand(0, (), (Configure(capacity // count, "cache-lru", 1000, 1000),)))
+    samples = [IdleTimes(machine.cache, 0.0) for machine in machines]
+
+    def view(group: int, now: float, waiting: int) -> GroupView:
+        used, settings = machines[group].stats.bytes, machines[group].settings
+        idle = samples[group].oldest_s(now), samples[group].quantiles(now)
+        demand = Demand(used, 0, used + waiting, waiting, used + waiting, *idle)
+        return GroupView(("n1",), demand, settings.budget_bytes, settings.budget_revision, {})
+
+    hits = changes = 0
+    written = [0] * count
+    for index, number in enumerate(trace.requests):
+        group, key, now = groups[number], trace.keys[number], 1 + index / 1000
+        machine, size = machines[group], ENTRY_BYTES + len(key) + trace.sizes[number]
+        if machine.apply(LogCommand(0, (), (Get(key),)))[0].status is Status.OK:
+            hits += 1
+            samples[group].on_read((key,), now)
+            continue
+        written[group] += size
+        if written[group] * CHECKS_PER_BUDGET > machine.settings.budget_bytes:
+            written[group], before = 0, None
+            while allocation is not before:
+                views = [view(each, now, size * (each == group)) for each in range(count)]
+                before, allocation = (
+                    allocation,
+                    next_allocation(allocation, {"n1": capacity}, views),
+                )
+                for each, grant in zip(machines, allocation.grants, strict=True):
+                    if grant.revision > each.settings.budget_revision:
+                        changes += 2 * index > len(trace.requests)
+                        new = {"budget_bytes": grant.budget, "budget_revision": grant.revision}
+                        each.apply(LogCommand(0, (), (replace(each.settings, **new),)))
+        machine.apply(LogCommand(0, (), (Set(key, bytes(trace.sizes[number])),)))
+    return hits, changes
+
+
+def skewed_groups(trace: Trace) -> dict[str, list[int]]:
+    """Return the group of each object of ``trace``, for several ways to fill six groups."""
+    objects, reads = range(len(trace.keys)), Counter(trace.requests)
+    large = sorted(trace.sizes)[len(objects) * 2 // 3]
+    return {
+        "six equal groups": [n % 6 for n in objects],
+        "80% of the keys in one group": [0 if n % 5 else 1 + n // 5 % 5 for n in objects],
+        "large values in one group": [0 if trace.sizes[n] >= large else 1 + n % 5 for n in objects],
+        "popular keys in one group": [0 if reads[n] > 2 else 1 + n % 5 for n in objects],
+    }
 
 
 def reference_hits(trace: Trace, cache: Any, costs: list[int]) -> int:
