@@ -59,11 +59,11 @@ groups:
           description: "It is full of keys that cannot be evicted, or one key has outgrown it. Delete keys, raise max_memory or add nodes."
 
       - alert: RaftcacheGroupNearlyFull
-        expr: max by (group) (raftcache_memory_group_non_evictable_bytes / raftcache_memory_group_limit_bytes) >= 0.9
+        expr: max by (group) (raftcache_memory_group_nearly_full) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "Keys that cannot be evicted use {{ $value | humanizePercentage }} of the memory that group {{ $labels.group }} can get"
+          summary: "Keys that cannot be evicted leave little memory for group {{ $labels.group }}"
           description: "The group will soon reject writes. Delete keys, raise max_memory or add nodes."
 
       - alert: RaftcacheHighEvictionRate

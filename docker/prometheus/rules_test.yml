@@ -72,10 +72,8 @@ tests:
   - name: a queue fills group 1, while group 0 evicts normally
     interval: 1m
     input_series:
-      - { series: 'raftcache_memory_group_non_evictable_bytes{instance="n4", group="0"}', values: "10x30" }
-      - { series: 'raftcache_memory_group_non_evictable_bytes{instance="n4", group="1"}', values: "50 85x4 95x25" }
-      - { series: 'raftcache_memory_group_limit_bytes{instance="n4", group="0"}', values: "100x30" }
-      - { series: 'raftcache_memory_group_limit_bytes{instance="n4", group="1"}', values: "100x30" }
+      - { series: 'raftcache_memory_group_nearly_full{instance="n4", group="0"}', values: "0x30" }
+      - { series: 'raftcache_memory_group_nearly_full{instance="n4", group="1"}', values: "0x5 1x25" }
       - { series: 'raftcache_group_rejected_writes_total{instance="n4", group="0"}', values: "0x30" }
       - { series: 'raftcache_group_rejected_writes_total{instance="n4", group="1"}', values: "0x9 1x20" }
       - { series: 'raftcache_group_evictions_total{instance="n1", group="0"}', values: "0+100x30" }
@@ -87,7 +85,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, group: "1" }
             exp_annotations:
-              summary: "Keys that cannot be evicted use 95% of the memory that group 1 can get"
+              summary: "Keys that cannot be evicted leave little memory for group 1"
               description: "The group will soon reject writes. Delete keys, raise max_memory or add nodes."
       - { eval_time: 8m, alertname: RaftcacheWritesRejected }
       - eval_time: 11m

@@ -19,7 +19,7 @@ from raftcache.runtime.counters import GroupMetrics
 RECENT_S: Final = 60.0
 """Time for which an eviction or a rejected write counts as recent."""
 NEARLY_FULL: Final = 0.9
-"""Fraction of a group's limit above which non-evictable data raises an alarm."""
+"""Fraction of a group's limit or a node's memory above which non-evictable data raises an alarm."""
 REMEDY: Final = (
     "Delete keys, raise max_memory, add nodes, or protect fewer keys with the eviction policy and"
     " no_evict_prefixes."
@@ -91,7 +91,7 @@ class MemoryPressure:
         """Return the memory state of the groups in ``placement``."""
         local = self._local_rejections()
         rejections = [local, *(each.rejected_writes for each in self._peers.values())]
-        groups = tuple(self._group(each, rejections) for each in placement)
+        groups = tuple(self._group(each, placement, rejections) for each in placement)
         fullest = max(groups, key=_fullness)
         alarms = sum(group.state in _SEVERITY for group in groups)
         return MemoryStatus(
@@ -118,7 +118,10 @@ class MemoryPressure:
         return count
 
     def _group(
-        self, size: Placement, rejections: Sequence[Mapping[int, EventCount]]
+        self,
+        size: Placement,
+        placement: Sequence[Placement],
+        rejections: Sequence[Mapping[int, EventCount]],
     ) -> GroupMemory:
         evictions = self._evictions_of(size.group)
         rejected = [each[size.group] for each in rejections if size.group in each]
@@ -126,7 +129,7 @@ class MemoryPressure:
         state: MemoryState
         if recently_rejected:
             state = "rejecting"
-        elif size.pinned_bytes >= NEARLY_FULL * size.limit_bytes > 0:
+        elif _is_nearly_full(size, placement):
             state = "nearly_full"
         else:
             state = "evicting" if evictions.recent else "ok"
@@ -142,6 +145,21 @@ class MemoryPressure:
             rejected_writes=sum(count.total for count in rejected),
             recent_rejected_writes=recently_rejected,
         )
+
+
+def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
+    """Return whether non-evictable data leaves little memory for ``group``.
+
+    If such data is spread over all groups, each is far below its limit until the node is full. The
+    group that has the most of it is therefore judged by the total on its limiting node.
+    """
+    pinned, free = group.pinned_bytes, group.limit_bytes - group.pinned_bytes
+    if not (pinned and group.limit_bytes):
+        return False
+    on_node = [x.pinned_bytes for x in placement if group.limiting_node in x.replicas]
+    if pinned == max(on_node, default=0):
+        pinned = sum(on_node)
+    return pinned >= NEARLY_FULL * (pinned + free)
 
 
 def _fullness(group: GroupMemory) -> tuple[int, int, float]:

@@ -203,8 +203,9 @@ class GroupMemory(msgspec.Struct, frozen=True):
     """Group ID."""
     state: MemoryState
     """``rejecting`` if the group has rejected a write for lack of memory within the last minute,
-    ``nearly_full`` if keys that cannot be evicted use 90% of its limit, ``evicting`` if it has
-    evicted a key within the last minute, and otherwise ``ok``. The first two raise an alarm.
+    ``nearly_full`` if keys that cannot be evicted use 90% of its limit, or of a node on which it
+    has the most of them, ``evicting`` if it has evicted a key within the last minute, and otherwise
+    ``ok``. The first two raise an alarm.
     """
     bytes: int
     """Memory used by the keys, in bytes."""

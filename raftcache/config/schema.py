@@ -325,8 +325,9 @@ class SettingsSchema(BaseSettings, Limits):
     max_idempotency_keys: Integer = setting(
         "Cache",
         "Maximum number of idempotency keys retained per group. Their memory, about 180 bytes"
-        " each, is also limited to 12.5% of the group's memory budget. Beyond either limit, the"
-        " least recently used are discarded, and a retry with such a key is applied again.",
+        " each, is also limited to 12.5% of the group's equal share of a node's capacity. Beyond"
+        " either limit, the least recently used are discarded, and a retry with such a key is"
+        " applied again.",
         default=100_000,
         ge=1,
     )

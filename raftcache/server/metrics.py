@@ -200,6 +200,11 @@ _MEMORY: Final[tuple[tuple[str, str, Callable[[GroupMemory], float]], ...]] = (
         lambda g: g.limit_bytes,
     ),
     (
+        "nearly_full",
+        "1 if the group's state is `nearly_full`, otherwise 0.",
+        lambda g: g.state == "nearly_full",
+    ),
+    (
         "recent_evictions",
         "Number of keys that the group evicted within the last minute.",
         lambda g: g.recent_evictions,

@@ -68,6 +68,10 @@ class GroupView(NamedTuple):
         revisions = (self.revision, *(each.revision for each in self.replicas.values()))
         return 0 < grant.revision <= min(revisions)
 
+    def is_lagging(self, grant: Grant) -> bool:
+        """Return whether the leader has applied ``grant``, but a connected replica has not."""
+        return 0 < grant.revision <= self.revision and not self.has_applied(grant)
+
 
 def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[int]:
     """Return each group's budget if every node divides its capacity equally."""
@@ -165,8 +169,9 @@ def _observe(
         budget, target = grant.budget, grant.target
         if 0 < grant.revision <= view.revision and view.budget != budget:
             budget, target = view.budget, max(target, view.budget)
-        held = (each.held_bytes for each in view.replicas.values())
-        reserved = max(budget, view.budget, view.demand.used, *held)
+        # ``demand.used`` includes prepared transactions, which evict only when they commit.
+        held = max((x.held_bytes for x in view.replicas.values()), default=view.demand.used)
+        reserved = max(budget, view.budget, held)
         nodes = (*view.nodes, *view.replicas, *filter(None, [grant.incoming]))
         if not (applied := view.has_applied(grant)):
             reserved = max(reserved, grant.reserved)
@@ -221,6 +226,8 @@ class _Policy:
         """The groups on nodes whose capacity is too small even for the non-evictable data."""
         self._frozen = {g: grants[g].reserved for g, view in enumerate(views) if view.frozen}
         """The reserved bytes of each group that cannot release memory."""
+        self._lagging = [g for g in self._frozen if views[g].is_lagging(grants[g])]
+        """The groups among them that can still grow, because their leader applies grants."""
         # Growth that waits for such a group is planned again, without that group's memory.
         for group, reserved in self._frozen.items():
             for node in self._hosts[group] if reserved > self.targets[group] else ():
@@ -235,7 +242,7 @@ class _Policy:
         for node in self._groups:
             self._fit(node)
         roomy = {x for x in self._groups if self._has_unused(x)}
-        for group in sorted(active, key=self._urgency):
+        for group in sorted(active + self._lagging, key=self._urgency):
             urgent = self._demands[group].needed > self.targets[group]
             if urgent or roomy.issuperset(self._hosts[group]):
                 self._grow(group)

@@ -84,9 +84,11 @@ class Budgets:
         self._planned_for: object = None
         """The member list revision and the replica move at the last timer call."""
         self._unapplied: dict[int, tuple[object, float]] = {}
-        """For each group that has no leader or has not applied its grant, what it is waiting for
-        and the monotonic time at which that was first observed.
+        """For each group that has no leader or has not applied its grant, the progress of its
+        slowest replica and the monotonic time at which that was first observed.
         """
+        self._controller_at = runtime.now()
+        """The last monotonic time at which group 0 was known to have a leader."""
         self._views: list[GroupView] | None = None
         self._limits: list[tuple[int, str]] | None = None
         self._forecast: Callable[[int, Demand], int] | None = None
@@ -115,7 +117,12 @@ class Budgets:
         return self._limits[group]
 
     def expected_budget(self, group: int, demand: Demand) -> int:
-        """Return the budget that ``group`` is expected to get if its leader reports ``demand``."""
+        """Return the budget that ``group`` is expected to get if its leader reports ``demand``.
+
+        The result is 0 if there has been no controller for longer than an election takes.
+        """
+        if self._runtime.now() - self._controller_at > ELECTION_TIMEOUT_S:
+            return 0
         if self._forecast is None:
             views = self._current_views()
             self._forecast = budget_planner.forecast(
@@ -173,7 +180,8 @@ class Budgets:
         if has_leader and (grant is None or view.has_applied(grant)):
             self._unapplied.pop(group, None)
             return view
-        awaited, now = (has_leader, grant and grant.revision, view.revision), self._runtime.now()
+        applied = min((view.revision, *(each.revision for each in replicas.values())))
+        awaited, now = (has_leader, applied), self._runtime.now()
         if self._unapplied.get(group, (None, 0.0))[0] != awaited:
             self._unapplied[group] = awaited, now
         timeout_s = APPLY_TIMEOUT_S if has_leader else ELECTION_TIMEOUT_S
@@ -219,6 +227,8 @@ class Budgets:
         """Plan again if a node, a replica move or a timeout requires it. Called every half
         heartbeat.
         """
+        if self._reports.leader_report(0) is not None:
+            self._controller_at = self._runtime.now()
         move = self._current_move()
         situation = self._topology.member_list.revision, move and (move.group, move.target)
         recent = self._runtime.now() - ELECTION_TIMEOUT_S - REPORT_INTERVAL_S

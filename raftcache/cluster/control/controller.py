@@ -386,7 +386,8 @@ class Controller:
             lifecycle = Lifecycle.RUNNING if report is None else report.lifecycle
             alive = alive and lifecycle is not Lifecycle.STOPPING
             nodes[name] = NodeState(
-                self._planned_memory(name),
+                # A low ``maxmemory`` must not block the moves that restore redundancy.
+                max(self._planned_memory(name), self.budgets.allocation.memory_limit),
                 "" if entry is None else entry.profile.zone,
                 up=alive and report is not None and report.disk_writable,
                 leaving=entry is None or entry.remove_up_to > 0,

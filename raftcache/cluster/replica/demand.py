@@ -126,6 +126,11 @@ class DemandTracker:
         self.credit = self.report_below = self._admitted = 0
         self.holding, self._deadline, self._request, self._idle_times = False, 0.0, None, None
 
+    @property
+    def limit(self) -> int:
+        """The largest budget in bytes that the group can reach."""
+        return self._budgets.limit(self._group)[0]
+
     def _sample(self) -> IdleTimes:
         if self._idle_times is None:
             self._idle_times = IdleTimes(self._machine().cache, self._now())
@@ -234,7 +239,7 @@ class DemandTracker:
         machine = self._machine()
         needed, required = used, pinned = usage(machine)
         if request is not None:
-            limit = self._budgets.limit(self._group)[0]
+            limit = self.limit
             if max(pinned + request.largest, request.min_budget) <= limit:
                 pending = request.growth + sum(self._in_flight)
                 required = max(min(pinned + pending, limit), request.min_budget)

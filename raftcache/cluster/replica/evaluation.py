@@ -274,6 +274,10 @@ class Evaluator:
         The two kinds of evaluations therefore alternate.
         """
         self._prepares_next = False
+        self._first_budgets: dict[bool, int] = {}
+        """The memory budget with which the waiting operations were first evaluated, by whether they
+        are ``Prepare`` operations.
+        """
         self._evaluation: _Evaluation | None = None
         self._isolated = 0
         """Number of upcoming evaluations that take a single command, in order to find the one whose
@@ -392,18 +396,27 @@ class Evaluator:
             ops = (
                 op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
             )
-            if self._admit(overlay, ops):
+            if self._admit(overlay, ops, prepare=False):
                 evaluation.effects = self._stage(evaluation, overlay.effects())
             else:
                 evaluation.needs_memory = True
 
-    def _admit(self, overlay: Overlay, ops: Iterable[Op]) -> bool:
+    def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
         """Return whether the outcome of ``ops`` may be logged without waiting for more memory."""
         demand, min_budget = self._leader.demand, overlay.min_budget
+        budget = overlay.cache.table.budget
+        first_budget = self._first_budgets.pop(prepare, budget)
         if min_budget:  # a large command stops when it reaches the budget, but needs more
             sizes = (sum(map(len, op.chunks)) for op in ops if type(op) is Packed)
             min_budget = max(min_budget, max(sizes, default=0))
-        return demand.admit(overlay.growth(demand.credit), min_budget=min_budget)
+            # The need of a script is unknown. Double the increase to avoid many evaluations.
+            doubled = min(min_budget + budget - first_budget, demand.limit)
+            min_budget = max(min_budget, doubled)
+        if demand.admit(overlay.growth(demand.credit), min_budget=min_budget):
+            return True
+        if min_budget:
+            self._first_budgets[prepare] = first_budget
+        return False
 
     def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
         """If ``effects`` is large, log most of it in advance. Return what remains to be logged.
@@ -514,7 +527,7 @@ class Evaluator:
                         overlay = leader.overlay()
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
-                        admitted = self._admit(overlay, ())
+                        admitted = self._admit(overlay, (), prepare=True)
                     if not admitted:
                         self._postpone_rest(evaluation, batch)
                         return

@@ -103,7 +103,8 @@ class Model:
 
     def report_replica(self, number: int, node: str) -> None:
         group, view = self.groups[number], self.views[number]
-        replica = ReplicaBudget(number, *group.log[group.applied[node]])
+        revision, budget = group.log[group.applied[node]]
+        replica = ReplicaBudget(number, revision, max(budget, group.used))
         self.views[number] = view._replace(replicas={**view.replicas, node: replica})
 
     def random_step(self, rng: Random) -> None:

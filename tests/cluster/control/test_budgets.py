@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Set, Status
+from raftcache.cluster.control.budgets import APPLY_TIMEOUT_S, ELECTION_TIMEOUT_S
+from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
 from raftcache.server.resp.replies import OK
@@ -194,6 +196,59 @@ def test_memory_of_a_lagging_replica_is_not_given_away() -> None:
     lagging.peers.groups[1] = lagging.replicas[1].raft.on_message
     stage.wait(3)
     assert not errors(push(Client(stage, "n1"), FULL * 3 // 10, queue))
+
+
+def test_budget_grows_while_a_replica_of_the_group_lags() -> None:
+    stage = start()
+    client, group = Client(stage, "n1"), stage.slots.group_of(b"jobs")
+    lagging = stage.node(next(x for x in stage.followers(group) if x != "n1"))
+    lagging.peers.groups[group] = lambda *_: None
+    for _ in range(2):
+        assert not errors(push(client, FULL * 4 // 10))
+        stage.wait(APPLY_TIMEOUT_S + 0.5)
+
+
+def test_writes_do_not_wait_if_group_zero_has_long_had_no_leader() -> None:
+    stage = start(groups=2)
+    for node in stage.cluster.nodes.values():
+        node.peers.groups[0] = lambda *_: None
+    stage.wait(REPORT_TTL_S + ELECTION_TIMEOUT_S + 2)
+    started = stage.scheduler.now
+    assert errors(push(Client(stage, "n1"), FULL * 6 // 10, stage.key_of(1).decode()))
+    assert stage.scheduler.now - started < MAX_WAIT_S
+
+
+def test_transaction_on_two_groups_displaces_cached_keys() -> None:
+    stage = start()
+    client = Client(stage, "n2")
+    fill_cache(client, FULL * 3 // 2)
+    before = stage.node().budgets.allocation.revision
+    pushes = [("RPUSH", "ab"[n % 2], VALUE) for n in range(FULL * 6 // 10)]
+    assert not errors(client.pipeline(("MULTI",), *pushes, ("EXEC",)))
+    assert stage.node().budgets.allocation.revision - before < 30
+
+
+def test_node_removal_counts_on_a_raised_maxmemory() -> None:
+    stage = start(size=2, replication=1, groups=2)
+    client, node = Client(stage, "n1"), stage.node("n1")
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", str(2 * CAPACITY))) == [OK]
+    for group in range(2):
+        assert not errors(push(client, FULL * 7 // 10, stage.key_of(group).decode()))
+    stage.wait(1.5)
+    stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    stage.until(lambda: len(node.replicas) == 2, 10)
+
+
+def test_protected_keys_of_all_groups_raise_the_alarm_before_a_write_fails() -> None:
+    stage = start(policy="noeviction")
+    client = Client(stage, "n1")
+    for prefix, count, alarm in (("a", FULL * 8 // 10, False), ("b", FULL // 8, True)):
+        fill_cache(client, count, prefix)
+        stage.wait(1.5)
+        assert (stage.node().status().memory.alarm is not None) == alarm
+    assert b'"} 1.0' in b"".join(
+        x for x in stage.node().metrics.render()[0].splitlines() if b"group_nearly_full{" in x
+    )
 
 
 def test_maxmemory_survives_redistribution_and_restart() -> None:
