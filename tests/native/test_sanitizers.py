@@ -41,7 +41,7 @@ def library_path(name: str) -> str:
 )
 def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: str) -> None:
     preloaded = f"{library_path('libasan.so')} {library_path('libubsan.so')}"
-    for package in ("raftcache", "jepsen_like", "tests"):
+    for package in ("raftcache", "jepsen_like", "benchmarks", "tests"):
         ignored = shutil.ignore_patterns("*.so")
         shutil.copytree(ROOT / package, tmp_path / package, ignore=ignored)
     shutil.copy(ROOT / "pyproject.toml", tmp_path)

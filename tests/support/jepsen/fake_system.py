@@ -238,7 +238,7 @@ class FakeClient:
             if idempotency_key is not None:
                 fake.tokens[idempotency_key] = result
         await asyncio.sleep(fake.random.random() * 0.003)
-        if fake.random.random() < 0.03:
+        if fake.random.random() < (0.03 if idempotency_key is None else 0.2):
             raise (
                 Rejected("no")
                 if fake.triggers("rejected but applied")
