@@ -134,6 +134,8 @@ class DisasterRun:
         await operator.recover()
         self.marks.suspended = True
         restore_throughput()
+        # An injected fault lasts until the leadership transfer that it disrupted has timed out.
+        await operator.wait_until(self._no_transfer_active, CONVERGENCE_S)
         await operator.wait_until(self._all_unlocked, CONVERGENCE_S)
         await self.clients.verify()
         if not await operator.wait_until(lambda: not self._divergent_groups(), CONVERGENCE_S):
@@ -144,6 +146,13 @@ class DisasterRun:
         ):
             details = f"reported and stored versions: {self._watcher.differences()}"
             self.scheduler.violation("watch stream has a gap without a resync", details)
+
+    def _no_transfer_active(self) -> bool:
+        return not any(
+            replica.raft.transfers.active
+            for node in self.cluster.nodes.values()
+            for replica in node.replicas.values()
+        )
 
     def _all_unlocked(self) -> bool:
         nodes = self.cluster.nodes.values()
