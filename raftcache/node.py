@@ -227,6 +227,7 @@ class Node:
         self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
+        self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
         evaluator = CrossGroupEvaluator(self.transactions, self.replicas, self, near_prefixes)
         self.sequencer = Sequencer(self.transactions, evaluator)

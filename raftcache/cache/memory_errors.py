@@ -25,6 +25,13 @@ def with_group(result: Result, group: int) -> Result:
     return replace(result, flags=label, parts=tuple(parts))
 
 
+def as_out_of_memory(result: Result) -> Result:
+    """Return the memory error ``result``, and the parts that caused it, as ``OUT_OF_MEMORY``."""
+    status = Status.OUT_OF_MEMORY
+    parts = (replace(x, status=status) if x.status is result.status else x for x in result.parts)
+    return replace(result, status=status, parts=tuple(parts))
+
+
 def rejecting_group(result: Result) -> int | None:
     """Return the group that is recorded in the memory error ``result``, or None."""
     return result.flags - 1 if result.flags else None
@@ -40,12 +47,13 @@ def describe_memory_error(result: Result) -> str:
     """Return the group, the cause and the remedy of the memory error ``result``, in one line."""
     if result.status is Status.TOO_LARGE:
         return (
-            f"{group_name(result)} cannot hold the result of this write even if it evicts every"
-            " other key, so nothing was applied. Store less data in one key or transaction, or"
-            " raise max_memory."
+            f"{group_name(result)} cannot hold the result of this write within its memory budget,"
+            " so nothing was applied. Store less data in one key or transaction, or raise"
+            " max_memory."
         )
     return (
-        f"{group_name(result)} is full of keys that are protected by the eviction policy"
-        " (cache-lru protects sessions, locks and job queues) or by no_evict_prefixes, so nothing"
-        " was applied. Delete keys, raise max_memory, add nodes or change the policy."
+        f"{group_name(result)} is out of memory, so nothing was applied. Its nodes are full of keys"
+        " that are protected by the eviction policy (cache-lru protects sessions, locks and job"
+        " queues) or by no_evict_prefixes, or other groups did not release memory in time. Delete"
+        " protected keys in any group, raise max_memory, add nodes or change the policy."
     )

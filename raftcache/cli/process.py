@@ -17,14 +17,14 @@ import structlog
 from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.systemd import SystemdNotifier
 from raftcache.config import Settings
-from raftcache.config.memory import resident_bound
+from raftcache.config.memory import container_limit, effective_max_memory, resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.addresses import describe_address_error
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
-from raftcache.runtime.process import resident_bytes
+from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
@@ -35,6 +35,34 @@ ENABLE_EXTENSION_HINT: Final = (
 """The remedy that is logged when a node runs without the C extension."""
 
 _log = structlog.get_logger()
+
+
+class ResidentMemory:
+    """The resident memory of the process, and its bound, which follows ``CONFIG SET maxmemory``."""
+
+    def __init__(self, settings: Settings, node: Node) -> None:
+        self._settings, self._node = settings, node
+        self._max_memory = settings.max_memory
+
+    def measure(self) -> tuple[int, int]:
+        """Return the resident memory (0 if unknown) and its bound, in bytes.
+
+        Log a warning if the bound has risen above the memory limit of the cgroup.
+        """
+        settings, before = self._settings, self._max_memory
+        memory_limit = self._node.budgets.allocation.memory_limit
+        self._max_memory = effective_max_memory(settings.max_memory, memory_limit)
+        sizes = self._max_memory, settings.max_memory_clients
+        bound = resident_bound(*sizes)
+        if self._max_memory > before and (limit := cgroup_limit_bytes()) and limit < bound:
+            _log.warning(
+                "maxmemory is too high for the cgroup: the node may be killed when it is full",
+                limit_bytes=limit,
+                needed_bytes=bound,
+                remedy=f"raise the cgroup memory limit to {container_limit(*sizes) // 1024**2} MiB,"
+                " or lower maxmemory with CONFIG SET",
+            )
+        return resident_bytes() or 0, bound
 
 
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:
@@ -82,8 +110,7 @@ async def run(settings: Settings) -> None:
 async def _run(settings: Settings) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
     node = Node(settings, runtime)
-    bound = resident_bound(settings.max_memory, settings.max_memory_clients)
-    node.memory_pressure.resident = lambda: (resident_bytes() or 0, bound)
+    node.memory_pressure.resident = ResidentMemory(settings, node).measure
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     huge_pages, defragmenter = HugePages(runtime), Defragmenter(node)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.can_become_ready)

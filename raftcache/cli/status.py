@@ -242,7 +242,9 @@ def print_status(
             " none has a majority\n"
         )
     if memory["alarm"]:
-        console.print(f"[red]Memory is short[/red]: {escape(memory['alarm'])}\n")
+        rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
+        problem = "Writes were rejected recently" if rejected else "Memory is short"
+        console.print(f"[red]{problem}[/red]: {escape(memory['alarm'])}\n")
     for name, reason in errors.items():
         console.print(f"[red]{name} is unreachable[/red]: {escape(reason)}\n")
     console.print(groups_table(queried, nodes, wide=wide))

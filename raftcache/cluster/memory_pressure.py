@@ -94,10 +94,11 @@ class MemoryPressure:
         groups = tuple(self._group(each, placement, rejections) for each in placement)
         fullest = max(groups, key=_fullness)
         alarms = sum(group.state in _SEVERITY for group in groups)
+        short = any(_is_nearly_full(each, placement) for each in placement)
         return MemoryStatus(
             groups,
             fullest.id,
-            _describe_alarm(fullest, alarms - 1) if alarms else None,
+            _describe_alarm(fullest, alarms - 1, short=short) if alarms else None,
             sum(count.total for count in local.values()),
             *self.resident(),
         )
@@ -168,8 +169,13 @@ def _fullness(group: GroupMemory) -> tuple[int, int, float]:
     return severity, group.bytes if severity else 0, group.bytes / max(1, group.limit_bytes)
 
 
-def _describe_alarm(group: GroupMemory, others: int) -> str:
-    """Return the problem of ``group`` and the remedy. ``others`` more groups have an alarm."""
+def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
+    """Return the problem of ``group``, and the remedy if it persists.
+
+    Args:
+        others: The number of other groups that have an alarm.
+        short: Whether any group is nearly full now.
+    """
     count = group.recent_rejected_writes
     problem = (
         f"rejected {count:,} write{'s' * (count > 1)} for lack of memory in the last minute"
@@ -177,6 +183,12 @@ def _describe_alarm(group: GroupMemory, others: int) -> str:
         else "is nearly full"
     )
     used, pinned, limit = (x / 2**20 for x in (group.bytes, group.pinned_bytes, group.limit_bytes))
+    if not short:
+        return (
+            f"Group {group.id} {problem}."
+            + f" {others} other group{'s' * (others > 1)} rejected writes too." * (others > 0)
+            + " No group is nearly full now."
+        )
     return (
         f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MiB that it can get"
         f" on {group.limiting_node or 'its nodes'}, and {pinned:,.1f} MiB cannot be evicted."

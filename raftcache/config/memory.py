@@ -25,6 +25,13 @@ def capacity_bytes(max_memory: int) -> int:
     return max(max_memory - reserve_bytes(max_memory), max_memory // 2)
 
 
+def effective_max_memory(max_memory: int, memory_limit: int) -> int:
+    """Return ``max_memory`` plus the bytes by which ``CONFIG SET maxmemory`` has raised the
+    capacity to ``memory_limit``. The reserve does not grow with the capacity.
+    """
+    return max_memory + max(0, memory_limit - capacity_bytes(max_memory))
+
+
 def resident_bound(max_memory: int, max_memory_clients: int) -> int:
     """Return the bound on a node's peak resident memory.
 

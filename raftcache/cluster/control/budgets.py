@@ -91,6 +91,7 @@ class Budgets:
         """The last monotonic time at which group 0 was known to have a leader."""
         self._views: list[GroupView] | None = None
         self._limits: list[tuple[int, str]] | None = None
+        self._empty_limits: list[tuple[int, str]] | None = None
         self._forecast: Callable[[int, Demand], int] | None = None
         self._scheduled = False
         self._next_update_at = 0.0
@@ -115,6 +116,20 @@ class Budgets:
             views = self._current_views()
             self._limits = budget_planner.limits(self._capacities(views), views)
         return self._limits[group]
+
+    def would_fit(self, group: int, size: int | None) -> bool:
+        """Return whether a write that exceeds the budget of ``group`` would fit on empty nodes.
+
+        Args:
+            size: The bytes that the write needs. If None, the write is assumed to fit if other
+                groups withhold more than 1/16 of the memory that ``group`` could otherwise get.
+        """
+        if self._empty_limits is None:
+            views = self._current_views()
+            empty = [x._replace(demand=Demand(), budget=0, frozen=False) for x in views]
+            self._empty_limits = budget_planner.limits(self._capacities(views), empty)
+        most = self._empty_limits[group][0]
+        return self.limit(group)[0] < most - most // 16 if size is None else size <= most
 
     def expected_budget(self, group: int, demand: Demand) -> int:
         """Return the budget that ``group`` is expected to get if its leader reports ``demand``.
@@ -238,7 +253,7 @@ class Budgets:
 
     def _forget(self) -> None:
         """Discard what was derived from the reports and the allocation."""
-        self._views = self._limits = self._forecast = None
+        self._views = self._limits = self._empty_limits = self._forecast = None
 
     def _schedule(self) -> None:
         if not self._scheduled:

@@ -3,19 +3,34 @@
 A rejection can pass through several routers, and a transaction can be rejected by several groups or
 in several attempts. Only a client's final result is counted, and its ``number`` is then set to 1.
 Each rejected command or transaction is therefore counted by exactly one node.
+
+A state machine returns ``TOO_LARGE`` for a write that exceeds the group's present budget. If the
+write would fit on empty nodes, the client receives ``OUT_OF_MEMORY`` instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from raftcache.cache.memory_errors import MEMORY_ERRORS, rejecting_group, with_group
-from raftcache.cache.ops import Result, TwoPhaseCommit
+from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.memory_errors import (
+    MEMORY_ERRORS,
+    as_out_of_memory,
+    rejecting_group,
+    with_group,
+)
+from raftcache.cache.ops import Idempotent, Op, Result, Set, Status, TwoPhaseCommit
 from raftcache.cluster.batches import Batch, FinishCallback
 from raftcache.cluster.messages import BatchKind
 from raftcache.runtime.counters import GroupMetrics
+
+
+def _needed_bytes(op: Op | None) -> int | None:
+    """Return the size of the entry that ``op`` stores, or None if it depends on the stored data."""
+    write = op.op if isinstance(op, Idempotent) else op
+    return len(write.key) + len(write.value) + ENTRY_BYTES if isinstance(write, Set) else None
 
 
 class MemoryRejections:
@@ -27,6 +42,8 @@ class MemoryRejections:
 
     def __init__(self, metrics: Mapping[int, GroupMetrics]) -> None:
         self._metrics = metrics
+        self.would_fit: Callable[[int, int | None], bool] = lambda _group, _size: False
+        """Returns whether a group could store a write on empty nodes (``Budgets.would_fit``)."""
 
     def record_batch(self, batch: Batch, results: Sequence[Result]) -> list[Result]:
         """Return the ``results`` of ``batch`` with its memory errors attributed and counted.
@@ -36,14 +53,15 @@ class MemoryRejections:
         if isinstance(batch.ops[0], TwoPhaseCommit):
             return [with_group(x, batch.group) if x.status in MEMORY_ERRORS else x for x in results]
         group = None if batch.kind is BatchKind.SEQUENCE else batch.group
-        return [self.record(result, group) for result in results]
+        return [self.record(x, group, op) for x, op in zip(results, batch.ops, strict=True)]
 
-    def record(self, result: Result, group: int | None = None) -> Result:
+    def record(self, result: Result, group: int | None = None, op: Op | None = None) -> Result:
         """Count a client's final ``result`` if it is a new memory error, and return the result to
         deliver.
 
         Args:
             group: The group that produced the result, unless the result already names it.
+            op: The operation that produced the result, if it is known.
         """
         if result.status not in MEMORY_ERRORS or result.number:
             return result
@@ -51,6 +69,8 @@ class MemoryRejections:
             result = with_group(result, group)
         if (group := rejecting_group(result)) is not None:
             self._metrics[group].rejected_writes += 1
+            if result.status is Status.TOO_LARGE and self.would_fit(group, _needed_bytes(op)):
+                result = as_out_of_memory(result)
         return replace(result, number=1)
 
     def deliver(self, finish: FinishCallback, results: Sequence[Result]) -> None:

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.cache.ops import Set, Status
+from raftcache.cli import process
 from raftcache.cluster.control.budgets import APPLY_TIMEOUT_S, ELECTION_TIMEOUT_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
+from raftcache.config import Settings
 from raftcache.server.resp.replies import OK
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -282,3 +285,35 @@ def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
     stage.until(lambda: len(node.replicas) == 2, 10)
     assert client.pipeline(("LLEN", second)) == [b":%d\r\n" % (FULL * 7 // 10)]
     assert sum(budgets(stage)) <= CAPACITY
+
+
+def test_write_that_fits_an_empty_node_is_out_of_memory_until_the_limit_is_raised() -> None:
+    stage = start()
+    client, key = Client(stage, "n1"), stage.key_of(5)
+    assert not errors(push(client, FULL * 8 // 10, stage.key_of(4).decode()))
+    stage.wait(1.5)
+    assert stage.set(key, bytes(MB)).status is Status.OUT_OF_MEMORY
+    assert stage.set(key, bytes(CAPACITY)).status is Status.TOO_LARGE
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", str(MB))) == [OK]
+    stage.wait(1.5)
+    for reply in client.pipeline(("SET", key, VALUE), ("HSET", key, "field", VALUE)):
+        assert b"Group 5 is out of memory" in reply and b"Delete protected keys" in reply
+    assert "Delete keys" in str(stage.node("n1").status().memory.alarm)
+
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", str(8 * MB))) == [OK]
+    stage.wait(1.5)
+    alarm = str(stage.node("n1").status().memory.alarm)
+    assert alarm.startswith("Group 5 rejected") and alarm.endswith("No group is nearly full now.")
+
+
+def test_resident_bound_follows_a_raised_maxmemory(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = start()
+    settings = Settings.model_construct(max_memory=2 * CAPACITY)
+    client, resident = Client(stage, "n1"), process.ResidentMemory(settings, stage.node("n1"))
+    bound = resident.measure()[1]
+    monkeypatch.setattr(process, "cgroup_limit_bytes", lambda: bound + 5 * MB)
+    for limit_mb, increase_mb, warnings in ((1, 0, 0), (6, 5, 0), (10, 10, 1), (0, 0, 0)):
+        assert client.pipeline(("CONFIG", "SET", "maxmemory", str(limit_mb * MB))) == [OK]
+        monkeypatch.setattr(process, "_log", log := Mock())
+        assert resident.measure()[1] == resident.measure()[1] == bound + increase_mb * MB
+        assert log.warning.call_count == warnings

@@ -63,7 +63,7 @@ function assessHealth({node: localId, nodes, groups, memory}) {
   }
   if (memory.alarm && !down.length && !notReady.length) {
     const rejecting = memory.groups[memory.fullest_group].state === "rejecting";
-    return rejecting ? ["bad", "Writes are being rejected.", memory.alarm]
+    return rejecting ? ["bad", "Writes were rejected recently.", memory.alarm]
       : ["warn", "Memory is nearly full.", memory.alarm];
   }
   if (down.length) {
