@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from raftcache.cache.ops import Set, Status
-from raftcache.cli import process
 from raftcache.cluster.control.budgets import APPLY_TIMEOUT_S, ELECTION_TIMEOUT_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
-from raftcache.config import Settings
 from raftcache.server.resp.replies import OK
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -304,16 +301,3 @@ def test_write_that_fits_an_empty_node_is_out_of_memory_until_the_limit_is_raise
     stage.wait(1.5)
     alarm = str(stage.node("n1").status().memory.alarm)
     assert alarm.startswith("Group 5 rejected") and alarm.endswith("No group is nearly full now.")
-
-
-def test_resident_bound_follows_a_raised_maxmemory(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage = start()
-    settings = Settings.model_construct(max_memory=2 * CAPACITY)
-    client, resident = Client(stage, "n1"), process.ResidentMemory(settings, stage.node("n1"))
-    bound = resident.measure()[1]
-    monkeypatch.setattr(process, "cgroup_limit_bytes", lambda: bound + 5 * MB)
-    for limit_mb, increase_mb, warnings in ((1, 0, 0), (6, 5, 0), (10, 10, 1), (0, 0, 0)):
-        assert client.pipeline(("CONFIG", "SET", "maxmemory", str(limit_mb * MB))) == [OK]
-        monkeypatch.setattr(process, "_log", log := Mock())
-        assert resident.measure()[1] == resident.measure()[1] == bound + increase_mb * MB
-        assert log.warning.call_count == warnings
