@@ -510,7 +510,7 @@ def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
 
 
 def fullest_group_fields(memory: MemoryStatus) -> dict[str, str | int]:
-    """Return the fields of ``INFO`` and memcached's ``stats`` that describe the fullest group."""
+    """Return the fields of ``INFO`` that describe the fullest group."""
     group = memory.groups[memory.fullest_group]
     return {
         "fullest_group": group.id,
@@ -522,9 +522,7 @@ def fullest_group_fields(memory: MemoryStatus) -> dict[str, str | int]:
 
 
 def memory_event_fields(memory: MemoryStatus) -> dict[str, int]:
-    """Return the fields of ``INFO`` and of memcached's ``stats`` that count evictions and writes
-    rejected for lack of memory.
-    """
+    """Return the fields of ``INFO`` that count evictions and out-of-memory rejections."""
     return {
         "oom_rejected_writes": memory.node_rejected_writes,
         "cluster_oom_rejected_writes": sum(group.rejected_writes for group in memory.groups),

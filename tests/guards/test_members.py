@@ -395,7 +395,7 @@ def test_leader_crash_during_learner_snapshot() -> None:
     c.set_target_voters("")
     fill(c, "a")
     c.set_target_voters("abd")
-    c.until(lambda: bool(a.group.snapshots.sent_bytes("d")))
+    c.until(lambda: hasattr(c["d"], "group") and c["d"].group.snapshots.active)
     c.crash("a")
     assert c["b"].voters == c["c"].voters == "abc" and not c["d"].state
     wait_for_new_leader(c, a.term)

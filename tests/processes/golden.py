@@ -97,7 +97,7 @@ def to_named_json(value: Any) -> Any:
         case msgspec.Struct():
             return {name: to_named_json(getattr(value, name)) for name in value.__struct_fields__}
         case dict():
-            return {name: to_named_json(each) for name, each in value.items()}
+            return {str(name): to_named_json(each) for name, each in value.items()}
         case list() | tuple():
             return [to_named_json(each) for each in value]
         case enum.Enum():

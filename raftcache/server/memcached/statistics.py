@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Final
 
 from raftcache.server.memcached.backend import MemcachedBackend
-from raftcache.server.metrics import fullest_group_fields, memory_event_fields
 from raftcache.server.net.connection import ClientConnection
 
 VERSION: Final = "1.6.18"
@@ -71,8 +70,6 @@ def general(backend: MemcachedBackend) -> Statistics:
         "evictions": sum(group.evictions for group in groups),
         "reclaimed": sum(group.expirations for group in groups),
         "store_no_memory": memory.node_rejected_writes,
-        **memory_event_fields(memory),
-        **fullest_group_fields(memory),
     }
 
 

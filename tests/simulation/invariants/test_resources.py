@@ -14,6 +14,7 @@ import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.knobs import THROUGHPUT_KNOBS
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from raftcache.cache import Machine
@@ -112,6 +113,7 @@ def test_leak_check_reports_native_memory(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.integration
 def test_budget_check_detects_underestimated_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica, "MAX_ENTRY_WORK", ENTRY_WORK)
+    monkeypatch.delitem(THROUGHPUT_KNOBS, (replica, "MAX_ENTRY_WORK"))  # keeps the low limit
     assert violation_details("too much work in one event-loop iteration") == ""
     monkeypatch.setattr(WorkEstimator, "estimate", lambda work, op: 0)
     assert "a log entry with" in violation_details("too much work in one event-loop iteration")
