@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from fractions import Fraction
 from typing import Final
 
 from msgspec.structs import replace
@@ -113,14 +114,13 @@ def _remaining_capacity(situation: ClusterState, placement: Sequence[Voters]) ->
         stored.update(dict.fromkeys(after, size))
         receivers.update({*after} - {*before})
 
-    def kept(size: int, node: str) -> int:
+    def share_kept(node: str) -> Fraction:
         memory = situation.nodes[node].memory_bytes
-        return (
-            size * memory // stored[node] if node in receivers and stored[node] > memory else size
-        )
+        overfull = node in receivers and stored[node] > memory
+        return Fraction(memory, stored[node]) if overfull else Fraction(1)
 
     groups = zip(situation.sizes, placement, strict=True)
-    return sum(min(kept(size, node) for node in voters) for size, voters in groups)
+    return int(sum(size * min(map(share_kept, voters)) for size, voters in groups))
 
 
 class RemovalClient:

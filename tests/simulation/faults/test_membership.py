@@ -298,8 +298,10 @@ def test_dead_node_is_not_replaced_if_that_requires_eviction() -> None:
     )
     assert stage.remove("n4", via="n1") == rejection
     assert stage.remove("n4", via="n1", evict=True) is None
+    stage.cluster.small_memory = True  # the nodes are full, so budgets differ with demand
     stage.settle()
-    assert stage.budgets() == [MB // 4] * 4
+    assert stage.placement() == [{"n1", "n2", "n3"}] * 4
+    assert 0.9 * MB <= sum(stage.budgets()) <= MB
 
 
 def full_cluster(size: int, groups: int, **settings: Any) -> ElasticStage:
