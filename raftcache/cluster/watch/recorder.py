@@ -412,7 +412,8 @@ class Recorder:
         replica = recording.replica
         if replica is None or recording.readers.get(node) is not reader:
             return
-        if self._synchronize(recording, replica, fresh):
+        # Synchronizing drops all readers if it has to restart the history.
+        if self._synchronize(recording, replica, fresh) and node in recording.readers:
             reader.fresh_at = max(reader.fresh_at, request.sent)
             self._send_page(recording, node, confirmed=request)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,6 +11,7 @@ from raftcache.cache.ops import Clear, Set
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.watch import watchers
 from raftcache.cluster.watch.cursors import context_of, encode_cursor, encode_positions
+from raftcache.cluster.watch.recorder import Recorder
 from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests, resume, watch  # noqa: F401
 from tests.support.resp.simulated_client import Client
@@ -273,3 +276,25 @@ def test_recording_stops_after_retention() -> None:
     assert all(table.changed is None for table in tables)
     change(stage, b"a")
     assert resume(stage, "n1", "key=a", stream.cursor).summary() == ["too-old"]
+
+
+def test_stream_continues_if_its_source_detaches_during_a_confirmation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A source that restarts its history detaches from the replica and attaches to it again."""
+    stage = Stage(durable=False, size=4, groups=1, replication=3)
+    (spare,) = without_replica(stage)
+    stream, synchronize = watch(stage, spare, ALL), Recorder._synchronize
+
+    def reattach_once(self: Recorder, recording: Any, *arguments: Any) -> bool:
+        if recording.readers:
+            monkeypatch.undo()
+            self._detach(recording)
+            self._choose_source(recording)
+        return synchronize(self, recording, *arguments)
+
+    monkeypatch.setattr(Recorder, "_synchronize", reattach_once)
+    stage.until(lambda: Recorder._synchronize is synchronize)
+    expected = [change(stage, b"a", spare)]
+    assert stream.summary(2.0) == expected
+    assert not stage.scheduler.violations
