@@ -182,14 +182,19 @@ class Forwarder:
     def _forward_in_fragments(
         self, message: Forward, fragments: Iterator[bytes], batch: Batch
     ) -> Iterator[Forward | Fragment]:
-        """Yield the messages that forward a very large batch, unless the attempt ends first."""
+        """Yield the messages that forward a very large batch, unless the attempt ends first.
+
+        The batch's timeout is suspended while fragments are being sent. It does not restart,
+        because repeated attempts would then keep the request waiting for ``max_command_time``.
+        """
+        remaining_s = batch.deadline - self._runtime.now()
         for fragment in _numbered(fragments, 0):
             yield fragment
             if batch.finished or message.id not in self._sent:
                 yield Fragment(-1, b"")
                 return
             batch.sent_at = now = self._runtime.now()
-            batch.extend(now + self._timeout_s)
+            batch.extend(now + remaining_s)
             message.fragments += 1
         if message.remaining_ms:
             message.remaining_ms = max(1, int((batch.deadline - self._runtime.now()) * 1000))

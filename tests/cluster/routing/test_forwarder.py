@@ -173,6 +173,23 @@ def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) 
     assert buffered == [1, 0]
 
 
+def test_fragments_suspend_timeout_without_restarting_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarder, "FRAGMENT_BYTES", 1)
+    monkeypatch.setattr(forwarder, "_MIN_FRAGMENTS", 1)
+    node, sending_s = StubNode(), 0.0
+    batch = forward_batch(node)
+    while node.runtime.calls:
+        node.runtime.calls.pop(0)()
+    batch.deadline, batch.extensible_until = node.runtime.time + 0.5, node.runtime.time + 100
+    assert node.forwarder.send("b", batch)  # a retry, after most of the timeout has passed
+    while node.runtime.calls:
+        node.runtime.time += 0.25
+        sending_s += 0.25
+        node.runtime.calls.pop(0)()
+    assert sending_s > 0.5
+    assert 100.5 < batch.deadline <= node.runtime.time + 0.5
+
+
 def test_finished_batch_does_not_mark_node_unresponsive() -> None:
     """Otherwise one lost reply would cause the node to be avoided for the life of its connection.
 
