@@ -40,7 +40,7 @@ TIMEOUT_S: Final = 600.0
 CONNECTIONS: Final = 4
 PIPELINE_BYTES: Final = 128 * 1024
 SURVIVORS: Final = 0.2
-"""Fraction of the stored keys of each kind that is protected from eviction during the next kind."""
+"""Fraction of the keys of each fill phase that is protected from eviction during the next phase."""
 KEY: Final = b"#" * 12
 """Placeholder for a key in a request. All keys have this length."""
 
@@ -232,7 +232,7 @@ class Run:
             self.writer.send(encode(b"DEL", key) for key in self._survivors.pop(0))
 
     def _while_overwriting(self, action: Callable[[], None]) -> None:
-        """Call ``action`` while random keys of the mixture are written as fast as possible."""
+        """Call ``action`` while random keys of all kinds are overwritten as fast as possible."""
         count, done = self._count(MIXTURE), threading.Event()
         self._written = 0
 
@@ -306,7 +306,7 @@ class Run:
             raise RuntimeError(f"raftcache {arguments[0]} failed: {result.stderr}")
 
     def stored_bytes(self) -> int:
-        """Return the bytes that the entries of all groups are charged."""
+        """Return the memory that the entries of all groups count toward their budgets, in bytes."""
         status = cluster_status(self._cluster.urls[0]) or {"placement": []}
         return sum(group["bytes"] for group in status["placement"])
 

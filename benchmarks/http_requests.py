@@ -41,7 +41,9 @@ SESSIONS = 1000
 MAX_IDEMPOTENCY_KEYS = 100_000
 """Default value of the setting ``max_idempotency_keys``."""
 HEADROOM = 1.5
-"""Number of single-use requests to prepare, relative to the plain writes of an equally long run."""
+"""Number of single-use requests to prepare, as a multiple of the plain writes that complete in one
+run.
+"""
 MAX_CLIENT_CPU = 0.8
 """Fraction of a core above which wrk may have limited the throughput."""
 SUCCEEDED = '"succeeded":true'
@@ -280,7 +282,7 @@ class Load(NamedTuple):
     method: str
     plain: str = "put"
     etcd: str = ""
-    """The load that stands in for this one on etcd, if etcd has no direct equivalent."""
+    """The load to run on etcd instead, if etcd has no direct equivalent."""
 
 
 LOADS = (
@@ -297,8 +299,9 @@ LOADS = (
     Load("`incr`", "incr", etcd="compare_and_set"),
     Load("`incr?ttl=`, new `Idempotency-Key`", "idempotent_incr", etcd="idempotent_put"),
 )
-"""The loads in the order of measurement. Each plain load is close to those that are compared with
-it.
+"""The loads in the order of measurement.
+
+Each plain load runs next to the loads that are compared with it.
 """
 
 Results = dict[tuple[str, str], Json]

@@ -98,7 +98,7 @@ def holders(urls: list[str], count: int) -> Iterator[list[Connection]]:
 
 
 class Measurements:
-    """The microseconds per operation in each round, by the name of the measurement."""
+    """The results of each measurement by name, in microseconds per operation for each round."""
 
     def __init__(self) -> None:
         self.rounds: dict[str, list[float]] = defaultdict(list)

@@ -18,7 +18,10 @@ TYPES: Final = {f"type-{kind.name.lower().replace('_', '-')}": (kind,) for kind 
 PYTHON_WORKLOAD: Final = "client"
 """The workload that adds workers with raftcache's Python client and its near cache."""
 PYTHON: Final = "python"
-"""The protocol of these workers, and the capability of a system that provides it."""
+"""The protocol name of the workers that use raftcache's Python client.
+
+A system that supports them has a capability of the same name.
+"""
 WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
     "register": (KeyKind.REGISTER,),
     "counter": (KeyKind.COUNTER,),

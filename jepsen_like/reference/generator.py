@@ -129,7 +129,7 @@ class EntryGenerator:
     def _series(self, unix_ms: int) -> Sequence[Op]:
         """Generate valid commands on collections of one type, which no other operation accesses.
 
-        These collections reach the states that need several commands, such as pending entries.
+        These collections reach states that take several commands to build, such as pending entries.
         """
         rng, kind, keys = self._rng, self._kind, self.series_keys
         existing = sum(key.encode() in self._model.entries for key in keys)

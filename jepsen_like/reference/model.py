@@ -183,7 +183,10 @@ class Step(NamedTuple):
     entries: dict[bytes, ReferenceEntry | None]
     """The new entry of each changed key, or None if the key was removed."""
     events: Sequence[Event]
-    """The keyspace notifications of all classes. Effects have none unless they are enabled."""
+    """The keyspace notifications of all event classes.
+
+    For an ``Effects``, this is empty unless notifications are enabled.
+    """
     position: int
     """Number of the log entry's operations that were complete before the change."""
     unix_ms: int
@@ -334,7 +337,10 @@ class ReferenceModel:
         """
         self._victims: Iterator[bytes] = iter(())
         self._entries_before: int | None = None
-        """While the first operation of a log entry runs, the number of keys before any expired."""
+        """The number of keys before the log entry removed expired ones.
+
+        It is set only during the entry's first operation.
+        """
         self.staged: list[Stage] = []
         self._evaluated: set[bytes] | None = None
         """The keys that ``evaluate`` has changed, or None if it has not been called."""
@@ -1600,7 +1606,7 @@ def has_call(op: Any) -> bool:
 
 
 def request_of(op: Prepare) -> Any:
-    """Return the request that ``op`` stands for in an idempotency session, or its hash."""
+    """Return the request, or its hash, by which an idempotency session identifies ``op``."""
     return op.part if op.evaluated is None else op.evaluated[1]
 
 

@@ -81,7 +81,8 @@ def _plain_stream(stream: Any) -> dict[str, Any]:
 
 
 def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
-    """Return the part of ``value`` that the independent model predicts at the Unix time."""
+    """Return the part of ``value`` that the independent model predicts, as of the given Unix time.
+    """
     if value is None:
         return None
     kind, data = without_expired(value, now_ms)
@@ -164,7 +165,7 @@ def events_by_key(events: Iterable[Event]) -> dict[bytes, list[str]]:
 
 
 def with_record(value: Plain | None, record: records.Record) -> Plain:
-    """Return a key's value up to and including a backup ``record``, given the preceding part."""
+    """Return a key's value after a backup ``record`` has been added to the part restored so far."""
     if isinstance(record, records.StringRecord):
         return ["string", text(record.value)]
     kind = record.kind.name
@@ -202,7 +203,7 @@ def _add_stream_row(stream: dict[str, Any], row: records.StreamRow) -> None:
 
 
 def check_backup(value: Any, unix_ms: int) -> None:
-    """Raise ``SemanticsError`` unless a collection survives its backup and its restore.
+    """Raise ``SemanticsError`` unless a collection is unchanged by a backup and a restore.
 
     Args:
         unix_ms: The time of the restore, which omits the hash fields that have expired.

@@ -76,7 +76,9 @@ ABORT_RESTART_S: Final = 0.05
 SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
 CLAIMED_BYTES: Final = 320 * 1024
-"""Part of the capacity of a node with ``SMALL_MEMORY`` that belongs to groups that never evict."""
+"""Bytes of a ``SMALL_MEMORY`` node's capacity that are set aside for groups that must never evict
+keys.
+"""
 DEFAULT_MEMORY: Final = 256 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
 MAX_SCRIPT_STEPS: Final = 2_000_000

@@ -88,7 +88,9 @@ DECLARING_SCRIPT: Final = _BODY % (b"KEYS[(first + 1) / 2]", EXPIRES_MS)
 token is empty. All keys are also passed in ``KEYS``.
 """
 UNDECLARING_SCRIPT: Final = _BODY % (b"ARGV[first]", EXPIRES_MS)
-"""The same script for calls that pass only their first key in ``KEYS``, as job queues do."""
+"""A variant of ``DECLARING_SCRIPT`` for calls that pass only their first key in ``KEYS``, as job
+queues do.
+"""
 LIBRARY: Final = (
     b"#!lua name=pipelines\nredis.register_function('access', function(KEYS, ARGV)\n%b\nend)"
     % DECLARING_SCRIPT
@@ -170,7 +172,7 @@ class PipelineWorkload:
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
         self.salt = host.make_rng("pipelines").random()
-        """Seed for the choices that all clients make alike."""
+        """Seed for the random choices that must be the same in all clients."""
         self.clients = [PipelineClient(number, self, host) for number in range(CLIENTS)]
 
     def start(self) -> None:

@@ -33,8 +33,10 @@ CONNECTED_S: Final = (0.1, 0.3, 0.3, 1.5, 4.0)
 """Possible times for which a stream stays on one node."""
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
-"""With a large history and no injected gaps, one of this many attempts must succeed in resuming
-from a cursor that is at most ``RECENT_CURSOR_S`` old.
+"""Number of attempts to resume from a cursor of at most ``RECENT_CURSOR_S`` of which one must
+succeed.
+
+This applies if the history is large and no gaps are injected.
 """
 CREATION_PROBABILITY: Final = 0.3
 """Fraction of the writer's requests that create a new key."""
@@ -114,7 +116,9 @@ class WatchWorkload(SelfCheckingClient):
         return partial(self._host.is_healthy, node, self._host.time_s)
 
     def _holds_read(self, node: str, since: float) -> bool:
-        """Return whether ``node`` is known to hold a blocking read that was sent at ``since``."""
+        """Return whether ``node`` is known to be serving a blocking read that was sent at
+        ``since``.
+        """
         return self._host.is_healthy(node, since)
 
     def start(self) -> None:

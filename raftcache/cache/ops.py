@@ -289,7 +289,9 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """Prefixes of the keys that clients may cache under a lease (see ``AcquireLease``)."""
     near_cache_lease_ms: int = 0
     budget_revision: int = 0
-    """The revision of the grant from which ``budget_bytes`` was taken, or 0."""
+    """The revision of the ``Grant`` (the controller's memory assignment) that set ``budget_bytes``,
+    or 0.
+    """
     allocation: bytes = b""
     """The encoded division of the nodes' memory among the groups, in group 0 only.
 
@@ -298,7 +300,8 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     memory_limit: int = 0
     """The capacity of every node as set by a ``ConfigOverride``, or 0; in group 0 only."""
     configured_memory: int = 0
-    """The configured capacity that a majority of the members last had, or 0; in group 0 only.
+    """The node capacity that a majority of the members was last configured with, or 0. It is set
+    only in group 0.
 
     A change of this value ends the override ``memory_limit``.
     """
@@ -460,7 +463,9 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     node: str = ""
     """The client's node, from which the source code can be fetched."""
     crosses_groups: bool = False
-    """Whether the previous call used undeclared keys of other groups, or the whole keyspace."""
+    """Whether the previous call of this script used undeclared keys of other groups, or the whole
+    keyspace.
+    """
     keys: tuple[bytes, ...] = ()
     """The declared keys (``KEYS``), without a database prefix."""
     args: tuple[bytes, ...] = ()
@@ -496,7 +501,7 @@ class AcquireLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4
     holder: str
     """The ID of the client's connection for revocations."""
     node: str
-    """The node that has this connection."""
+    """The ID of the node to which the client's revocation connection is open."""
     user: str = ""
     """The client's ACL user, for metrics."""
 
@@ -688,7 +693,7 @@ class Packed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
     key: bytes
     """The key by which the operation is routed to a group."""
     empty: Atomic
-    """The transaction without its operations."""
+    """The ``Atomic`` with its options, but without its operations."""
     chunks: tuple[bytes, ...]
 
 
@@ -801,8 +806,10 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     needs_memory: bool = False
     """Whether a ``Prepare`` is rejected if memory is full (see ``OperationSpec.needs_memory``)."""
     staged: tuple[int, int] | None = None
-    """If the preceding log entries hold ``changes``, ``reads``, ``missed`` and ``events``, their
-    ``Stage.transfer`` and their number.
+    """The ``Stage.transfer`` and the number of the ``Stage`` entries that precede these effects, if
+    any.
+
+    Those entries hold ``changes``, ``reads``, ``missed`` and ``events``.
     """
 
 
@@ -817,7 +824,10 @@ class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_default
     """A random number that all stages of one ``Effects`` share."""
     index: int
     changes: tuple[Change, ...] = ()
-    """Consecutive changes of the same key stand for one, whose splices are their concatenation."""
+    """The key changes in this stage.
+
+    Consecutive changes of the same key form a single change, whose splices are concatenated.
+    """
     reads: tuple[tuple[bytes, int], ...] = ()
     missed: tuple[bytes, ...] = ()
     events: tuple[tuple[str, bytes], ...] = ()

@@ -26,7 +26,10 @@ number.
 """
 MIN_EFFORT: Final = 0.1
 MAX_EFFORT: Final = 0.5
-"""Range of the fraction of time spent on defragmentation. It grows with the unused memory."""
+"""Lowest and highest fraction of time spent on defragmentation.
+
+The fraction grows with the unused memory.
+"""
 MAX_STEP_S: Final = 0.02
 STEP_WORK: Final = 100_000
 """Work between two readings of the clock, about 0.5 ms. The unit is one index slot."""
@@ -49,7 +52,7 @@ class Defragmenter:
         self._stepped_at = self._retry_at = self._trim_at = self._runtime.now()
         self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._min_other_bytes = 0
-        """The least resident memory besides stored data since the last ``malloc_trim``."""
+        """The lowest resident memory, excluding stored data, since the last ``malloc_trim``."""
         self._timer: Cancellable | None = None
 
     def start(self) -> None:
@@ -90,7 +93,7 @@ class Defragmenter:
     def _trim_malloc(self) -> None:
         """Release the free pages of ``malloc`` if the process is large and they may have grown.
 
-        Below that size they are kept, because large requests would have to fault them in again.
+        A small process keeps them, because large requests would have to fault them in again.
         """
         started_at = self._runtime.now()
         if self._malloc_trim is None or started_at < self._trim_at:

@@ -158,7 +158,7 @@ class Recaching:
         return await self.keys._send(request)
 
     async def _end_lease(self, name: bytes, token: int) -> None:
-        """End a refresh lease without a new value, so that the next caller need not wait.
+        """End a refresh lease without storing a new value, so that the next caller need not wait.
 
         Only a write ends a lease. An existing value is therefore stored again with its own TTL.
         """
@@ -172,7 +172,9 @@ class Recaching:
                 await self._store(name, entry.value, ttl_ms, token)
 
     async def _end_lease_of_missing(self, name: bytes) -> None:
-        """End the refresh lease of a missing key by a deletion, unless the key exists by now."""
+        """End the refresh lease on a missing key by deleting the key, unless it has been created
+        since.
+        """
         with contextlib.suppress(Conflict):
             await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name), IF_ABSENT))
 

@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 ATTEMPT_TIMEOUT_S: Final = 1.0
 """Time after which a first attempt is abandoned, unless a quarter of the timeout is shorter."""
 ATTEMPT_GROWTH: Final = 1.5
-"""Factor by which that time grows after each slow attempt, so that a slow request completes."""
+"""Factor by which the attempt timeout grows after each slow attempt, so that a slow request
+completes.
+"""
 MIN_BYTES_PER_S: Final = 2_000_000
 """Assumed transfer rate, which extends the attempts of a request with a large body."""
 NODE_TIMEOUT_FRACTION: Final = 0.8
@@ -64,18 +66,20 @@ DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _STATUSES_OF_ANY_ATTEMPT: Final = (400, 404, 409, 412, 413)
-"""Failures that are recorded under the idempotency key, or that every attempt receives."""
+"""Failures that every attempt of a request would receive, or that are stored under its idempotency
+key.
+"""
 
 
 class Retry(enum.Enum):
-    """How a request can be repeated after an attempt in doubt."""
+    """How a request may be repeated after an attempt whose outcome is unknown."""
 
     READ = enum.auto()
-    """Freely, and the doubt does not matter to the caller."""
+    """A read, which can always be repeated and never has an unknown outcome."""
     WITH_KEY = enum.auto()
-    """With the same idempotency key."""
+    """A write that can be repeated with the same idempotency key."""
     REPEATABLE = enum.auto()
-    """Freely, because applying it twice is harmless."""
+    """A write that can always be repeated, because applying it twice is harmless."""
     NEVER = enum.auto()
 
 
@@ -104,9 +108,12 @@ class Request:
     """Whether the request is sent even if the client is closed."""
     in_doubt = False
     is_repeated = False
-    """Whether the last attempt followed one in doubt."""
+    """Whether the last attempt followed an attempt whose outcome is unknown."""
     sent_on: Connection | None = None
-    """The connection on which the fast path has sent the first attempt, at its ``used_at``."""
+    """The connection on which the fast path has sent the first attempt.
+
+    Its ``used_at`` is the time of sending.
+    """
     session: tuple[bytes, int] | None = None
     """The idempotency key and the sequence number."""
     response: Response | None = None
@@ -184,6 +191,10 @@ class Dispatcher:
         self.closed = False
         self._healthy = False
         """Whether the last attempt had a result.
+
+        If so, requests omit the ``timeout`` parameter, which a node's C fast path does not support.
+        Otherwise they include it, so that a node without a quorum reports in time that nothing was
+        applied.
 
         If so, requests omit ``timeout``, which the C fast path of a node does not handle. If not,
         the parameter makes a node without a quorum report in time that nothing was applied.

@@ -22,9 +22,10 @@ Result: TypeAlias = tuple[bytes | None, bytes] | None
 request to ``Dispatcher.send``.
 """
 MAX_REQUEST_BYTES: Final = 8192
-"""Largest value. An idle socket accepts a request of this size at once."""
+"""Maximum size of a value on the fast path. An idle socket accepts such a request without blocking.
+"""
 MAX_RESPONSE_BYTES: Final = 16_384
-"""Size of the read, which is that of a TLS record."""
+"""Number of bytes to read from the socket, which is the maximum size of a TLS record."""
 RECENT_S: Final = 0.001
 """Time after a response within which a connection is assumed to be still open."""
 _match_head: Final = re.compile(

@@ -34,7 +34,7 @@ VALID_FRACTION: Final = 0.95
 WAIT_INTERVAL_S: Final = 1.0
 """Duration of a blocking read. It bounds the delay that a failed node causes a waiting client."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
-"""Time that a request of an acquisition gets even if less of the lock's timeout remains."""
+"""Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""
 _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -69,7 +69,7 @@ class _LockBase:
             math.inf if timeout is None else seconds(timeout, "timeout", allow_zero=True)
         )
         self._holds: dict[Hashable, _Hold] = {}
-        """The acquisitions by thread or task. All but one of them have been lost."""
+        """The acquisitions of the lock, by thread or task. At most one of them is still valid."""
 
     def _owner(self) -> Hashable:
         """Return the caller if it holds the lock, or else the only holder, if there is one."""
@@ -95,7 +95,9 @@ class _LockBase:
         return not hold.lost and _now() < hold.renewed_at + self._ttl * VALID_FRACTION
 
     def _request_timeout(self, deadline: float) -> float | None:
-        """Return the timeout in seconds for a request of an acquisition. None is the default."""
+        """Return the timeout in seconds for one request to acquire the lock, or None for the
+        default.
+        """
         if not self._timeout:
             return None
         return min(self._keys._dispatcher.timeout, max(deadline - _now(), MIN_REQUEST_TIMEOUT_S))

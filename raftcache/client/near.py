@@ -34,7 +34,7 @@ FORGET_AFTER_S: Final = 600.0
 
 
 class _Lease:
-    """The lease of one session, which all copies of that session share."""
+    """The lease of one session with a group's leader. It covers all keys cached in that session."""
 
     __slots__ = ("until",)
 
@@ -61,7 +61,7 @@ class Copy:
         """The key's remaining time to live at ``read_at`` in seconds, if it expires."""
         self.lease = _Lease()
         self.expires_at = math.inf
-        """The time from which the key may have expired."""
+        """The earliest time at which the key's TTL may end."""
         self.until = -math.inf
         """The earlier of ``expires_at`` and the end of the lease, as of their last comparison."""
 
@@ -126,8 +126,9 @@ class NearCache:
         return self._revalidate(copy)
 
     def _revalidate(self, copy: Copy) -> Copy | None:
-        """Return ``copy`` if its lease has been renewed. The eviction policy counts this as a use,
-        so it learns of at most one hit per lease.
+        """Return ``copy`` if its lease has been renewed.
+
+        The eviction policy counts this as a use, so it records at most one hit per lease.
         """
         with self.lock:
             if self.copies.get(copy.key) is not copy:
@@ -211,7 +212,9 @@ class NearCache:
             self.copies.pop(key, None)
 
     def release(self) -> str:
-        """Stop using copies for good, and return the message that spares writers the wait."""
+        """Stop using the cached copies permanently, and return the message that releases their
+        leases.
+        """
         self._released, self.holder = True, None
         self._revoke(None)
         return json.dumps({"release": True})

@@ -559,7 +559,7 @@ class Operations(Generic[V]):
         return await self._resumable(steps)
 
     async def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
-        """Store several values. Each is stored at most once, but not atomically with the others.
+        """Store several values. Each write is applied at most once, but the call is not atomic.
 
         Raises:
             PartiallyApplied: Only some of the values were stored.
@@ -574,7 +574,7 @@ class Operations(Generic[V]):
         )
 
     async def delete_many(self, keys: Iterable[Key]) -> int:
-        """Delete several keys, not atomically, and return how many of them existed.
+        """Delete several keys, and return how many of them existed. The deletion is not atomic.
 
         Raises:
             PartiallyApplied: Only some of the keys were deleted.
@@ -618,7 +618,7 @@ class Operations(Generic[V]):
         return await self._resumable(steps)
 
     async def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
-        """Delete all keys with a prefix, not atomically, and return their number.
+        """Delete all keys with a prefix, and return their number. The deletion is not atomic.
 
         In a namespace, the empty prefix deletes all keys of the namespace.
 

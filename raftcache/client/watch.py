@@ -36,7 +36,7 @@ class Removed(NamedTuple):
 
 
 class Resync(NamedTuple):
-    """Earlier changes are unknown. Read the keys again: every later change follows.
+    """Changes may have been missed. Read the keys again; the stream reports every later change.
 
     Attributes:
         reason: `start` for the first event of a stream. Otherwise, the reason for the gap.

@@ -70,7 +70,7 @@ DECLINED: Final = Result(Status.ABORTED, number=-1)
 """Result of a ``Prepare`` that a busy leader has not logged. It counts as a no vote."""
 
 _MAX_PACKED_BYTES: Final = 1024 * 1024
-"""Size for which a larger ``Packed`` counts toward the limits on batches and queues."""
+"""Maximum size that a ``Packed`` operation counts toward the limits on batches and queues."""
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -451,7 +451,8 @@ def split_pipelines(batch: Batch) -> list[Batch]:
 
 
 def can_be_declined(op: Op) -> bool:
-    """Return whether ``op`` requests a vote that should not wait for a large command.
+    """Return whether ``op`` is a ``Prepare`` that a leader may decline while it runs a large
+    command.
 
     The other groups of the transaction would keep its keys locked meanwhile, and an epoch would
     delay transactions that do not involve the busy group. Effects are costly to compute again, and

@@ -1,8 +1,8 @@
 """The memory state of all groups, as every node reports it to operators.
 
-A group's budget follows its demand, so the fraction of the budget in use says little. A group is
-compared with its *limit* instead, the largest budget that it can reach. Evictions are normal for a
-cache. Only rejected writes, and non-evictable data near the limit, raise an alarm.
+A group's budget follows its demand, so the fraction of the budget in use is not a useful indicator.
+A group is compared with its *limit* instead, the largest budget that it can reach. Evictions are
+normal for a cache. Only rejected writes, and non-evictable data near the limit, raise an alarm.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class _Window:
 
 
 class MemoryPressure:
-    """Collector of the evictions and rejected writes of all nodes.
+    """Collector of the eviction and rejected-write counts of all nodes.
 
     Args:
         now: Returns the monotonic time in seconds.

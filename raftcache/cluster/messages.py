@@ -325,9 +325,13 @@ class Keep(enum.IntEnum):
 
     EVERYTHING = 0
     PINNED = 1
-    """The keys that cannot be evicted."""
+    """The group keeps the keys that cannot be evicted."""
     NOTHING = 2
-    """A node's capacity is too small even for those keys. They stay, and exceed the budget."""
+    """The budget shrinks regardless, because a node's capacity is too small even for the
+    non-evictable keys.
+
+    These keys remain, and exceed the budget.
+    """
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -65,7 +65,7 @@ class Packer:
         self._flushed_size = 0
 
     def add(self, op: Simple) -> Iterator[None]:
-        """Append ``op``."""
+        """Append the operation ``op`` to the chunks."""
         self.count += 1
         items = _items_of(op)
         if len(items) > CHUNK_ITEMS or ((size := size_of(op)) > CHUNK_BYTES and items):
@@ -177,7 +177,9 @@ def read_results(result: Result, parts: list[Result]) -> Iterator[None]:
 
 
 def has_chunks(op: Any) -> bool:
-    """Return whether ``op`` is a ``Packed``, or a ``Prepare`` with large effects."""
+    """Return whether ``op`` is transferred in chunks: a ``Packed``, or a ``Prepare`` with large
+    effects.
+    """
     return type(op) is Packed or staging.has_large_part(op)
 
 

@@ -103,8 +103,8 @@ class Placement(msgspec.Struct, frozen=True):
     pinned_bytes: int = 0
     """Memory used by the group's keys that cannot be evicted, in bytes."""
     limit_bytes: int = 0
-    """The largest memory budget that the group can reach if the other groups evict all that they
-    can, in bytes.
+    """The largest memory budget that the group can reach if the other groups evict all evictable
+    keys, in bytes.
     """
     limiting_node: str = ""
     """ID of the node whose capacity determines ``limit_bytes``."""
@@ -148,8 +148,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     budget_bytes: int
     """Memory budget of the group, in bytes."""
     limit_bytes: int
-    """The largest memory budget that the group can reach if the other groups evict all that they
-    can, in bytes.
+    """The largest memory budget that the group can reach if the other groups evict all evictable
+    keys, in bytes.
     """
     hits: int
     """Number of reads of a key that exists."""
@@ -212,7 +212,9 @@ class GroupMemory(msgspec.Struct, frozen=True):
     pinned_bytes: int
     """Memory used by the keys that cannot be evicted, in bytes."""
     limit_bytes: int
-    """Memory that the group can get if the other groups evict all that they can, in bytes."""
+    """The largest memory budget that the group can reach if the other groups evict all evictable
+    keys, in bytes.
+    """
     limiting_node: str
     """The node whose memory determines ``limit_bytes``."""
     evictions: int

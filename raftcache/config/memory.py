@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 MIN_RESERVE_BYTES: Final = 16 * 1024**2
-"""Minimum size of the reserve, which is enough for a few of the largest regular log entries."""
+"""Minimum memory for Raft logs and snapshots, which is enough for a few of the largest regular log
+entries.
+"""
 PROCESS_BYTES: Final = 100 * 1024**2
 """Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
 _LIMIT_STEP_BYTES: Final = 128 * 1024**2

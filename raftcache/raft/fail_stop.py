@@ -43,7 +43,8 @@ _REASONS: Final = {
     StopCause.DISCARDED: "it is waiting for a snapshot, and has discarded its old state",
 }
 _WRONG_STATE: Final = (StopCause.DIVERGED, StopCause.DISCARDED)
-"""The causes for which the state is not the result of the applied entries."""
+"""The stop causes that mean that a replica's state does not match the entries that it has applied.
+"""
 
 _logger = structlog.get_logger()
 

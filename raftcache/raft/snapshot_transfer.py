@@ -114,7 +114,10 @@ class SnapshotTransfer:
         self.progress_bytes = 0
         """Bytes read from snapshots of this replica since the node last reset this counter."""
         self.peak_bytes = 0
-        """Largest size of the state since the last stored snapshot began. The node raises it."""
+        """Largest size of the state machine since the last stored snapshot began.
+
+        The node updates it.
+        """
 
     @property
     def active(self) -> bool:

@@ -196,7 +196,7 @@ _MEMORY: Final[tuple[tuple[str, str, Callable[[GroupMemory], float]], ...]] = (
     ),
     (
         "limit_bytes",
-        "Memory that the group can get if the other groups evict all that they can.",
+        "Largest budget that the group can reach if other groups evict all evictable keys.",
         lambda g: g.limit_bytes,
     ),
     (
@@ -662,7 +662,7 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     )
     yield _Gauge(
         "raftcache_near_cache_session_bytes",
-        "Estimated memory of these lease sessions. The limit per group is max_near_cache_memory.",
+        "Estimated memory of the lease sessions. The limit per group is max_near_cache_memory.",
         value=size,
     )
     yield _Counter(

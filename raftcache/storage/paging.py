@@ -23,7 +23,7 @@ from raftcache.storage.format import LogRecord, decode_record
 from raftcache.storage.segments import segment_path
 
 RESIDENT_BYTES = 8 * 1024 * 1024
-"""Size of the replayed WAL beyond which commands are paged out."""
+"""Size of the replayed WAL beyond which the commands of log entries stay on disk until needed."""
 MIN_RECORD_BYTES = 128
 """Size below which paging out a record would not save memory."""
 _FIELDS = 4

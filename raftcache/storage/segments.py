@@ -42,7 +42,7 @@ RESERVE_DIVISOR: Final = 16
 The reserve lets groups persist terms and votes, and so elect leaders, when the disk is full.
 """
 LARGE_BLOCK_BYTES: Final = 128 * 1024
-"""Size of the latest block from which a new segment is not zero-filled."""
+"""Size of the most recent WAL block at or above which a new segment is not zero-filled."""
 MAX_REUSABLE: Final = 8
 """Number of old segments that are kept for recycling indefinitely."""
 REUSE_WITHIN_S: Final = 30.0

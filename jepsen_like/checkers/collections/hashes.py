@@ -97,7 +97,7 @@ def _split(args: Sequence[str], per_field: int = 1) -> tuple[Sequence[str], Sequ
 
 
 def _unit(keys: Keyspace, option: str) -> tuple[int, int]:
-    """Return the milliseconds per unit of a time option, and the Unix time that 0 stands for."""
+    """Return the milliseconds per unit of a time option, and the Unix time from which it counts."""
     return 1 if option.startswith("P") else 1000, 0 if option.endswith("AT") else keys.now_ms
 
 
@@ -111,7 +111,9 @@ def _expiration(keys: Keyspace, options: dict[str, Sequence[str]]) -> int | None
 
 
 def _expire(keys: Keyspace, fields: dict[str, Any], name: str, at_ms: int) -> int:
-    """Set the expiration of a field and return 1, or delete it and return 2 if that has passed."""
+    """Set the expiration time of a field and return 1. If that time has passed, delete the field
+    and return 2.
+    """
     if at_ms <= keys.now_ms:
         del fields[name]
         return 2

@@ -152,7 +152,7 @@ def _group(keys: Keyspace, key: str, name: str) -> Any:
 
 
 def _touch(keys: Keyspace, key: str, group: Any, consumer: str, active: object) -> None:
-    """Record a consumer's attempt to read or claim, which is ``active`` if it obtained entries."""
+    """Update a consumer's seen time, and also its active time if ``active`` is true."""
     keys.notify("xgroup-createconsumer", key, consumer not in group["consumers"])
     _, active_ms = group["consumers"].get(consumer, (0, -1))
     group["consumers"][consumer] = [keys.now_ms, keys.now_ms if active else active_ms]

@@ -78,7 +78,10 @@ class PythonClient:
         raise ValueError(f"the Python client does not support {op}")
 
     async def _compare_and_set(self, key: str, expected: str | None, new: str) -> bool:
-        """No value is written twice, so a different version implies a different value."""
+        """Compare and set by version.
+
+        No value is written twice, so a different version implies a different value.
+        """
         if expected is None:
             return await self.library.add(key, new)
         entry = await self.library.entry(key)

@@ -60,7 +60,8 @@ SMALL_MEMORY: Final = {
     "log_retention": "12mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }
-"""Node settings for eviction tests. The filled group takes most of each node's capacity.
+"""Node settings for eviction tests, in which one group is filled until it uses most of each node's
+capacity.
 
 The capacity is small enough that about 1,000 large values cause evictions. It is still large enough
 for the idempotency keys that the clients use in several minutes, and the keys of the other groups

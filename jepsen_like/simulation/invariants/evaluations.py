@@ -306,7 +306,9 @@ def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
 
 
 def _identity(effects: Effects) -> Any:
-    """Return what identifies ``effects``. Several overlays may start from the same state."""
+    """Return a value that identifies ``effects``, even if several overlays start from the same
+    state.
+    """
     times = effects.time_ms, effects.unix_ms
     return effects.version, effects.steps, times, encode(effects.changes), *keys_of(effects)
 

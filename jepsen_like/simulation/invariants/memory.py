@@ -30,7 +30,7 @@ class MemoryChecker:
         self._applied: dict[tuple[str, int], tuple[int, Configure]] = {}
         """The index and the settings after each replica's last applied entry, by (node, group)."""
         self._capacities: Counter[str] = Counter()
-        """The highest capacity that each node has had. A grant may predate a reduction."""
+        """The highest memory capacity that each node has had. A budget may predate a reduction."""
         self._untracked: set[str] = set()
         """Nodes whose replicas may hold memory that a controller has counted as released."""
 
@@ -53,7 +53,8 @@ class MemoryChecker:
         node.budgets._plan = traced_plan  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
-        """Record that a replica was created. It applies older budgets again."""
+        """Record that a replica was created. As it replays its log, it applies older budgets again.
+        """
         self._applied.pop((node.name, group), None)
         self._untracked.add(node.name)
 

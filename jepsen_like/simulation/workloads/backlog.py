@@ -14,7 +14,7 @@ from jepsen_like.workloads.self_checking import Filler
 
 VALUE_BYTES: Final = 20_000
 MAX_VALUES: Final = 7
-"""Maximum number of values in a backlog. They fill most of the memory that is not claimed."""
+"""Maximum number of values in a backlog. They fill most of the memory outside ``CLAIMED_BYTES``."""
 TTL_MS: Final = 1500
 """Time after which a backlog expires if the client could not delete it."""
 

@@ -1,4 +1,4 @@
-"""The backup workload, with more frequent buggify points in the backup code."""
+"""The backup workload, with more frequent fault injection (buggify) in the backup code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ A run takes few backups, so these points would otherwise rarely fire.
 
 
 class SimBackupWorkload(BackupWorkload):
-    """A ``BackupWorkload`` that boosts the buggify points of backups."""
+    """A ``BackupWorkload`` that makes the fault-injection hooks (buggify points) of backups fire
+    more often.
+    """
 
     def __init__(self, target: SimTarget, marks: Marks) -> None:
         super().__init__(target)

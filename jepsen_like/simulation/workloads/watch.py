@@ -33,7 +33,7 @@ class _EntryChanges(NamedTuple):
     the same entry had created the key.
     """
     allowed: dict[bytes, int]
-    """The same keys, and those that a new eviction policy has reclassified."""
+    """The keys in ``required``, and those that a new eviction policy has reclassified."""
     cleared: bool
 
 

@@ -23,7 +23,8 @@ command = partial(CommandSpec, "list")
 LISTPACK_BYTES: Final = 8192
 """Size up to which Redis stores a list as a single listpack."""
 SEARCH_CHUNK: Final = 4096
-"""Number of list elements that a search compares without a chance to suspend."""
+"""Number of list elements that a search compares between two points at which it can be suspended.
+"""
 
 
 class List(Collection, name="list", number=2, queue=True):

@@ -211,7 +211,7 @@ class CollectionReply(chain[bytes]):
     """An iterator over the bytes of the reply to a read of ``stored_bytes`` bytes of values.
 
     The reply may exceed ``max_response_bytes`` in proportion, so that any collection can be read as
-    a whole. An empty chunk stands for a step of the command's evaluation.
+    a whole. An empty chunk means that the command has done some work, but has no output yet.
     """
 
     stored_bytes: int

@@ -217,15 +217,16 @@ class CommandSpec:
     regardless of the user's key patterns.
     """
     current_acls: bool | str = False
-    """Whether a command on the connection or the node may run only while the node's ACLs are up to
-    date, or the space-separated subcommands for which that holds. It holds for all other commands.
+    """Whether a connection or server command requires this node's ACLs to be up to date.
+
+    A string lists the subcommands that do, separated by spaces. All other commands always do.
     """
     while_subscribed: bool = False
     """Whether a RESP2 client may run the command while it has subscriptions."""
     publishes: bool = False
     """Whether the command publishes a Pub/Sub message."""
     over_http: bool = False
-    """Whether the HTTP API runs the command although its group concerns a connection or a node."""
+    """Whether the HTTP API accepts the command although it is a connection or server command."""
     cross_group: Literal["", "pop", "move", "smove", "streams"] = ""
     """The method by which the command runs if it blocks or its keys are in several groups.
 

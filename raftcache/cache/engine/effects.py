@@ -38,7 +38,7 @@ MAX_STEPS: Final = 2**32
 MAX_EDIT_OFFSET: Final = 2**30
 """Upper bound for the offset of an edit, which is the length of the longest possible string."""
 READ_WORK: Final = ENTRY_WORK // 8
-"""Estimated cost of validating one key, expressed in bytes copied (see ``engine.cost``)."""
+"""Estimated CPU cost of validating one key, expressed in bytes copied (see ``engine.cost``)."""
 SPLICE_WORK: Final = 8
 """Estimated cost of applying one byte of splices, expressed in bytes copied."""
 
@@ -238,8 +238,8 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
 
 
 def reserve(cache: Cache, op: Effects) -> None:
-    """Apply the parts of ``op`` that precede its changes: reserve the key versions, revoke the
-    refresh leases, and record the reads.
+    """Prepare to install the changes of ``op``: reserve the key versions, revoke the refresh
+    leases, and record the reads.
     """
     table, leases = cache.table, cache.refresh_leases
     table.version += op.steps

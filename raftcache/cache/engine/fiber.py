@@ -144,7 +144,7 @@ def _switch_to_parent() -> None:
 
 
 def checkpointed(items: Collection[_T]) -> Iterable[_T]:
-    """Return ``items`` for a single iteration that calls ``checkpoint`` if there are many.
+    """Return an iterable over ``items`` that calls ``checkpoint`` periodically if there are many.
 
     A canceled fiber is not interrupted, so that it can use this while it unwinds.
     """

@@ -81,15 +81,15 @@ MIN_SHARED_BYTES: Final = 128
 expiration or its key changes.
 """
 MAX_STORED_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of a reply that an idempotency session stores, but at least two values.
+"""Maximum size of a reply that an idempotency session stores.
+
+The effective limit is at least twice the maximum size of a value.
 
 The reply is part of a single log entry. A retry of an operation with a larger reply, such as a
 ``BLMPOP`` of a million elements, is not applied again, but returns an error.
 """
 _EDIT_BYTES: Final = 64
-"""Size that each partial overwrite counts for, in addition to its bytes. A string is logged in full
-once its edits are as large as the string.
-"""
+"""Overhead in bytes that is counted for each partial overwrite of a string."""
 _CHANGE_BYTES: Final = 32
 """Approximate encoded size of a key's metadata in an ``Effects``."""
 
@@ -136,7 +136,7 @@ class _CacheView(Cache):
 
     time_ms = 0
     min_budget = 0
-    """The highest budget in bytes that a write needed and did not get, or 0."""
+    """The largest memory budget in bytes that a rejected write would have needed, or 0."""
 
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
         self.__dict__.update(cache.__dict__)
@@ -203,9 +203,14 @@ class Overlay(Transaction):
         self._base = self._version = self._operation_base = version
         self._stored_entries = len(cache.table)
         self.run_script: Callable[[Eval, Overlay], Result] = _reject_script
-        """Runs a script, whose commands call ``evaluate``. It may raise ``LimitError``."""
+        """A function that runs a script, whose commands call ``evaluate``.
+
+        It may raise ``LimitError``.
+        """
         self.unlock: Callable[[], None] = _do_nothing
-        """Releases any locks that protect this evaluation, because a scan would wait for them."""
+        """A function that releases the key locks held for this evaluation, which would block a
+        scan.
+        """
         self.deferred: LongReplies | None = LongReplies()
         """The long replies to reads, which the caller must take and encode. The results contain
         placeholders for them. If this is None, all replies are encoded immediately.
@@ -291,7 +296,7 @@ class Overlay(Transaction):
 
     @property
     def script_savepoint(self) -> Savepoint:
-        """The state before the script that ``run_script`` has just received."""
+        """The savepoint that was taken just before the running script started."""
         assert self._savepoint is not None
         return self._savepoint
 
@@ -545,7 +550,9 @@ class Overlay(Transaction):
     # -- changes
 
     def _revoke_leases(self, keys: Iterable[bytes]) -> None:
-        """Hide the refresh leases of those ``keys`` that were modified from later operations."""
+        """Revoke the refresh leases of the modified keys among ``keys``, for the rest of this
+        evaluation.
+        """
         for key in keys:
             pending = self._pending.get(key)
             if key in self._missed or (pending is not None and not pending.keeps_lease):
@@ -613,7 +620,9 @@ class Overlay(Transaction):
         entries[key] = Entry(entries[key].value, *metadata[1:])
 
     def _put(self, key: bytes, pending: _Pending, new: Entry | Edit | None) -> None:
-        """Make ``pending``, the result of the change ``new``, the state of ``key``."""
+        """Replace the uncommitted state of ``key`` with ``pending``, which results from the change
+        ``new``.
+        """
         before, savepoint = self._pending.pop(key, None), self._savepoint
         self._pending[key] = pending
         if self.changed is not None:
@@ -650,7 +659,9 @@ class Overlay(Transaction):
         return None if self._admit(changes, limit, applied=False) else _OUT_OF_MEMORY
 
     def _is_memory_ample(self, cost: int) -> bool:
-        """Return whether all changes and ``cost`` more bytes fit even if none is evictable."""
+        """Return whether all changes and ``cost`` more bytes fit in memory, even if none is
+        evictable.
+        """
         table = self.cache.table
         if not (table.budget and self.cache.has_pinned):
             return True
@@ -912,7 +923,8 @@ def _do_nothing() -> None:
 
 
 def _free_gradually(table: dict[bytes, Any]) -> None:
-    """Remove most items of a large ``table`` gradually, because freeing them takes long."""
+    """Empty most of a large ``table`` over several event-loop iterations, because freeing is slow.
+    """
     while len(table) > MAX_LISTED_READS:
         for _ in range(MAX_LISTED_READS):
             table.popitem()
@@ -924,7 +936,8 @@ def _reject_script(op: Eval, overlay: Overlay) -> Result:
 
 
 def _merge(inner: Savepoint, outer: Savepoint) -> None:
-    """Make ``outer`` responsible for undoing the changes since ``inner``."""
+    """Merge the undo log of the savepoint ``inner`` into that of the earlier savepoint ``outer``.
+    """
     for key, before in checkpointed(inner.undo.items()):
         outer.undo.setdefault(key, before)
 

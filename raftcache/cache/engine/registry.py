@@ -56,8 +56,9 @@ class OperationSpec(NamedTuple):
     far above the budget.
     """
     edits: bool = False
-    """Whether the operation overwrites parts of a string, like ``Append``. Such an operation must
-    have a ``size_after`` method and a ``max_bytes`` field.
+    """Whether the operation overwrites parts of a string, as ``Append`` does.
+
+    Such an operation must have a ``size_after`` method and a ``max_bytes`` field.
     """
     copies: bool | Callable[[Any], bool] = False
     """Whether the operation may copy the whole value."""

@@ -140,7 +140,8 @@ class Sessions:
     def peek(
         self, now_ms: int, use: SessionUse, earlier: SessionUse | None = None
     ) -> Result | None:
-        """Return what ``check_retry`` would at ``now_ms``, without modifying the session.
+        """Return the result that ``check_retry`` would have at ``now_ms``, without modifying the
+        session.
 
         Args:
             earlier: A use of the same session whose result has not been stored yet.

@@ -23,9 +23,12 @@ from raftcache.cache.types.meter import PAUSE_WORK, charge
 
 STAGE_BYTES = 1024 * 1024
 STAGE_ITEMS = 8192
-"""Size at which a ``Stage`` is full, in bytes and in keys or events."""
+"""Limits on one ``Stage`` entry: its size in bytes, and its number of keys or events."""
 _VALUE_STAGES: Final = 16
-"""Strings are cheap to install, so they are staged only if they fill this many stages."""
+"""Minimum number of ``Stage`` entries that string values must fill to be logged in stages.
+
+Strings are cheap to install.
+"""
 
 
 def is_large(op: Effects) -> bool:
@@ -92,13 +95,14 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
 
 
 def remainder(op: Effects, last: Stage) -> Effects:
-    """Return what remains to be logged of ``op`` after its ``last`` stage."""
+    """Return the part of ``op`` that follows the stage ``last``, and goes into the final log entry.
+    """
     staged = last.transfer, last.index + 1
     return replace(op, changes=(), reads=(), missed=(), events=(), staged=staged)
 
 
 def store(staged: list[Stage], op: Stage) -> bool:
-    """Add ``op`` to the stages that a replica holds, and return whether it was the next one."""
+    """Append ``op`` to a replica's stored stages, and return whether it was the expected stage."""
     if not op.index:
         staged.clear()
     elif op.index != len(staged) or op.transfer != staged[0].transfer:
@@ -115,7 +119,8 @@ def discard(staged: list[Stage]) -> None:
 
 
 def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
-    """Return ``op`` with the contents of ``staged``, or None unless it refers to exactly those."""
+    """Return ``op`` combined with the stages in ``staged``, or None if it refers to other stages.
+    """
     effects = op.part if type(op) is Prepare else op
     if type(effects) is not Effects or effects.staged != (staged[0].transfer, len(staged)):
         return None
@@ -124,7 +129,7 @@ def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
 
 
 def combine(op: Effects, staged: Sequence[Stage]) -> Effects:
-    """Return the effects that consist of the ``remainder`` ``op`` and all its stages."""
+    """Return the complete effects, given their final part ``op`` and all preceding stages."""
     changes, reads, missed, events = list[Change](), list[Any](), list[bytes](), list[Any]()
     for stage in staged:
         charge(0, PAUSE_WORK)

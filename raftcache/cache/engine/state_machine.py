@@ -451,7 +451,9 @@ class Machine:
             table.time_ms = min(now_ms, MAX_TIME_MS)
 
     def _next_epoch(self, epoch_ms: int) -> int:
-        """Return ``Cache.epoch_ms`` as it is after a log entry that carries ``epoch_ms``."""
+        """Return the value of ``Cache.epoch_ms`` after a log entry with ``epoch_ms`` has been
+        applied.
+        """
         current = self.cache.epoch_ms
         changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS
         return epoch_ms if changed else current

@@ -68,7 +68,10 @@ class PolicyTable(Protocol):
 
 
 BUDGET_PER_GHOST: Final = 1536
-"""Bytes of a group's budget for each ghost. A ghost uses about 10% of that, and is not charged."""
+"""Bytes of a group's memory budget per key hash in the S3-FIFO ghost queue.
+
+A hash uses about 10% of this size, and does not count toward the budget.
+"""
 MIN_GHOSTS: Final = 1024
 
 
@@ -81,7 +84,7 @@ class Ghosts:
     def add(self, key_hash: int, entries: int, budget: int) -> None:
         """Add a key hash, and drop the oldest ones so that at most ``entries`` remain.
 
-        With small entries, the group's memory ``budget`` in bytes sets a lower limit.
+        If the entries are small, the group's memory ``budget`` in bytes reduces this limit.
         """
         limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
         while len(self.hashes) >= limit:

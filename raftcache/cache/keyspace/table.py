@@ -124,7 +124,7 @@ def _packed(entry: Entry) -> Entry:
 
 
 def _unpacked(entry: Entry) -> Entry:
-    """Reverse ``_packed``."""
+    """Return a stored entry with its ``Packed`` value converted back to a collection."""
     return entry if type(entry[0]) is bytes else new_entry((entry[0].unpack(), *entry[1:]))
 
 
@@ -594,7 +594,8 @@ class Table:
     """Number of objects kept for snapshots. The Python table relies on reference counting."""
 
     def shrink(self, limit: int) -> None:
-        """Release unused parts of the indexes, for the cost of freeing about ``limit`` entries.
+        """Release unused parts of the indexes, doing about as much work as freeing ``limit``
+        entries.
 
         This is a no-op in the Python table.
         """
@@ -619,7 +620,7 @@ class Table:
                 self.order.use(key)
 
     def frequency(self, key: bytes) -> int:
-        """Return by how much the LFU access count of ``key`` exceeds that of the last evicted key.
+        """Return the LFU access count of ``key``, relative to the count of the last evicted key.
 
         The result is 0 if the key is missing or cannot be evicted, if the policy is not LFU, or if
         the key has not been accessed since the policy was changed.

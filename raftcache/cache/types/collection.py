@@ -23,7 +23,10 @@ ELEMENT_BYTES: Final = 4
 PART_BYTES: Final = 4
 """Memory overhead of a part that is not empty."""
 LEAF_PART_BYTES: Final = 512
-"""Size up to which a part is charged as stored inline, including ``ELEMENT_BYTES`` per element."""
+"""Size up to which a part of a collection is accounted for as stored inline.
+
+The size includes ``ELEMENT_BYTES`` per element.
+"""
 LEAF_BYTES: Final = 64
 """Memory overhead of a B-tree leaf: its header, its share of a branch, and that of the allocator.
 
@@ -33,7 +36,9 @@ leaf per ``LEAF_PART_BYTES``, but at most one per element.
 EXPIRY_INDEX_BYTES: Final = 48
 """Memory charged for a collection's item in the index of expiring members."""
 _PATCHED_SPLICES: Final = 1024
-"""Number of splices that ``Collection.patch`` applies without a chance to suspend."""
+"""Number of splices that ``Collection.patch`` applies between two points at which it can be
+suspended.
+"""
 
 Value = Any
 """A stored value: ``bytes`` or a ``Collection``."""

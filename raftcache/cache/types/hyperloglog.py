@@ -105,7 +105,7 @@ def merge(values: Sequence[bytes]) -> bytes:
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _MASK: Final = 2**64 - 1
 _HASHED_WORDS: Final = 1024
-"""Number of 8-byte words that are hashed without a chance to suspend."""
+"""Number of 8-byte words that are hashed between two points at which a command can be suspended."""
 
 
 def _murmur(data: bytes) -> int:

@@ -15,7 +15,7 @@ from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK, charge
 
 RUN_ITEMS = 4096
-"""Number of items that are processed without a chance to suspend."""
+"""Number of items that are processed between two points at which a command can be suspended."""
 
 _T = TypeVar("_T")
 
@@ -32,7 +32,7 @@ def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
 
 
 def paced(items: Collection[_T]) -> Iterable[_T]:
-    """Return ``items`` for a single iteration that charges one step per item if there are many."""
+    """Return an iterable over ``items`` that charges one work step per item if there are many."""
     return items if len(items) <= RUN_ITEMS else chain.from_iterable(runs(items))
 
 

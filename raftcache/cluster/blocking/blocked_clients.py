@@ -47,7 +47,9 @@ class Waiter:
     def __init__(self, wait_id: int, groups: Sequence[int], wake: Callable[[], None]) -> None:
         self.id, self.groups, self.wake = wait_id, groups, wake
         self.delegate: str | None = None
-        """The node that may execute the client's pop, or None if no node may."""
+        """The leader's node that may pop an element on behalf of the client, or None if no node
+        may.
+        """
         self.paused = False
         """Whether the client was woken or interrupted, and must not be registered again yet."""
         self.result: Result | None = None
@@ -92,7 +94,7 @@ class BlockedClients:
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._recalled: dict[Waiter, float] = {}
-        """The time at which each unanswered request to release a pop was sent, earliest first."""
+        """The send time of each pending request to cancel a pop at a leader, earliest first."""
         self._groups: dict[int, _GroupWaits] = {}
         self._queues: dict[int, WaitQueues] = {}
         topology.listen(self._on_leader)
@@ -175,7 +177,8 @@ class BlockedClients:
     # -- updates to leaders
 
     def _recall(self, waiters: Iterable[Waiter]) -> None:
-        """Request that the delegated pops of ``waiters`` be released.
+        """Request that the leaders cancel the pops that they would execute on behalf of
+        ``waiters``.
 
         The requests are sent immediately, so that they precede any push that this node forwards
         later.
@@ -284,7 +287,9 @@ class BlockedClients:
         for_each(waiters, lambda waiter: waiter.wake())
 
     def _doubt(self, waiters: Sequence[Waiter]) -> None:
-        """Stop waiting for the leaders to which the pops of ``waiters`` are delegated."""
+        """Treat the pops of ``waiters`` as having an unknown outcome, because their leaders have
+        not replied.
+        """
         for waiter in waiters:
             mark("leader of a blocked client did not reply")
             waiter.delegate, waiter.in_doubt = None, True

@@ -352,7 +352,9 @@ class WaitQueues:
         return isinstance(key, bytes) and self._is_claimed(key, self._value(key))
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use a key that a client is blocked on, and can be evaluated."""
+        """Return whether ``ops`` can be evaluated at the leader and use a key on which a client is
+        blocked.
+        """
         used = False
         for op in ops:
             if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):
@@ -366,7 +368,7 @@ class WaitQueues:
 
 
 class _Serving:
-    """The serving of blocked clients during one evaluation."""
+    """The state needed to serve blocked clients during one evaluation."""
 
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
         self._queues, self._overlay = queues, overlay

@@ -24,7 +24,9 @@ from msgspec.structs import replace
 from raftcache.cluster.messages import Allocation, Demand, Grant, Keep, ReplicaBudget
 
 UNITS_PER_SHARE: Final = 16
-"""Number of *units* in a group's equal share.
+"""Number of *units* into which a group's equal share of memory is divided.
+
+Every group keeps at least one unit, and smaller amounts are not redistributed.
 
 Other groups always leave a group one unit, and less than a unit is not worth redistributing.
 """
@@ -80,7 +82,7 @@ def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> l
 
 
 def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tuple[int, str]]:
-    """Return the largest budget that each group can reach if the others evict all that they can,
+    """Return the largest budget that each group can reach if the others evict all evictable keys,
     and the node that limits it.
     """
     kept, remaining = [], dict(capacities)
@@ -97,9 +99,9 @@ def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tu
 
 
 def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
-    """Return the budget that a leader sets for ``grant``, given the group's present state.
+    """Return the memory budget that a leader sets for ``grant``, given the group's current state.
 
-    The controller planned with older figures, so the budget may have to stay above
+    The controller used older reports, so the budget may have to stay above
     ``grant.budget``. It then does not exceed the present ``budget``, which is still reserved.
     """
     kept = {Keep.EVERYTHING: used, Keep.PINNED: pinned, Keep.NOTHING: 0}[grant.keep]
@@ -109,7 +111,7 @@ def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
 def forecast(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> Callable[[int, Demand], int]:
-    """Return a function that predicts the target that a group gets if it reports a demand."""
+    """Return a function that predicts a group's target memory budget for a given demand."""
     return _Policy(capacities, views, _observe(allocation, capacities, views)).target_for
 
 
@@ -159,7 +161,9 @@ def next_allocation(
 def _observe(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> list[Grant]:
-    """Return the grants, updated with what the groups have applied and released."""
+    """Return the memory grants, updated with the budgets that the groups have applied and the
+    memory that they have released.
+    """
     grants = allocation.grants
     if not grants:
         shares = zip(views, equal_shares(capacities, views), strict=True)
@@ -185,10 +189,11 @@ def _observe(
 
 
 def _overflow(grants: Sequence[Grant], views: Sequence[GroupView], moved: int) -> int:
-    """Return the non-evictable bytes in excess of the budgets on the target of a replica move.
+    """Return by how many bytes non-evictable keys exceed the budgets on the target of a replica
+    move.
 
-    There are such bytes after ``maxmemory`` was reduced. They must not block the move, because no
-    eviction can free them.
+    This happens after ``maxmemory`` has been reduced. The excess must not block the move, because
+    no eviction can free it.
     """
     node = views[moved].incoming
     return sum(
@@ -203,11 +208,13 @@ def _unit(share: int) -> int:
 
 
 _Floor = Callable[[int], int]
-"""A function that returns the budget below which a step of the policy does not shrink a group."""
+"""A function that returns a group's *floor*: the memory budget below which a planning step does not
+shrink the group.
+"""
 
 
 class _Policy:
-    """The targets of all budgets while they are being planned."""
+    """The target memory budgets of all groups while they are being planned."""
 
     def __init__(
         self, capacities: Mapping[str, int], views: Sequence[GroupView], grants: Sequence[Grant]
@@ -227,7 +234,9 @@ class _Policy:
         self._frozen = {g: grants[g].reserved for g, view in enumerate(views) if view.frozen}
         """The reserved bytes of each group that cannot release memory."""
         self._lagging = [g for g in self._frozen if views[g].is_lagging(grants[g])]
-        """The groups among them that can still grow, because their leader applies grants."""
+        """The groups that cannot release memory but can still grow, because their leader applies
+        new budgets.
+        """
         # Growth that waits for such a group is planned again, without that group's memory.
         for group, reserved in self._frozen.items():
             for node in self._hosts[group] if reserved > self.targets[group] else ():
@@ -235,7 +244,7 @@ class _Policy:
                     self.targets[other] = min(self.targets[other], grants[other].budget)
 
     def plan(self) -> list[int]:
-        """Return the target of each group."""
+        """Return the target memory budget of each group."""
         active = [group for group in range(len(self._demands)) if group not in self._frozen]
         for group in active:
             self._release(group)
@@ -253,7 +262,9 @@ class _Policy:
         return self.targets
 
     def target_for(self, group: int, demand: Demand) -> int:
-        """Return the target that ``group`` would get for ``demand``, without changing any."""
+        """Return the target budget that ``group`` would get for ``demand``, without modifying the
+        plan.
+        """
         targets, known = [*self.targets], self._demands[group]
         self._demands[group] = demand
         self._grow(group)
@@ -261,7 +272,7 @@ class _Policy:
         return target
 
     def _has_unused(self, node: str) -> bool:
-        """Return whether ``node`` has a unit of memory that no group is about to use."""
+        """Return whether ``node`` has enough unused memory to be worth redistributing."""
         groups = self._groups[node]
         spare = sum(max(0, self.targets[x] - self._with_headroom(x)) for x in groups)
         return spare + self._unallocated(node) >= min(self._units[x] for x in groups)
@@ -271,14 +282,18 @@ class _Policy:
         return demand.required <= target, demand.needed <= target, demand.age_s
 
     def _release(self, group: int) -> None:
-        """Return memory beyond the group's share if most of it has been unused for a while."""
+        """Reduce a group's budget toward its equal share if most of the excess has long been
+        unused.
+        """
         demand, share = self._demands[group], self._shares[group]
         peak = max(demand.peak, demand.needed)
         if 2 * peak <= share or 3 * peak < self.targets[group]:
             self.targets[group] = min(self.targets[group], max(share, 2 * peak))
 
     def _fit(self, node: str) -> None:
-        """Reduce the targets on a node that has lost capacity or is about to receive a replica."""
+        """Reduce the target budgets on a node that has lost capacity or is about to receive a
+        replica.
+        """
         groups = self._groups[node]
         excess = sum(self.targets[group] for group in groups) - self._capacities[node]
         active = [group for group in groups if group not in self._frozen]
@@ -292,7 +307,7 @@ class _Policy:
                 self.overfull.update(groups)
 
     def _grow(self, group: int) -> None:
-        """Raise the target of ``group`` if the group needs more memory and can get it."""
+        """Raise the target budget of ``group`` if the group needs more memory and can get it."""
         demand, targets = self._demands[group], self.targets
         if 8 * demand.needed <= 7 * targets[group]:
             return
@@ -315,7 +330,9 @@ class _Policy:
             self._take(group, demand.required + headroom, [*floors, self._needed, self._required])
 
     def _headroom(self, group: int) -> int:
-        """Return the bytes beyond its need that ``group`` gets when others must evict for it."""
+        """Return the extra bytes that ``group`` gets beyond its demand when other groups must evict
+        keys.
+        """
         return max(2 * self._units[group], self.targets[group] // 16)
 
     def _unallocated(self, node: str) -> int:
@@ -327,7 +344,9 @@ class _Policy:
         return [x for x in self._groups[node] if x != group and x not in self._frozen]
 
     def _available(self, group: int, floors: Sequence[_Floor]) -> int:
-        """Return by how many bytes ``group`` can grow if the others shrink to their floors."""
+        """Return by how many bytes ``group`` can grow if the other groups shrink to their
+        ``_Floor``.
+        """
         donors = {node: self._donors(node, group) for node in self._hosts[group]}
         spare = {
             other: max(0, self.targets[other] - min(floor(other) for floor in floors))
@@ -336,8 +355,8 @@ class _Policy:
         return min(self._unallocated(x) + sum(map(spare.__getitem__, donors[x])) for x in donors)
 
     def _take(self, group: int, target: int, floors: Sequence[_Floor], minimum: int = 0) -> None:
-        """Raise the target of ``group`` toward ``target``, if at least ``minimum`` bytes are
-        available. The default is a unit.
+        """Raise the target budget of ``group`` toward ``target``, if at least ``minimum`` bytes are
+        available. ``minimum`` defaults to one unit (see ``UNITS_PER_SHARE``).
         """
         available = self._available(group, floors)
         if available >= (minimum or self._units[group]) and target > self.targets[group]:
@@ -373,7 +392,8 @@ class _Policy:
         return max(self._units[group], self._demands[group].needed)
 
     def _about_to_use(self, age_s: float, group: int) -> int:
-        """Return the memory that ``group`` keeps from a group whose keys reach ``age_s``.
+        """Return the bytes that ``group`` need not yield to a group that evicts keys unused for
+        ``age_s``.
 
         Memory that was freed for a group with young keys must not go back to one with older keys.
         """

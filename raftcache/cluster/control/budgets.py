@@ -42,17 +42,20 @@ from raftcache.runtime.effects import Runtime
 SILENCE_S: Final = 1.4 * REPORT_INTERVAL_S
 """Time without a status report after which a node no longer delays the reuse of memory."""
 APPLY_TIMEOUT_S: Final = SILENCE_S + 0.2
-"""Time after which planning no longer counts on a group that has not applied its grant."""
+"""Time after which a group that has not applied its new memory budget is no longer expected to."""
 ELECTION_TIMEOUT_S: Final = 3.0
 """Time for which a leader expects that a group without a leader will soon release memory."""
 UPDATE_S_PER_GROUP: Final = 0.0002
-"""Minimum interval between two plans, per group. It bounds the CPU time in a large cluster."""
+"""Minimum interval between two computations of the budgets, multiplied by the number of groups.
+
+It bounds the CPU time in a large cluster.
+"""
 RELAY_AFTER_S: Final = 0.5
-"""Age of an allocation after which any node sends it to a peer that reports an older one."""
+"""Age of a memory allocation after which any node sends it to a peer that reports an older one."""
 
 
 class Budgets:
-    """One node's knowledge of the memory budgets, and the controller's part in changing them.
+    """A node's view of the groups' memory budgets. On the controller, it also redistributes them.
 
     Args:
         replicas: The local replicas that receive client requests, by group.
@@ -74,7 +77,7 @@ class Budgets:
         self._replicas = replicas
         self._reports, reports.listener = reports, self._on_report
         self.allocation = Allocation()
-        """The latest committed allocation that this node has received."""
+        """The latest committed division of memory among the groups that this node has received."""
         self._received_at = 0.0
         self._logged = b""
         """The encoded allocation in the local state machine of group 0."""
@@ -105,12 +108,14 @@ class Budgets:
         return self.allocation.memory_limit or self._topology.memory_bytes(node)
 
     def grant(self, group: int) -> Grant | None:
-        """Return the latest known grant of ``group``, or None if there is none yet."""
+        """Return the memory that the controller last assigned to ``group``, or None if that is not
+        known.
+        """
         return self.allocation.grants[group] if self.allocation.grants else None
 
     def limit(self, group: int) -> tuple[int, str]:
         """Return the largest budget in bytes that ``group`` can reach if the other groups evict all
-        that they can, and the node that limits it.
+        evictable keys, and the node that limits it.
         """
         if self._limits is None:
             views = self._current_views()
@@ -146,7 +151,9 @@ class Budgets:
         return self._forecast(group, demand)
 
     def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
-        """Return the budget that a leader sets for ``grant``, given the group's present state."""
+        """Return the memory budget that a leader sets for ``grant``, given the group's current
+        state.
+        """
         return budget_planner.granted_budget(grant, budget, used, pinned)
 
     def is_in_effect(self, memory_limit: int) -> bool:
@@ -219,7 +226,8 @@ class Budgets:
         self._schedule()
 
     def on_allocation(self, allocation: Allocation) -> None:
-        """Record a committed allocation, unless a later one is already known.
+        """Record a committed division of memory among the groups, unless a later one is already
+        known.
 
         Raises:
             WireError: The allocation does not have one grant per group.
@@ -252,7 +260,7 @@ class Budgets:
             self._schedule()
 
     def _forget(self) -> None:
-        """Discard what was derived from the reports and the allocation."""
+        """Discard the cached values that depend on the status reports and the memory allocation."""
         self._views = self._limits = self._empty_limits = self._forecast = None
 
     def _schedule(self) -> None:

@@ -311,7 +311,9 @@ class _Planner:
         return self._sizes[move.group] <= free
 
     def _fits_pinned(self, move: ReplicaMove) -> bool:
-        """Return whether the target of ``move`` can host the group if it evicts all that it can."""
+        """Return whether the target of ``move`` has capacity for the group after evicting all
+        evictable keys.
+        """
         assert move.target is not None
         free = self._nodes[move.target].memory_bytes - self._stored_pinned[move.target]
         return self._pinned[move.group] <= free

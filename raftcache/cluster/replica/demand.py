@@ -26,11 +26,13 @@ from raftcache.runtime.buggify import mark
 MAX_WAIT_S: Final = 2.0
 """Maximum time for which writes wait while the group's memory budget does not grow."""
 RETRY_AFTER_S: Final = 30.0
-"""Time for which writes do not wait again after a timeout, unless the controller becomes active."""
+"""Time after a failed wait for memory during which writes do not wait again, unless the controller
+becomes active.
+"""
 PEAK_WINDOW_S: Final = 2.0
 """Minimum time for which the highest demand is remembered. The maximum is twice as long."""
 CHECKS_PER_BUDGET: Final = 32
-"""Number of times that the demand is checked while as many bytes are written as fit the budget."""
+"""Number of times that the memory demand is checked per budget's worth of written bytes."""
 
 
 class _Request(NamedTuple):
@@ -43,7 +45,7 @@ class _Request(NamedTuple):
 
 
 class BudgetSource(Protocol):
-    """The node's knowledge of the memory budgets (see ``control.budgets.Budgets``)."""
+    """A source of the groups' current memory budgets (see ``control.budgets.Budgets``)."""
 
     allocation: Allocation
 
@@ -111,7 +113,8 @@ class DemandTracker:
         self._in_flight: deque[int] = deque()
         """Estimated growth in bytes of each log entry in flight."""
         self._request: _Request | None = None
-        """The writes that last needed a larger budget that the group could expect to get."""
+        """The most recent writes that had to wait for a larger memory budget that was attainable.
+        """
         self._requested_at = 0.0
         self._deadline, self._held_budget = 0.0, 0
         """The end of the current wait, or 0, and the budget when the wait began."""

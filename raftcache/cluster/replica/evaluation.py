@@ -123,7 +123,7 @@ class Leader(Protocol):
 
 
 class Serving(Protocol):
-    """The serving of blocked clients during one evaluation."""
+    """An object that serves blocked clients during one evaluation."""
 
     def __len__(self) -> int:
         """Return the number of clients served so far."""
@@ -154,7 +154,9 @@ class Waiters(Protocol):
         ...
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use a key that a client is blocked on, and can be evaluated."""
+        """Return whether ``ops`` can be evaluated at the leader and use a key on which a client is
+        blocked.
+        """
         ...
 
 
@@ -180,7 +182,7 @@ class _Submission:
         self.results = [POSTPONED] * len(self.ops)
         self.pipelines: list[_Pipeline] = []
         self.unfinished = len(batch.pipelines)
-        """Number of pipelines that still have operations to apply."""
+        """Number of client pipelines in the batch that still have operations to apply."""
         self.pending = 0
         """Number of pipelines whose latest results await a log entry or the encoding of replies."""
         self.progress = False
@@ -189,7 +191,7 @@ class _Submission:
         """Monotonic time of the first final result, or of the batch's arrival if there is none."""
         self.held_bytes = 0
         self.due = False
-        """Whether the attempt is to end as soon as nothing is ``pending``."""
+        """Whether the attempt must end as soon as no results are ``pending``."""
         self.ended = False
 
 
@@ -201,7 +203,9 @@ class _Pipeline:
     def __init__(self, submission: _Submission, start: int, stop: int) -> None:
         self.submission, self.stop = submission, stop
         self.applied = self.evaluated = start
-        """Indexes of the first operations that have not been applied and evaluated."""
+        """Indexes of the first operation that has not been applied, and of the first that has not
+        been evaluated.
+        """
         self.lock: Lockable | None = None
         """The lock that the operation at ``evaluated`` needs, if it had to stop."""
         self.crosses = False
@@ -275,8 +279,9 @@ class Evaluator:
         """
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
-        """The memory budget with which the waiting operations were first evaluated, by whether they
-        are ``Prepare`` operations.
+        """The memory budget at the first evaluation of the waiting operations.
+
+        The key is whether they are ``Prepare`` operations.
         """
         self._evaluation: _Evaluation | None = None
         self._isolated = 0
@@ -402,7 +407,7 @@ class Evaluator:
                 evaluation.needs_memory = True
 
     def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
-        """Return whether the outcome of ``ops`` may be logged without waiting for more memory."""
+        """Return whether the effects of ``ops`` may be logged without waiting for more memory."""
         demand, min_budget = self._leader.demand, overlay.min_budget
         budget = overlay.cache.table.budget
         first_budget = self._first_budgets.pop(prepare, budget)
@@ -859,7 +864,7 @@ def _end_serving(
 
 
 def _growth_of(op: Op) -> int:
-    """Estimate the bytes by which committing the ``Prepare`` ``op`` increases memory usage."""
+    """Estimate the bytes by which committing ``op``, a ``Prepare``, increases memory usage."""
     return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op))
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from raftcache.cache.keyspace.store import Cache
 
 SAMPLES_PER_TURNOVER: Final = 256
-"""Number of keys that are sampled while as many keys are created as the group holds."""
+"""Number of keys to sample in the time that the group takes to replace all its keys."""
 MAX_SAMPLES: Final = 192
 MIN_SAMPLES: Final = 48
 """Sample size below which each call of ``IdleTimes.quantiles`` adds keys."""
@@ -36,7 +36,7 @@ class IdleTimes:
         self._started_at = now
         self._version, self._creations = cache.table.version, cache.table.creations
         self._active_at = now
-        """Monotonic time after which no key of the group was used."""
+        """Monotonic time at which any key of the group was last used."""
         self._draw = 0
 
     def on_read(self, keys: Sequence[bytes], now: float) -> None:
@@ -71,7 +71,10 @@ class IdleTimes:
                     del keys[key]
 
     def _is_unused(self, key: bytes) -> bool:
-        """Return whether ``key`` is unchanged. If not, update or remove its sample."""
+        """Return whether ``key`` is unchanged since it was sampled.
+
+        If not, update or remove its sample.
+        """
         entry = self._cache.table.find(key)
         if entry is not None and entry.version == self._keys[key][1]:
             return True

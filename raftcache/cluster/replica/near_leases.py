@@ -51,10 +51,13 @@ MAX_WAIT_S: Final = 0.25
 Without a reply, the node that forwarded the batch would consider the leader unresponsive.
 """
 RESERVED_S: Final = 2.0
-"""Time for which no copies are granted in favor of a delayed write that has not been retried."""
+"""Time for which clients may not cache the keys of a delayed write that has not been retried yet.
+"""
 MAX_COOLDOWN_S: Final = 0.1
-"""Maximum time for which no copies are granted after a delayed write has been proposed. Other
-writes that waited for the same keys proceed in that time.
+"""Maximum time for which clients may not cache the keys of a delayed write after it has been
+proposed.
+
+Other writes that waited for the same keys proceed in that time.
 """
 MAX_REVOKED_BYTES: Final = 64 * 1024
 """Size of the keys in one revocation above which all of the session's copies are revoked."""
@@ -66,11 +69,11 @@ _CACHEABLE: Final = (Status.OK, Status.NOT_FOUND)
 _LOCKED: Final = Result(Status.LOCKED)
 
 Keys = frozenset[bytes | None]
-"""A set of keys, in which ``ALL_KEYS`` stands for every key of the group."""
+"""A set of keys, in which ``ALL_KEYS`` represents every key of the group."""
 
 
 class _LeaseSession:
-    """The copies that one holder has received from this leader."""
+    """The keys that this leader has allowed one client to keep in its near cache."""
 
     __slots__ = (
         "bytes",
@@ -91,14 +94,14 @@ class _LeaseSession:
         self.until = 0.0
         """Monotonic time at which the lease expires."""
         self.keys: set[bytes | None] = set()
-        """The keys that were granted and not revoked."""
+        """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
         """The keys in ``revocations``."""
         self.revocations: dict[int, tuple[Keys, float]] = {}
         """The keys and the time of each unacknowledged revocation by its ID, oldest first."""
         self.bytes = 0
         self.retired = False
-        """Whether the session receives no further grants, so that its memory can be freed."""
+        """Whether no further keys are added to the session, so that its memory can be freed."""
         self.delays_write = False
         """Whether a write has had to wait for one of ``revocations``."""
 
@@ -110,8 +113,9 @@ class _LeaseSession:
 
 
 class _DelayedWrite:
-    """The writes to one set of keys that had to wait. No copies of these keys are granted, so that
-    readers cannot starve the writes.
+    """The writes to one set of keys that are waiting for near cache leases.
+
+    Clients may not cache these keys meanwhile, so that readers cannot starve the writes.
     """
 
     __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
@@ -123,7 +127,7 @@ class _DelayedWrite:
         self.unwritten: set[bytes | None] = set()
         """The keys for which no write has been proposed since the wait."""
         self.expires_at = now
-        """Monotonic time from which copies are granted again."""
+        """Monotonic time from which clients may cache the keys again."""
 
 
 class NearLeases:
@@ -198,7 +202,8 @@ class NearLeases:
     # -- grants
 
     def grant(self, ops: Iterable[Any], results: Results, now_ms: int) -> Results:
-        """Add a grant to each result of ``AcquireLease`` operations that the holder may cache.
+        """Add a lease to the result of each ``AcquireLease`` operation whose key the client may
+        cache.
 
         Args:
             now_ms: The reading of the group clock at which the keys were read.
@@ -371,7 +376,9 @@ class NearLeases:
             raise KeyLockedError(write.name)
 
     def blocks(self, lock: object) -> bool:
-        """Return whether ``lock`` is from a ``KeyLockedError`` of ``evaluator`` and is in force."""
+        """Return whether ``lock``, the key of a ``KeyLockedError`` from ``evaluator``, is still
+        leased.
+        """
         write = self._delayed_by_name.get(lock)
         return write is not None and self._blocks(write, self._runtime.now())
 
@@ -434,7 +441,7 @@ class NearLeases:
         return held, held
 
     def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
-        """Record that a write to ``keys`` has to wait, and suspend the grants of these keys."""
+        """Record that a write to ``keys`` has to wait, and stop granting leases on these keys."""
         mark("write waits for a near cache lease")
         write = self._delayed.get(keys)
         if write is None:

@@ -103,7 +103,9 @@ MIXED_ENTRY_FACTOR: Final = 16
 ``ReplicaOptions.large_bytes``. The default of 1 MB takes a few milliseconds to replicate.
 """
 PAUSE_POLL_S: Final = 0.01
-"""Interval at which staging checks whether a backup has resumed proposals."""
+"""Interval at which a leader that is logging large effects checks whether a backup still pauses
+proposals.
+"""
 APPLY_STEP_S: Final = 0.005
 """Time per event-loop iteration for an entry that is applied in steps."""
 MAX_REPORTED_KEYS: Final = 32_768
@@ -206,7 +208,7 @@ class ReplicaHost(Protocol):
 
     @property
     def budgets(self) -> BudgetSource:
-        """The node's knowledge of the memory budgets."""
+        """The source of the groups' current memory budgets."""
         ...
 
     def on_group_change(self, group: int) -> None:
@@ -388,7 +390,9 @@ class Replica:
 
     @property
     def needs_steps(self) -> bool:
-        """Whether the next log entry must be applied with ``advance``."""
+        """Whether the next log entry must be applied over several event-loop iterations, with
+        ``advance``.
+        """
         return self.applying or self.machine.needs_steps
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
@@ -1208,7 +1212,7 @@ class Replica:
             self._recency.clear()
 
     def _decline_votes(self) -> None:
-        """End the queued batches of votes that should not wait for a large command."""
+        """Reject the queued ``Prepare`` batches that should not wait for a large command."""
         for queue in (self._small, self._large, self.evaluator.prepares):
             for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
                 mark("busy leader declines a vote")
@@ -1364,7 +1368,7 @@ class Replica:
 
 
 def _must_not_evict(op: Op) -> bool:
-    """Return whether ``op`` fails instead of evicting keys."""
+    """Return whether ``op`` fails if memory is full, instead of evicting keys."""
     inner = op.op if type(op) is Idempotent else op
     return type(inner) is Restore and not inner.evict
 

@@ -28,21 +28,27 @@ from raftcache.runtime.effects import Runtime
 
 LOW: Final = 3 / 8
 HIGH: Final = 7 / 8
-"""Fractions of the reserve between which usage may grow only as fast as snapshots progress."""
+"""Fractions of the memory reserve between which its usage may grow only as fast as snapshots
+progress.
+"""
 LARGE_LOG: Final = 1 / 16
-"""Fraction of the reserve above which a log is assumed to be waiting for a lagging replica."""
+"""Fraction of the memory reserve above which a Raft log is assumed to be waiting for a lagging
+replica.
+"""
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
 """Rate at which snapshots, backups or lagging replicas must progress for writes to be delayed."""
 MAX_DELAY_S: Final = 0.4
-"""Maximum time for which writes are delayed without interruption, unless the reserve is full."""
+"""Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
 BACKOFF_S: Final = 10.0
-"""Time without delays after they have failed to keep usage within the reserve."""
+"""Time for which writes are not delayed, after delays have failed to keep usage within the memory
+reserve.
+"""
 MAX_FREE_STEPS: Final = 32
 """Maximum number of times per timer call that ``FREED_PER_TIMER`` deleted entries are freed."""
 
 
 class MemoryReserve:
-    """Enforcement of the limit on a node's logs and retained memory.
+    """The limit on a node's memory for Raft logs, snapshots in progress and deleted data.
 
     Args:
         replicas: All replicas on the node, by group.
@@ -71,7 +77,9 @@ class MemoryReserve:
         self._allowed = 0.0
         """Usage above which writes are delayed."""
         self._rate = 0.0
-        """Bytes per second by which the consumers progress, averaged over about 1 second."""
+        """Rate at which snapshots, backups and lagging replicas progress, in bytes per second,
+        averaged over about 1 second.
+        """
         self._checked_at = self._released_at = self._resume_at = runtime.now()
 
     def on_timer(self) -> None:
@@ -98,7 +106,9 @@ class MemoryReserve:
         self._request_snapshot(replicas)
 
     def _free_deleted(self, replicas: list[Replica]) -> int:
-        """Free deleted data if it occupies the reserve, and return the retained bytes."""
+        """Free deleted data if it is using up the memory reserve, and return the bytes still
+        retained.
+        """
         if self.allocated_bytes is None:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]

@@ -713,7 +713,10 @@ class Router:
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:
-    """Return the ranges of ``batch`` that ended as ``CROSS_GROUP``, each the end of a pipeline."""
+    """Return the ranges of operations in ``batch`` that ended as ``CROSS_GROUP``.
+
+    Each range extends to the end of its pipeline.
+    """
     crossing = []
     lengths = batch.pipelines if batch.kind in PIPELINED_KINDS else ()
     for stop, length in zip(accumulate(lengths), lengths, strict=True):

@@ -89,9 +89,9 @@ A transaction with many keys is split into several parts per group. Every part b
 first adds this time.
 """
 STAGED_BYTES_PER_S: Final = 1024 * 1024
-"""Size of a part for which a transaction gets one more second."""
+"""Number of bytes in one group's part of a transaction that extend its timeout by 1 second."""
 KEYS_PER_S: Final = 4096
-"""Number of keys for which a transaction gets one more second."""
+"""Number of keys that extend the timeout of a transaction by 1 second."""
 MAX_EXTRA_LIFETIMES: Final = 10.5
 """Maximum extra time of a large transaction, as a multiple of ``LIFETIME_MS``. The total must stay
 below ``participant.MAX_AHEAD_MS``.
@@ -678,7 +678,7 @@ def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | Non
 def extra_time_s(groups: Sequence[int], size: int = 0, keys: int = 0) -> float:
     """Return the extra timeout, in seconds, for a large transaction.
 
-    Such a transaction is split into several parts per group. Each part after a group's first adds
+    Such a transaction is split into several parts per group. Each additional part of a group adds
     ``SLICE_S``.
 
     Args:

@@ -44,7 +44,8 @@ from raftcache.runtime.buggify import buggify, mark
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
 _TRANSIENT: Final = frozenset((Status.OK, Status.ABORTED, Status.UNAVAILABLE, Status.UNKNOWN))
-"""Votes that are no reason to expect the same transactions to be rejected again."""
+"""Vote statuses with a transient cause, after which a retry of the same transactions may succeed.
+"""
 
 
 class Member:
@@ -63,7 +64,7 @@ class Member:
         self.conflicts = 0
         """Number of epochs with this transaction that were aborted for a transient reason."""
         self.parts: Sequence[Simple] | None
-        """The operations that stand for the transaction in an epoch, each on keys of one group.
+        """The operations that represent the transaction in an epoch, each on keys of one group.
 
         This is None if the transaction must run alone.
         """
@@ -109,7 +110,7 @@ class Member:
 
 
 def _parts_of(op: Any, slots: SlotMap) -> list[Simple] | None:
-    """Return the operations that stand for ``op`` in an epoch, or None if it must run alone."""
+    """Return the operations that represent ``op`` in an epoch, or None if it must run alone."""
     if type(op) is Atomic and (op.watched or not (op.independent or all(map(_succeeds, op.ops)))):
         return None
     parts: list[Simple] = []

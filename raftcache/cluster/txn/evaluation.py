@@ -66,7 +66,10 @@ from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
-"""Time after which an evaluation starts no further operation. The rest get their own commit."""
+"""Time after which a cross-group evaluation starts no further operation.
+
+The remaining operations are committed separately.
+"""
 HOLD_FACTOR: Final = 2
 """Time for which a retry may keep its keys locked, as a multiple of the duration of the previous
 evaluation. It is in addition to ``coordinator.RECOVER_MS``.
@@ -83,7 +86,7 @@ of seconds, and returns the new deadline.
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
-"""Votes that are no reason to reject the operations."""
+"""Vote statuses with a transient cause, after which the operations are retried."""
 
 _log: Any = structlog.get_logger("raftcache.cluster")
 

@@ -69,7 +69,10 @@ class KeyReader:
         self._replicas, self._deadline = replicas, deadline
         self.group_of = transactions.slots.group_of
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
-        """The result of a ``Get`` and the value for each key, which is None if it is missing."""
+        """For each key, the result of a ``Get`` and the value.
+
+        The value is None if the key is missing.
+        """
         self.waiting_since = math.inf
         """Monotonic time at which the pending read was submitted, or infinity if there is none."""
 
@@ -114,7 +117,10 @@ class KeyReader:
         return self.found[key]
 
     def add(self, op: Any, result: Result) -> bool:
-        """Record the result of a ``Get``, ``Inspect`` or ``Export``. Return whether it sufficed."""
+        """Record the result of a ``Get``, ``Inspect`` or ``Export``.
+
+        Return False if another read is needed.
+        """
         key, is_string = op.key, result.status is Status.OK
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None

@@ -81,7 +81,7 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
 def suits_sequencer(op: Atomic) -> bool:
-    """Return whether a cross-group transaction writes and is small enough for an epoch."""
+    """Return whether a cross-group transaction is a write that is small enough for an epoch."""
     return (
         not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
@@ -164,7 +164,7 @@ class Sequencer:
         """The pipelines that have transactions without a result, in order of arrival."""
         self._running: dict[_Commit, None] = {}
         self._locked: dict[Lockable, _Commit] = {}
-        """The latest of the running commits that may have locked each key."""
+        """For each key, the most recent commit in progress that may have locked it."""
         self._epoch: tuple[_Commit, Cancellable] | None = None
         """The epoch for which the next epoch waits, if any, and its timeout."""
 

@@ -170,7 +170,10 @@ def is_long(op: Atomic) -> bool:
 
 
 def has_more_keys(ops: Sequence[Simple], limit: int) -> bool:
-    """Return whether ``ops`` have more than ``limit`` keys, in time that ``limit`` bounds."""
+    """Return whether ``ops`` have more than ``limit`` keys.
+
+    The running time is proportional to ``limit``.
+    """
     return len(ops) > limit or count_keys(ops) > limit
 
 

@@ -148,8 +148,9 @@ class Recorder:
             self._recordings[group].local_until = until
 
     def fresh_at(self, group: int) -> float:
-        """Return a time such that the history of an acquired group has reached every log entry that
-        was committed before it.
+        """Return a time before which every committed entry is in the group's history.
+
+        The group must have been acquired.
         """
         return self._recordings[group].fresh_at
 

@@ -78,7 +78,9 @@ class ResyncReason(enum.StrEnum):
     FLUSH = "flush"
     """All keys of a group were deleted."""
     SLOW = "slow"
-    """The watcher's unsent events exceeded ``max_watch_buffer``, or see ``MAX_EXTRA_MATCHES``."""
+    """The watcher's unsent events exceeded ``max_watch_buffer``, or a log entry exceeded
+    ``MAX_EXTRA_MATCHES``.
+    """
 
 
 class WatchEvent(NamedTuple):
@@ -173,7 +175,7 @@ class Watcher:
         self.groups = owner.groups_of(scope)
         self.opened_at = owner.now()
         self.ended = False
-        """Whether the stream is over, because the node is cut off from a watched group."""
+        """Whether the stream has ended, because the node cannot reach a watched group."""
         self._cursor = cursor
         self._topic: _Topic | None = None
         self._next = 0

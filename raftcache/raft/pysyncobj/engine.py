@@ -41,7 +41,7 @@ including the local node, and the abstainer. Its quorum test ``1 + k > (n + 2) /
 
 
 class EngineHost(Protocol):
-    """The replica for which an engine replicates the log."""
+    """The interface through which the engine accesses and notifies its replica."""
 
     node: str
     log: Log
@@ -151,7 +151,9 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return math.inf
 
     def __connectedToAnyone(self) -> bool:
-        """Let ``campaign`` take effect immediately (defect ``stuck-transfer``)."""
+        """Report a connection, so that PySyncObj starts an election as soon as ``campaign`` is
+        called (defect ``stuck-transfer``).
+        """
         return True
 
     def __getCurrentLogIndex(self) -> int:

@@ -159,7 +159,7 @@ def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
 
 @cache
 def _can_plan_early(command: CommandSpec) -> bool:
-    """Return whether the handler of ``command`` may run before it is known that its plan is used.
+    """Return whether ``command`` can be planned speculatively, although the plan may be discarded.
 
     This holds for commands on keys, unless they can block or they change the connection's state.
     """
@@ -535,7 +535,10 @@ class Connection(ClientConnection):
         messages: list[tuple[Publication, bool]] = []
         count = edits = 0
         groups: set[int] = set()
-        """The groups of ``ops``, once the batch has a command that confines it to one group."""
+        """The groups that ``ops`` use.
+
+        It is tracked only once a command restricts the batch to one group.
+        """
         read_only = session.read_only
         sequenced = False  # whether the batch has a cross-group write
         evaluates = False  # whether such a write has a command on a collection

@@ -49,7 +49,8 @@ class PublishingPlan(OpsPlan):
 
 
 class _ExecReply:
-    """The reply of a ``PublishingPlan``."""
+    """The builder of the ``EXEC`` reply for a transaction that publishes messages after its commit.
+    """
 
     def __init__(self, plan: OpsPlan) -> None:
         self.plan = plan
@@ -74,7 +75,9 @@ class AfterCommit:
         self._session = session
         self._items: list[Publication | Steps | Eval] = []
         self.placeholder = b""
-        """The reply that stands for a postponed command, or empty if there is no such command."""
+        """The temporary reply for a command that runs after the commit, or empty if there is no
+        such command.
+        """
 
     def postpone(self, plan: Publication | Steps) -> bytes:
         """Add a command, and return the placeholder for its reply."""

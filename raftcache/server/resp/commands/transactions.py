@@ -420,13 +420,17 @@ class _LargeTransaction:
         self._counts: list[int] = []
         """Number of operations for each item of ``_renders``."""
         self._joins: dict[int, tuple[int, CommandSpec]] = {}
-        """The commands with several items in ``_renders``, and their number, by the last index."""
+        """The commands that were split into several items of ``_renders``.
+
+        The key is the index of the last item, and the value is the command with its number of
+        items.
+        """
         self._scripts: dict[int, Eval] = {}
         """The scripts without their keys and arguments, by the index of the operation."""
         self._known_bytes = 0
         """Total size of the replies that need no operation."""
         self._unrouted: list[Simple] = []
-        """The operations that the following attributes do not reflect yet."""
+        """The operations that ``_route`` has not examined yet."""
         self._key: bytes | None = None
         self._groups: set[int] = set()
         self._keys = self._costly = 0
@@ -491,7 +495,9 @@ class _LargeTransaction:
             raise _too_large_error(self._session.backend)
 
     def _route(self) -> None:
-        """Record what the operations in ``_unrouted`` imply for the choice of a protocol."""
+        """Examine the operations in ``_unrouted`` to determine how the transaction must be
+        executed.
+        """
         ops, self._unrouted = self._unrouted, []
         keys = [key for op in ops for key in keys_used(op)]
         if keys and self._key is None:

@@ -1,7 +1,7 @@
 """A check of Lua source code for the use of keys that a call does not declare.
 
-A pipeline's commands for different groups run concurrently. A script may take part in that only if
-it cannot turn out to need a key of another group (see ``OpsPlan.confined``). The check is lexical
+A pipeline's commands for different groups run concurrently. A script may run concurrently only if
+it is certain not to need a key of another group (see ``OpsPlan.confined``). The check is lexical
 and conservative: a script that fails it only runs with less concurrency.
 """
 
@@ -50,7 +50,7 @@ def uses_only_declared_keys(code: bytes, is_library: bool) -> bool:
 
 
 class _Code:
-    """The tokens of a source. An expression is represented by the range of its tokens' indexes."""
+    """The tokens of Lua source code. An expression is represented by a range of token indexes."""
 
     def __init__(self, tokens: list[bytes], is_library: bool) -> None:
         self._tokens = tokens = [b";", b";", *tokens, b";", b";", b";"]

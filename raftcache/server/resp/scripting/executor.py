@@ -106,7 +106,7 @@ class ScriptExecutor:
 
 
 class _ScriptSession(Session):
-    """The session of a running script, for which time stands still."""
+    """The session of a running script. Its clock does not advance."""
 
     __slots__ = ("now_ms",)
 

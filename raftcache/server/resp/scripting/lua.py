@@ -364,7 +364,8 @@ class Interpreter:
             self._sandbox["reset"]()
 
     def collect_garbage(self) -> None:
-        """Free the memory of finished scripts. A worker does so only if they have left much."""
+        """Free the memory of finished scripts. A worker does so only above ``_GC_THRESHOLD_BYTES``.
+        """
         if self._watchdog is None:
             if self._lua.get_memory_used() > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
                 self._lua.gccollect()
@@ -409,14 +410,15 @@ class Interpreter:
             self._poll()
 
     def reserve(self, size: int) -> None:
-        """Count ``size`` bytes that Python holds until the current callback returns."""
+        """Count ``size`` bytes toward the script's memory limit until the current callback returns.
+        """
         self._reserved += size
         self.check_size(self._reserved, _IN_PROCESS_RESERVED_BYTES)
         if self._reserved > self._max_memory:
             raise MemoryError
 
     def _retain(self, size: int) -> None:
-        """Count ``size`` bytes that Python holds until the script ends."""
+        """Count ``size`` bytes toward the script's memory limit until the script ends."""
         self._needs_reset = True
         self._retained += size
         if self._retained > self._max_memory:
@@ -1002,7 +1004,7 @@ class Program:
             raise ScriptLimitError(f"the limit of {MAX_COMMAND_ARGUMENTS} arguments per command")
         if sum(map(len, args)) > self._max_bytes:
             raise ScriptLimitError(
-                f"max_batch_bytes with a command of over {self._max_bytes} bytes"
+                f"max_batch_bytes ({self._max_bytes} bytes) in one command"
             )
         reply = self._exchange(QUERY + msgspec.msgpack.encode((version, args)))
         if not reply:

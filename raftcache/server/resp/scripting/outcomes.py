@@ -34,7 +34,7 @@ class Outcome(msgspec.Struct, array_like=True, gc=False):
     flushed: list[int] = []
     """The databases that the script flushed, or -1 for ``FLUSHALL``."""
     replies: list[bytes] = []
-    """On the client's node, receives the reply to each of ``messages`` once it is published."""
+    """The reply to each of ``messages``. The client's node fills this list as it publishes them."""
 
     def to_parts(self) -> tuple[Result, ...]:
         """Return the outcome as the ``parts`` of the result of an ``Eval``."""

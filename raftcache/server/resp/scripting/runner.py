@@ -38,12 +38,15 @@ MAX_INTERPRETERS: Final = 8
 MAX_WORKERS: Final = 8
 """Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
 NEW_WORKER_DELAY_S: Final = 0.25
-"""Time for which all workers must be busy with the same scripts before another one is started."""
+"""Delay before another Lua worker is started while all workers are busy with the same scripts."""
 MAX_ISOLATED_SCRIPTS: Final = 256
-"""Maximum number of scripts that a node remembers to have needed a worker."""
+"""Maximum number of scripts for which a node records that they needed a worker process."""
 _MAX_SKIPPED_RUNS: Final = 256
 _MIN_WORKER_TIMEOUT_S: Final = 1.0
-"""Lower bound of the time after which a silent worker is killed, which is ``max_script_time``."""
+"""Minimum time after which an unresponsive worker is killed.
+
+The time is otherwise ``max_script_time``.
+"""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
@@ -370,7 +373,9 @@ class _WorkerPool:
             self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
 
     def _grow(self, releases: int) -> None:
-        """Add a worker if fibers are waiting and the number of releases is still ``releases``."""
+        """Add a worker if fibers are still waiting and the count of released workers still equals
+        ``releases``.
+        """
         self._timer_set = False
         if self._waiters and releases == self._releases:
             self._count += 1

@@ -1,4 +1,4 @@
-"""``TimeLimit``: ends a script that runs for longer than its data explains.
+"""``TimeLimit``: ends a script that runs for too long in proportion to the data that it uses.
 
 The writes to a group wait while one of its scripts runs, so an endless loop must end soon. A fixed
 limit would also end a script that works through a long queue. ``max_script_time`` is therefore
@@ -14,11 +14,15 @@ from raftcache.cache.errors import LimitError
 from raftcache.config.limits import Limits
 
 KEY_S: Final = 0.005
-"""Time that is not counted when a script first accesses a key, which may be on another node."""
+"""Time that is exempt from the limit when a script first accesses a key, which may be on another
+node.
+"""
 ELEMENT_S: Final = 25e-6
-"""Additional time for each argument, key and element."""
+"""Additional time that a script may run for each of its arguments, keys and elements."""
 CALL_S: Final = 100e-6
-"""Additional time for each command, up to one command per argument, key and element."""
+"""Additional time that a script may run for each command that it calls, up to one command per
+argument, key and element.
+"""
 
 
 class TimeLimit:
