@@ -15,7 +15,6 @@ from functools import cache
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
-from msgspec.structs import replace
 
 from jepsen_like.clients.collections import (
     COMMANDS,
@@ -48,7 +47,6 @@ from raftcache.cache.ops import (
     Frequency,
     Get,
     Idempotent,
-    Import,
     Incr,
     LogCommand,
     Match,
@@ -60,7 +58,6 @@ from raftcache.cache.ops import (
     Stage,
     TakeRefreshLease,
 )
-from raftcache.cache.types.collection import pack
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")
@@ -201,8 +198,6 @@ class EntryGenerator:
             return rng.choice([*kind])
         if isinstance(kind, type) and issubclass(kind, Call):
             return self._call(kind)
-        if kind is Import:
-            return self._import()
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             return kind(*map(self._field, _fields(kind)))
         now = model.epoch_ms + model.time_ms
@@ -241,15 +236,6 @@ class EntryGenerator:
             return operation_for(spec, args, resp3=rng.random() < 0.5, seed=rng.getrandbits(32))
         except (RedisError, LookupError):
             return kind(spec.name, args[0], args)
-
-    def _import(self) -> Import:
-        """Generate an ``Import`` operation, which stores a serialized collection.
-
-        If the reference model contains collections, a random one is used as the value.
-        """
-        op = Import(*map(self._field, _fields(Import)))
-        values = [x.value for x in self._model.entries.values() if not isinstance(x.value, bytes)]
-        return replace(op, value=pack(self._rng.choice(values))) if values else op
 
     def _field(self, field: Any) -> Any:
         """Generate a random value for a struct field, favoring the field's default if it has

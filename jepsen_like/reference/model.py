@@ -81,7 +81,6 @@ from raftcache.cache.ops import (
     Forget,
     Get,
     Idempotent,
-    Import,
     Incr,
     Inspect,
     LogCommand,
@@ -104,7 +103,7 @@ from raftcache.cache.ops import (
     WriteLibraries,
     WriteUsers,
 )
-from raftcache.cache.types.collection import Collection, pack, unpack
+from raftcache.cache.types.collection import Collection, pack
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10
@@ -122,13 +121,12 @@ RULES: Final = (
 _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
 _EDITS: Final = (Incr, Append)
-_GROWING_TYPES: Final = (Set, Import, SetMany, Restore, *_EDITS)
+_GROWING_TYPES: Final = (Set, SetMany, Restore, *_EDITS)
 _EVENTS: Final[dict[type, str]] = {
     Set: "set",
     SetMany: "set",
     Incr: "incrby",
     Append: "append",
-    Import: "restore",
     Restore: "restore",
 }
 """The keyspace notification for each key that an operation of these types stores."""
@@ -1256,8 +1254,6 @@ class ReferenceModel:
                     return Result(Status.OK)
                 self._reads[op.key] = None
                 return Result(Status.OK, old.version, token=old.token)
-            case Import():
-                return self._import(op, old)
             case Set() | Expire():
                 return self._set(op, old)
             case Delete():
@@ -1351,16 +1347,6 @@ class ReferenceModel:
                 self._store(key, value, old.deadline, old.flags, old.unix_ms)
             else:
                 self._store(key, value)
-
-    def _import(self, op: Import, old: ReferenceEntry | None) -> Result:
-        try:
-            value: Any = unpack(op.value)
-        except ValueError:
-            return Result(Status.INVALID)
-        if not value.exists:
-            return Result(Status.INVALID)
-        write = Set(op.key, value, op.ttl_ms, 0, op.condition, op.keep_ttl, at_ms=op.at_ms)
-        return self._set(write, old)
 
     def _restore(self, op: Restore) -> Result:
         """Store the backup records in ``op``. ``semantics.check_backup`` checks their methods."""

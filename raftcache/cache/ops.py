@@ -535,17 +535,6 @@ class Check(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=39):
     condition: Condition
 
 
-class Import(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=36):
-    """A ``Set`` whose ``value`` is a collection serialized by ``collection.pack``."""
-
-    key: bytes
-    value: bytes
-    ttl_ms: int = 0
-    condition: Condition | None = None
-    keep_ttl: bool = False
-    at_ms: int = 0
-
-
 class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
     """Atomically store a page (batch) of backup records in the group that owns ``key``.
 
@@ -637,7 +626,6 @@ Simple = (
     | Inspect
     | Frequency
     | Check
-    | Import
     | Restore
 )
 """The operations on keys, from which transactions are composed. ``engine.registry`` records the

@@ -1,4 +1,4 @@
-"""Handlers for the operations that invoke Redis commands, and for ``Export`` and ``Import``.
+"""Handlers for the operations that invoke Redis commands, and for ``Export``.
 
 ``Execute``, ``ExecuteMany`` and ``Query`` each call the command's handler in ``cache.commands`` and
 convert its outcome to a result and new cache entries.
@@ -50,13 +50,12 @@ from raftcache.cache.ops import (
     Execute,
     ExecuteMany,
     Export,
-    Import,
     Query,
     Result,
     Set,
     Status,
 )
-from raftcache.cache.types.collection import Value, length_of, pack, unpack
+from raftcache.cache.types.collection import Value, length_of, pack
 from raftcache.cache.types.meter import Meter, charge
 
 MAX_BYTES: Final = 2**30
@@ -434,16 +433,3 @@ def to_export_result(
 
     parts = () if sink is None else (sink.defer(CollectionReply(chunks(), value.size), 0),)
     return replace(result, value=None, parts=parts)
-
-
-@operation(Import, needs_memory=True, work=lambda op, _: ENTRY_WORK + 8 * len(op.value))
-def _import(cache: Cache, op: Import, entry: Entry | None, version: int) -> Evaluated:
-    try:
-        value: Any = unpack(op.value)
-    except ValueError:
-        return failed(Status.INVALID)
-    if not value.exists:
-        return failed(Status.INVALID)
-    write = Set(op.key, value, op.ttl_ms, 0, op.condition, op.keep_ttl, at_ms=op.at_ms)
-    evaluated: Evaluated = spec_of(write).function(cache, write, entry, version)
-    return evaluated

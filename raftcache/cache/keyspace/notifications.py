@@ -13,7 +13,6 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.ops import (
     Append,
     Expire,
-    Import,
     Incr,
     Move,
     Set,
@@ -26,7 +25,6 @@ _OF_OPERATION: Final[dict[type, str]] = {
     Set: "set",
     Incr: "incrby",
     Append: "append",
-    Import: "restore",
 }
 _CLASSES: Final = {
     name: letter

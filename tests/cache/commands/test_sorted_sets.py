@@ -9,9 +9,9 @@ import pytest
 
 from raftcache.cache.commands.sorted_sets import SortedSet
 from raftcache.cache.commands.sorted_sets.sorted_set import pack_score, unpack_score
-from raftcache.cache.ops import Import
+from raftcache.cache.keyspace.table import Entry
+from raftcache.cache.ops import Set
 from raftcache.cache.types import geohash
-from raftcache.cache.types.collection import pack
 from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
 from tests.support.valkey import Reply
@@ -25,15 +25,16 @@ def texts(server: Server, *args: bytes | str | float) -> list[bytes]:
 
 
 @pytest.fixture(scope="module")
-def packed() -> bytes:
-    return pack(SortedSet.of((b"m%d" % number, number) for number in range(LARGE)))
+def members() -> SortedSet:
+    return SortedSet.of((b"m%d" % number, number) for number in range(LARGE))
 
 
 @pytest.fixture
-def large(packed: bytes) -> Server:
+def large(members: SortedSet) -> Server:
     """A server whose key ``z`` has the members m0, m1, ... with the scores 0, 1, ..."""
     server = Server()
-    server.apply(Import(b"z", packed))
+    version = server.apply(Set(b"z", b"")).version
+    server.machine.cache.store(b"z", Entry(members, version))
     server.machine.cache.limits = WorkLimits(steps=MAX_STEPS)
     return server
 

@@ -19,13 +19,12 @@ from raftcache.cache.ops import (
     Export,
     Get,
     Idempotent,
-    Import,
     Incr,
     Prepare,
     Set,
     Status,
 )
-from raftcache.cache.types.collection import type_name
+from raftcache.cache.types.collection import pack, type_name, unpack
 from raftcache.config.limits import WorkLimits
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.commands import Server
@@ -94,9 +93,9 @@ def test_string_operations_reject_collections(kind: str) -> None:
         assert server.apply(rejected).status is Status.WRONG_TYPE
     assert server.apply(Delete(b"k", get=True)).status is Status.WRONG_TYPE
     assert server.apply(Export(b"k")) == before and type_name(before.flags) == kind
-    assert server.apply(Import(b"copy", before.value or b"")).status is Status.CREATED
-    assert server.apply(Export(b"copy")).value == before.value
-    assert server.apply(Import(b"k", b"\x91\x94\x63\x00\x90\x90")).status is Status.INVALID
+    assert pack(unpack(before.value or b"")) == before.value
+    with pytest.raises(ValueError):
+        unpack(b"\x91\x94\x63\x00\x90\x90")
 
 
 @each_type

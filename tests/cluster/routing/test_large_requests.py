@@ -12,7 +12,6 @@ from raftcache.cache.ops import (
     Delete,
     Get,
     Idempotent,
-    Import,
     Match,
     Restore,
     Set,
@@ -57,7 +56,7 @@ def test_oversized_operation_is_rejected_with_one_node_down(
         Atomic((Set(b"k", bytes(1_000_000)),), watched=watched),
         Atomic((Set(b"k", bytes(MAX_FRAME // 4000)),) * 3999),  # too large only when encoded
         Set(b"k", b"", condition=Condition(Match.VALUE, value=LARGE)),
-        Idempotent(b"session", 1, Import(b"k", LARGE)),
+        Idempotent(b"session", 1, Set(b"k", LARGE)),
         Restore(b"k", LARGE),
         WriteUsers(b"", LARGE),
         WriteLibraries(b"", LARGE),
