@@ -24,6 +24,8 @@ async def test_restore_target_is_unavailable_without_membership_list(
 ) -> None:
     """An oversized restore must not start while the memory budgets are still unknown."""
     monkeypatch.setattr(served.node.topology, "member_list", MemberList())
+    # The controller would restore the list from the log of group 0.
+    monkeypatch.setattr(served.node.controller, "on_timer", lambda: None)
     monkeypatch.setattr(served.node.topology, "set_member_list", lambda _: None)
     server = HttpServer(served.server.context, served.node.metrics.front_end("http"))
     url = f"http://127.0.0.1:{await server.start('127.0.0.1', 0)}/v1/restore"
