@@ -26,84 +26,24 @@ A package may import only those listed after it; ``make lint`` enforces the orde
 from typing import TYPE_CHECKING
 
 __version__ = "0.1.0"
-__all__ = [
-    "AsyncClient",
-    "AsyncLock",
-    "AsyncNamespace",
-    "AsyncTransaction",
-    "AsyncWatch",
-    "CachedFunction",
-    "Changed",
-    "Client",
-    "Codec",
-    "CommandFailed",
-    "Conflict",
-    "Entry",
-    "Error",
-    "Forbidden",
-    "InvalidRequest",
-    "Lock",
-    "LockLost",
-    "LockTimeout",
-    "Namespace",
-    "NotApplied",
-    "OutOfMemory",
-    "OutcomeUnknown",
-    "PartiallyApplied",
-    "Removed",
-    "Resync",
-    "TooLarge",
-    "Transaction",
-    "Unavailable",
-    "Unreachable",
-    "Watch",
-    "WrongType",
-]
 
 if TYPE_CHECKING:
-    from raftcache.client import (
-        AsyncClient,
-        AsyncLock,
-        AsyncNamespace,
-        AsyncTransaction,
-        AsyncWatch,
-        CachedFunction,
-        Changed,
-        Client,
-        Codec,
-        CommandFailed,
-        Conflict,
-        Entry,
-        Error,
-        Forbidden,
-        InvalidRequest,
-        Lock,
-        LockLost,
-        LockTimeout,
-        Namespace,
-        NotApplied,
-        OutcomeUnknown,
-        OutOfMemory,
-        PartiallyApplied,
-        Removed,
-        Resync,
-        TooLarge,
-        Transaction,
-        Unavailable,
-        Unreachable,
-        Watch,
-        WrongType,
-    )
+    from raftcache.client import *  # noqa: F403
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the client on first use, so that a node does not load it."""
-        if name not in __all__:
-            raise AttributeError(f"module 'raftcache' has no attribute {name!r}")
-        from raftcache import client
+        """Import the client on first use, so that a node does not load it.
 
-        globals()[name] = value = getattr(client, name)
-        return value
+        The client exports only classes. The import system also calls this function for the names of
+        subpackages, which are lowercase.
+        """
+        if name == "__all__" or name[:1].isupper():
+            from raftcache import client
+
+            if name == "__all__" or name in client.__all__:
+                globals()[name] = value = getattr(client, name)
+                return value
+        raise AttributeError(f"module 'raftcache' has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
+        return sorted({*globals(), *__getattr__("__all__")})

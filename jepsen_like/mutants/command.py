@@ -9,12 +9,11 @@ import shlex
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 from jepsen_like.mutants.mutant import Mutant, PatchError, load_mutants
 from jepsen_like.mutants.trial import TrialResult, run_trial
-from jepsen_like.report.record import Record, load, markdown_table
+from jepsen_like.report.record import Record, add_record_arguments, load, markdown_table
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -33,16 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="options for the simulator, for example --sim-flags='--testers near'",
     )
     parser.add_argument("--set", help="run the mutants in this subdirectory of the patches")
-    parser.add_argument(
-        "--record",
-        type=Path,
-        metavar="FILE",
-        help="append each result to this file, and reuse the results that it already has for the"
-        " current commit and options",
-    )
-    parser.add_argument(
-        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
-    )
+    add_record_arguments(parser)
     parser.set_defaults(run=command)
 
 

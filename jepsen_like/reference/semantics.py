@@ -81,8 +81,7 @@ def _plain_stream(stream: Any) -> dict[str, Any]:
 
 
 def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
-    """Return the part of ``value`` that the independent model predicts, as of the given Unix time.
-    """
+    """Return the part of ``value`` that the independent model predicts at a given Unix time."""
     if value is None:
         return None
     kind, data = without_expired(value, now_ms)

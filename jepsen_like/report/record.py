@@ -6,6 +6,7 @@ loses only its unfinished work, and several commands can share a file.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import subprocess
@@ -16,6 +17,20 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[2]
+
+
+def add_record_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options ``--record`` and ``--summary`` to a command."""
+    parser.add_argument(
+        "--record",
+        type=Path,
+        metavar="FILE",
+        help="append each result to this file, and reuse the results that it already has for the"
+        " current commit and options",
+    )
+    parser.add_argument(
+        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
+    )
 
 
 def current_commit() -> str:

@@ -22,7 +22,7 @@ from jepsen_like.checkers.history import dump
 from jepsen_like.faults import schedule_files
 from jepsen_like.faults.schedule import FAMILIES, Fault, expand
 from jepsen_like.report.progress import ProgressLine
-from jepsen_like.report.record import Record, load
+from jepsen_like.report.record import Record, add_record_arguments, load
 from jepsen_like.report.timeline import render_page
 from jepsen_like.simulation.coverage import marks_reached, summary
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
@@ -138,16 +138,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " number of runs that reached each",
     )
     parser.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
-    parser.add_argument(
-        "--record",
-        type=Path,
-        metavar="FILE",
-        help="append each result to this file, and skip the seeds that it already has for the"
-        " current commit and options",
-    )
-    parser.add_argument(
-        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
-    )
+    add_record_arguments(parser)
     parser.add_argument("--trace", action="store_true", help="print every event (requires --seed)")
     parser.add_argument(
         "--history", type=Path, help="write the history to this file (requires --seed)"

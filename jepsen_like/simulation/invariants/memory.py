@@ -53,8 +53,7 @@ class MemoryChecker:
         node.budgets._plan = traced_plan  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
-        """Record that a replica was created. As it replays its log, it applies older budgets again.
-        """
+        """Record that a replica was created. Replaying its log applies older budgets again."""
         self._applied.pop((node.name, group), None)
         self._untracked.add(node.name)
 

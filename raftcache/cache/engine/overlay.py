@@ -923,8 +923,7 @@ def _do_nothing() -> None:
 
 
 def _free_gradually(table: dict[bytes, Any]) -> None:
-    """Empty most of a large ``table`` over several event-loop iterations, because freeing is slow.
-    """
+    """Empty most of a large ``table`` over several event-loop iterations. Freeing is slow."""
     while len(table) > MAX_LISTED_READS:
         for _ in range(MAX_LISTED_READS):
             table.popitem()
@@ -936,8 +935,7 @@ def _reject_script(op: Eval, overlay: Overlay) -> Result:
 
 
 def _merge(inner: Savepoint, outer: Savepoint) -> None:
-    """Merge the undo log of the savepoint ``inner`` into that of the earlier savepoint ``outer``.
-    """
+    """Merge the undo log of the savepoint ``inner`` into that of its predecessor ``outer``."""
     for key, before in checkpointed(inner.undo.items()):
         outer.undo.setdefault(key, before)
 

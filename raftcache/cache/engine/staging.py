@@ -95,8 +95,7 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
 
 
 def remainder(op: Effects, last: Stage) -> Effects:
-    """Return the part of ``op`` that follows the stage ``last``, and goes into the final log entry.
-    """
+    """Return the part of ``op`` that follows the stage ``last``, for the final log entry."""
     staged = last.transfer, last.index + 1
     return replace(op, changes=(), reads=(), missed=(), events=(), staged=staged)
 
@@ -119,8 +118,7 @@ def discard(staged: list[Stage]) -> None:
 
 
 def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
-    """Return ``op`` combined with the stages in ``staged``, or None if it refers to other stages.
-    """
+    """Return ``op`` combined with ``staged``, or None if ``op`` refers to other stages."""
     effects = op.part if type(op) is Prepare else op
     if type(effects) is not Effects or effects.staged != (staged[0].transfer, len(staged)):
         return None

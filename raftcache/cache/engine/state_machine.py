@@ -142,9 +142,7 @@ MAX_NO_EVICT_PREFIXES: Final = 64
 """Maximum number of ``no_evict_prefixes``. Every written key is compared with the prefixes that
 share its first byte.
 """
-_OK: Final = Status.OK
-_CREATED: Final = Status.CREATED
-# Enum member lookup is about 10 times slower than a global.
+_OK: Final = Status.OK  # enum member lookup is about 10 times slower
 
 
 class AccessRecorder(Protocol):

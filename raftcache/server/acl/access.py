@@ -205,14 +205,6 @@ class Access(AuthThrottle):
         name, _ = self.credentials(authorization) or (DEFAULT, b"")
         return name == DEFAULT or not self.current
 
-    def cached_user(self, name: bytes, password: bytes) -> User | None:
-        """Return the user if the credentials can be verified without blocking.
-
-        Return None if they are rejected, or if verifying them requires computing an scrypt hash.
-        """
-        result = self.check_credentials(name, password)
-        return result if isinstance(result, User) else None
-
     def check_credentials(self, name: bytes, password: bytes) -> User | LoginFailure | None:
         """Check credentials without blocking. Passwords are compared in constant time.
 

@@ -30,7 +30,6 @@ MAX_SOURCES: Final = 1000
 All further addresses share one counter.
 """
 _OTHER_SOURCES: Final = "other addresses"
-_USER: Final = b"default"
 _log: Final = structlog.get_logger()
 
 

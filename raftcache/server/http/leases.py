@@ -145,7 +145,10 @@ async def _receive(
         if connection.user != user:
             return WSCloseCode.POLICY_VIOLATION, "The user was modified. Reconnect."
         if not connection.access.current or service.is_isolated():
-            return WSCloseCode.TRY_AGAIN_LATER, "The node cannot reach the cluster. Connect to another node."
+            return (
+                WSCloseCode.TRY_AGAIN_LATER,
+                "The node cannot reach the cluster. Connect to another node.",
+            )
         if service.tick.exhausted:
             await service.tick.pause()
     return WSCloseCode.OK, ""

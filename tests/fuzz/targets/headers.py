@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 
-from raftcache.server.acl import Access
+from raftcache.server.acl import Access, User
 from raftcache.server.http.origins import AllowedHosts
 
 PASSWORD = "open:sesame"
@@ -17,7 +17,8 @@ PRIVATE_SUFFIXES = ("localhost", "internal", "local")
 
 def run(data: bytes) -> None:
     access = Access(PASSWORD)
-    if (credentials := access.credentials(data)) and access.cached_user(*credentials):
+    credentials = access.credentials(data)
+    if credentials and isinstance(access.check_credentials(*credentials), User):
         scheme, _, token = data.partition(b" ")
         if scheme.lower() == b"bearer":
             assert token in (VALID_CREDENTIALS[0], PASSWORD.encode())

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
-from raftcache.server.acl import Access, passwords
+from raftcache.server.acl import Access, LoginFailure, passwords
 from raftcache.server.acl.rules import parse_file
 from raftcache.server.acl.throttle import ATTEMPT_INTERVAL_S, FREE_ATTEMPTS
 from tests.support.acl.simulated_client import OK, WRONGPASS, Client
@@ -136,4 +136,4 @@ def test_certificate_authenticates_only_enabled_user() -> None:
     access.set_users(parse_file(b"user app on cert=a.example cert=b\nuser old off cert=c", "users"))
     assert access.implicit_user(["other", "b"]) is access.users[b"app"]
     assert access.implicit_user(["c"]) is access.implicit_user(["app", "default"]) is None
-    assert access.cached_user(b"app", b"") is None
+    assert access.check_credentials(b"app", b"") is LoginFailure.INVALID_CREDENTIALS

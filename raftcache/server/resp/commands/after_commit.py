@@ -49,8 +49,7 @@ class PublishingPlan(OpsPlan):
 
 
 class _ExecReply:
-    """The builder of the ``EXEC`` reply for a transaction that publishes messages after its commit.
-    """
+    """The builder of the ``EXEC`` reply for a transaction that publishes Pub/Sub messages."""
 
     def __init__(self, plan: OpsPlan) -> None:
         self.plan = plan

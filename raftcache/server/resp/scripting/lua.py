@@ -364,8 +364,7 @@ class Interpreter:
             self._sandbox["reset"]()
 
     def collect_garbage(self) -> None:
-        """Free the memory of finished scripts. A worker does so only above ``_GC_THRESHOLD_BYTES``.
-        """
+        """Free the memory of finished scripts. A worker does so only above a threshold."""
         if self._watchdog is None:
             if self._lua.get_memory_used() > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
                 self._lua.gccollect()
@@ -410,8 +409,7 @@ class Interpreter:
             self._poll()
 
     def reserve(self, size: int) -> None:
-        """Count ``size`` bytes toward the script's memory limit until the current callback returns.
-        """
+        """Count ``size`` bytes toward the script's memory limit until the callback returns."""
         self._reserved += size
         self.check_size(self._reserved, _IN_PROCESS_RESERVED_BYTES)
         if self._reserved > self._max_memory:
@@ -1003,9 +1001,7 @@ class Program:
         if len(args) > MAX_COMMAND_ARGUMENTS:
             raise ScriptLimitError(f"the limit of {MAX_COMMAND_ARGUMENTS} arguments per command")
         if sum(map(len, args)) > self._max_bytes:
-            raise ScriptLimitError(
-                f"max_batch_bytes ({self._max_bytes} bytes) in one command"
-            )
+            raise ScriptLimitError(f"max_batch_bytes ({self._max_bytes} bytes) in one command")
         reply = self._exchange(QUERY + msgspec.msgpack.encode((version, args)))
         if not reply:
             raise _AbortedError
