@@ -17,10 +17,11 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
   translates into operations; ``snapshot_read.h`` reads keys of several groups atomically;
   ``script_calls.h`` parses the commands that scripts call.
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
-  ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them;
-  ``overlay.h`` evaluates them at the leader; ``effects.h`` installs the outcome;
-  ``packed.h`` stores collections in entries;
-  ``table_type.h`` exposes the table to Python. See ``cache.engine``.
+  ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them; ``overlay.h``
+  evaluates them at the leader; ``effects.h`` installs the outcome; ``packed.h`` stores collections
+  in entries; ``participant.h`` and ``locks.h`` serve two-phase commit; ``prefixes.h`` finds writes
+  to near cache keys; ``defragment.h`` moves entries out of sparse slabs; ``table_type.h`` exposes
+  the table to Python. See ``cache.engine``.
 - ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
   and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python
   objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches patterns. See
