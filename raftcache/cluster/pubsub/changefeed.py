@@ -313,6 +313,8 @@ class ChangeFeeds:
     def _collect(self, replica: Replica) -> None:
         """Start or stop collecting the key changes of ``replica``, depending on whether any local
         client or remote node subscribes to them.
+
+        Collected notifications are kept, because the replica may be in the middle of a log entry.
         """
         interest = self._requested if self._is_source(replica) else _NO_INTEREST
         for follower in self._followers[replica].values():
@@ -320,7 +322,8 @@ class ChangeFeeds:
         collect_events = Interest.EVENTS in interest and notifications_enabled(
             replica.machine.settings.events
         )
-        replica.machine.cache.table.events = [] if collect_events else None
+        table = replica.machine.cache.table
+        table.events = (table.events or []) if collect_events else None
         if interest or self._followers[replica]:
             replica.listen(self)
         else:
@@ -333,6 +336,7 @@ class ChangeFeeds:
         """
         table, flags = replica.machine.cache.table, replica.machine.settings.events
         events = [each for each in table.events or () if is_event_enabled(each[0], flags)]
+        table.events = None
         self._collect(replica)
         counts = cache(lambda: Counter(keys))
 
@@ -370,6 +374,7 @@ class ChangeFeeds:
         if self._is_source(replica):
             self._on_gap(replica.id)
         self._followers[replica] = {}  # followers learn of the gap when they renew
+        replica.machine.cache.table.events = None
         self._collect(replica)
 
     # -- serving followers

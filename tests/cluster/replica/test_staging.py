@@ -16,6 +16,7 @@ from raftcache.cache.types import runs
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import replica
 from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
 
 MEMBERS = [b"member %d" % number for number in range(100)]
 
@@ -139,3 +140,25 @@ def test_staging_extends_timeouts_only_while_stages_are_stored(
     results = submit(stage, leader, call("sadd", stage.key_of(0, 1), *MEMBERS), ExtensibleDeadline)
     stage.until(lambda: bool(results), 2.2)
     assert results[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)
+
+
+def test_notifications_survive_a_timer_while_an_entry_is_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = Stage(durable=False, size=1, groups=1, notify_keyspace_events="KA")
+    node, client = stage.node("n1"), Client(stage, "n1")
+    client.pipeline(("PSUBSCRIBE", "__keyspace@0__:*"))
+    local, interrupted = node.replicas[0], list[object]()
+    advance = local.advance
+
+    def advance_then_run_timer(*args: Any) -> bool:
+        complete = advance(*args)
+        interrupted.extend(local.machine.cache.table.events or ())
+        node.feeds.on_timer()
+        return complete
+
+    monkeypatch.setattr(local, "advance", advance_then_run_timer)
+    submit(stage, "n1", call("sadd", b"key", *MEMBERS))
+    stage.wait(0.5)
+    assert ("sadd", b"key") in interrupted
+    assert client.unread.count(b"sadd") == 1
