@@ -36,7 +36,6 @@ from raftcache.cache.engine import state_machine
 from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import (
     Atomic,
     Effects,
@@ -77,8 +76,8 @@ class _CrossGroupEvaluation:
 
     evaluation: Evaluation
     unix_ms: int
-    read: dict[bytes, Entry | None]
-    """The entries that the overlay has read. Their deadlines are Unix times."""
+    read: dict[bytes, tuple[int, int] | None]
+    """The deadline and date of each entry that the overlay has read, both as Unix times."""
     remaining: int
     """Number of parts that have not been validated yet."""
     keys: dict[bytes, tuple[ReferenceEntry | None, ReferenceEntry | None, int]] = field(
@@ -107,7 +106,7 @@ class _CrossGroupEvaluation:
             if key not in self.keys:
                 return f"no group validated {key!r}, which {self.evaluation} used"
             if (entry := self.keys[key][0]) is not None and read is not None:
-                model.entries[key] = entry._replace(deadline=read.deadline, unix_ms=read.date)
+                model.entries[key] = entry._replace(deadline=read[0], unix_ms=read[1])
         initial = dict(model.entries)
         for op, result in self.evaluation:
             # This model does not know whether a missing key has existed in the meantime.
@@ -173,7 +172,7 @@ class Evaluations:
                     result: Result = function(op, *args)
                 finally:
                     self.evaluated = before  # nested operations are part of ``op``
-                self.evaluated += ((op, result),)
+                self.evaluated += ((op, _detached(result)),)
                 return result
 
         class RecordingOverlay(Recorder):
@@ -187,7 +186,8 @@ class Evaluations:
 
         class RecordingClusterOverlay(Recorder, ClusterOverlay):
             def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
-                read, parts = dict(self._stored), super().parts(groups)
+                read = {key: x and (x.deadline, x.date) for key, x in self._stored.items()}
+                parts = super().parts(groups)
                 if not any(_has_script(op) for op, _ in self.evaluated):
                     used = [part for _, part in parts if keys_of(part)]
                     whole = _CrossGroupEvaluation(
@@ -303,6 +303,16 @@ def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
             if entry is not None and not 0 < entry.deadline <= model.time_ms:
                 other.entries[key] = entry
     return other
+
+
+def _detached(result: Result) -> Result:
+    """Return a copy of ``result`` that shares no value with the node.
+
+    A node counts a large value as client memory for as long as it is referenced. An evaluation that
+    is never applied remains recorded, so its values would look like a leak.
+    """
+    value = result.value and bytes(memoryview(result.value))
+    return replace(result, value=value, parts=tuple(map(_detached, result.parts)))
 
 
 def _identity(effects: Effects) -> Any:

@@ -7,13 +7,16 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
+import sys
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.evaluations import Evaluations
 from jepsen_like.simulation.knobs import THROUGHPUT_KNOBS
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
@@ -21,9 +24,10 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace import scan
-from raftcache.cache.ops import Clear, Get, LogCommand, Set
+from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
 from raftcache.cluster.replica import replica
 from raftcache.cluster.routing.router import Router
+from raftcache.cluster.txn import evaluation
 from raftcache.native import ENABLED, core
 from raftcache.node import Node
 from raftcache.server.net.limits import ConnectionLimiter
@@ -165,3 +169,17 @@ def test_incremental_table_free_releases_deadlines() -> None:
     del machine
     gc.collect()
     assert live_blocks() == before
+
+
+def test_recorded_evaluation_does_not_retain_values() -> None:
+    """A value counts as client memory while it is referenced, so the checker must not keep it."""
+    value, evaluations, reader = bytes(range(256)) * 20, Evaluations(), Mock()
+    reader.get.return_value, reader.group_of.return_value = (Result(Status.OK, 1), value), 0
+    references = sys.getrefcount(value)
+    with evaluations.recording():
+        overlay = vars(evaluation)["ClusterOverlay"](reader, Machine().cache, 1)
+        assert overlay.evaluate(Atomic((Get(b"key"),))).parts[0].value is value
+        assert overlay.parts()
+    del overlay
+    gc.collect()
+    assert sys.getrefcount(value) == references
