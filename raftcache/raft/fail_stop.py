@@ -13,7 +13,7 @@ A replica stops for one of four causes (``messages.StopCause``):
 - The process crashed repeatedly while applying the same entry (see ``apply_record``).
 - The replica's state differs from that of the majority (see ``state_check``).
 - The node lacks the memory for both the replica's state and a snapshot that it is receiving. This
-  is not an error. A majority has newer entries than such a replica, so its state is not needed.
+  is not an error. A majority has a newer state than such a replica (see ``snapshot_transfer``).
 
 If all replicas stop, none can repair the others. An operator then has the leader append a ``Skip``
 entry. Because the decision is in the log, every replica follows it, including during replay. A

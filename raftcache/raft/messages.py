@@ -215,6 +215,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
         prev_term: Term of the preceding entry.
         command: Command of the last covered entry. First chunk only.
         configuration: Encoded configuration as of ``index``. First chunk only.
+        may_discard: Whether the follower may free its old state before the transfer is complete.
     """
 
     group: int
@@ -227,6 +228,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     data: bytes
     last: bool
     configuration: bytes = b""
+    may_discard: bool = False
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):

@@ -7,6 +7,10 @@ applying entries and needs repair (see ``fail_stop``).
 The follower decodes each chunk as it arrives, and acknowledges it when the disk is ready for it, so
 the encoded snapshot is never in memory as a whole.
 
+A follower that is short of memory discards its old state first. It keeps its log and still counts
+toward quorums, so a committed index alone does not show that a majority has a state. The leader
+therefore permits the discard only if a majority of the other replicas has one.
+
 Taking or decoding a snapshot does not modify the replica, so an error in either step only aborts
 the attempt.
 """
@@ -70,9 +74,19 @@ class _Incoming:
         chunks: Data that has yet to be written to disk. Empty if the node has no data directory.
         arrived: Future that completes when there is another chunk or the transfer has ended.
         installing: Whether the transfer is complete and the snapshot is being decoded.
+        may_discard: Whether the leader has permitted this replica to discard its old state.
     """
 
-    __slots__ = ("arrived", "chunks", "first", "installing", "leader", "reader", "received")
+    __slots__ = (
+        "arrived",
+        "chunks",
+        "first",
+        "installing",
+        "leader",
+        "may_discard",
+        "reader",
+        "received",
+    )
 
     def __init__(self, leader: str, first: wire.SnapshotChunk, reader: SnapshotReader) -> None:
         self.leader = leader
@@ -82,6 +96,7 @@ class _Incoming:
         self.arrived: asyncio.Future[None] | None = None
         self.received = 0
         self.installing = False
+        self.may_discard = first.may_discard
 
     def wake(self) -> None:
         """Resume the task that writes the chunks to disk, if it is waiting."""
@@ -207,6 +222,7 @@ class SnapshotTransfer:
             chunk or b"",
             out.finished,
             out.configuration if out.sent == 0 else b"",
+            self._may_discard(node, out.index),
         )
         out.sent += len(message.data)
         self.progress_bytes += len(message.data)
@@ -217,6 +233,23 @@ class SnapshotTransfer:
                 self._runtime.call_later(0.05, self._pump, node)
             else:
                 self._runtime.call_soon(self._pump, node)
+
+    def _may_discard(self, node: str, index: int) -> bool:
+        """Return whether a majority of the voters, not counting ``node``, has a usable state.
+
+        Without disks, each of them must have acknowledged ``index``. Such a voter can discard its
+        state only for a later snapshot, which again needs a majority, so one always remains.
+
+        With disks, a restart rebuilds a discarded state. Only availability is then at stake, so an
+        unreachable voter counts unless it had stopped applying entries.
+        """
+        group, on_disk = self._group, self._log.on_disk
+        with_state = sum(
+            each.stop is None if on_disk else each.healthy and each.match >= index
+            for each in group.followers.voters
+            if each.node != node
+        )
+        return with_state + group.is_voter >= group.majority
 
     def on_reply(self, node: str, message: wire.SnapshotReply) -> None:
         """Handle a follower's progress report or the end of a transfer."""
@@ -351,6 +384,7 @@ class SnapshotTransfer:
             self._abort(incoming)
             return
         incoming.received += len(message.data)
+        incoming.may_discard |= message.may_discard
         try:
             incoming.reader.add(message.data)
         except Exception as error:
@@ -371,12 +405,16 @@ class SnapshotTransfer:
         self._incoming = incoming
 
     def discard_old_state(self) -> None:
-        """Free the replica's state if a snapshot that replaces it is being received."""
+        """Free the replica's state if a snapshot that replaces it is being received.
+
+        The leader must have permitted this, unless the replica has stopped applying entries.
+        """
         incoming, group = self._incoming, self._group
-        needed = incoming is not None and not self._is_redundant(incoming.first)
+        if incoming is None or self._is_redundant(incoming.first):
+            return
         # A replica that has applied nothing has no state to free.
         if (
-            needed
+            (incoming.may_discard or group.fail_stop.stop is not None)
             and group.applied_index > 1
             and not (group.fail_stop.discarded or group.is_leader)
         ):

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from raftcache.raft import messages as wire
+from raftcache.raft.log_trimming import abandon_followers
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
     TINY_LOG,
     cluster,
     has_violation,
+    lost_after_crash,
     lost_writes,
     scenario,
     wait_for_new_leader,
@@ -120,3 +126,38 @@ def test_old_snapshot_never_overwrites_newer_state(guarded: bool) -> None:
     survivor = c[wait_for_new_leader(c, term)]
     c.write(survivor.name, b"z")
     assert bool(lost_writes(proposals, survivor.state)) is not guarded, "acknowledged write lost"
+
+
+def test_majority_never_discards_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Node b discards its state for a snapshot, and then acknowledges entries of the next leader.
+
+    Node a lacks those entries and is offered a snapshot too. If a also discarded its state, the
+    crash of the leader alone would lose all data.
+    """
+    c, post = RaftCluster(), RaftCluster.post
+
+    def post_only_first_chunks(self: RaftCluster, source: str, target: str, message: Any) -> bool:
+        stalled = isinstance(message, wire.SnapshotChunk) and message.offset > 0
+        return stalled or post(self, source, target, message)
+
+    def offer_snapshot_without_memory(leader: str, follower: str) -> None:
+        abandon_followers(c[leader].group, 0)
+        c.reconnect(follower)
+        c.until(lambda: c[follower].group.snapshots.active)
+        c[follower].group.snapshots.discard_old_state()
+
+    monkeypatch.setattr(RaftCluster, "post", post_only_first_chunks)
+    c.elect("a")
+    proposals = c.write("a", b"old" * 100)
+    c.converge()
+    c.isolate("b")
+    proposals += c.write("a", b"1", b"2", b"3")
+    offer_snapshot_without_memory("a", "b")
+    assert c["b"].group.fail_stop.discarded
+    c.isolate("a")
+    assert wait_for_new_leader(c, c["a"].term) == "c"
+    proposals += c.write("c", b"4", b"5", b"6")
+    assert c["b"].group.fail_stop.discarded
+    offer_snapshot_without_memory("c", "a")
+    monkeypatch.undo()
+    assert lost_after_crash(c, "c", proposals) == []
