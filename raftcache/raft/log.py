@@ -205,6 +205,9 @@ class Log:
         """
         return True
 
+    def delete_unused_snapshot(self, index: int) -> None:
+        """Delete the stored snapshot at ``index``, unless the log has adopted it."""
+
     def compact(self, snapshot_index: int) -> None:
         """Compact the log after a snapshot has been stored.
 

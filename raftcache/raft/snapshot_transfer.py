@@ -498,8 +498,22 @@ class SnapshotTransfer:
         header = SnapshotHeader(
             first.index, first.last_term, first.prev_term, first.command, first.configuration
         )
-        stored = await self._log.store_snapshot(header, chunks) and not buggify("snapshot dropped")
-        restored = None
+        stored = await self._log.store_snapshot(header, chunks)
+        await self._decode_and_install(incoming, header, chunks, stored=stored)
+        # A later transfer of the same snapshot may already have rewritten the file.
+        if stored and (self._incoming is None or self._incoming.first.index != first.index):
+            self._log.delete_unused_snapshot(first.index)
+
+    async def _decode_and_install(
+        self,
+        incoming: _Incoming,
+        header: SnapshotHeader,
+        chunks: AsyncGenerator[bytes, None],
+        *,
+        stored: bool,
+    ) -> None:
+        first, restored = incoming.first, None
+        stored = stored and not buggify("snapshot dropped")
         try:
             if stored:
                 async for _ in chunks:  # unread if the snapshot was already on disk

@@ -418,6 +418,11 @@ class GroupLog(Log):
         self._stored_at = self._runtime.now()
         return not self._closed
 
+    def delete_unused_snapshot(self, index: int) -> None:
+        # The WAL may still reference an older snapshot. ``_delete_old_snapshots`` handles those.
+        if index > self._snapshot_index and not self._closed:
+            self._snapshots.delete(index)
+
     def compact(self, snapshot_index: int) -> None:
         mark("log compaction started")
         if snapshot_index > self._snapshot_index:

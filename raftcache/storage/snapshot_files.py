@@ -110,6 +110,12 @@ class SnapshotFiles:
             file.close()
         return size
 
+    def delete(self, index: int) -> None:
+        """Delete the snapshot at ``index`` unless it is being written. Errors are ignored."""
+        if index not in self.storing:
+            with contextlib.suppress(OSError):
+                self._runtime.disk.delete(self._path(index))
+
     def delete_unreferenced(self, names: Iterable[str], newest: int) -> None:
         """Delete snapshots newer than ``newest``, the last one that the WAL references.
 

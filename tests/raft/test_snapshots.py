@@ -338,3 +338,19 @@ def test_follower_writes_snapshot_while_it_arrives_and_deletes_an_abandoned_one(
     c.held = set()
     c.converge()
     assert c["a"].state == leader.state
+
+
+def test_rejected_snapshots_are_deleted_from_disk() -> None:
+    """Each retry has a higher index, so the files would fill the disk."""
+    c = RaftCluster(durable=True, options=TINY_LOG)
+    leader, _ = make_far_behind(c)
+    rejected = reject_snapshots(c["a"], times=3)
+    c.reconnect("a")
+    for count in (1, 2, 3):
+        c.until(lambda count=count: len(rejected) == count)  # type: ignore[misc]
+        c.write(leader.name, b"more")
+        assert not [path for path in c.disks["a"].contents() if "snapshot" in path]
+    c.converge()
+    c.run_for(0.1)
+    c.crash("a", power=True)
+    assert c.start("a").state == leader.state
