@@ -12,6 +12,13 @@ from tests.support.raft.peers import LIMIT, Net, connect_authenticated
 from tests.support.raft.scenario import scenario
 
 
+def restart(net: Net, name: str, state: MembershipState) -> None:
+    """Crash ``name`` and start it again with ``state`` on its disk."""
+    net.runtimes[name].process.crash()
+    net.run(LIVENESS_WINDOW_S)
+    net.start(name, state)
+
+
 @scenario("peer-authentication")
 def test_certificate_of_other_node_cannot_impersonate_peer(guarded: bool) -> None:
     """PySyncObj trusts any connection that claims to be a member."""
@@ -134,7 +141,7 @@ def test_node_detects_restore_from_older_copy(guarded: bool) -> None:
 def test_node_stays_disconnected_until_lost_state_is_recorded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The peer reveals the loss only once, because it then knows the new incarnation."""
+    """A completed handshake would make the peer forget the lost incarnation."""
     net = Net("ab").start_all()
     copy = net.peers["a"].membership.state
     for _ in range(2):  # the second start lacks the record of the first
@@ -145,5 +152,41 @@ def test_node_stays_disconnected_until_lost_state_is_recorded(
         net.run(2.0)
     assert not net.peers["a"].connected("b")
     monkeypatch.undo()
+    net.run(2.0)
+    assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")
+
+
+def test_restored_node_detects_loss_after_crash_during_handshake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The peer learns the new incarnation, but the node crashes before it records its loss."""
+    net = Net("ab").start_all()
+    copy = net.peers["a"].membership.state
+    restart(net, "a", copy)
+    net.run(2.0)
+    restart(net, "a", copy)
+    monkeypatch.setattr(net.events["a"], "on_lost_state", lambda: False)
+    net.run(2.0)
+    assert net.peers["b"].incarnations["a"] == net.peers["a"].membership.incarnation
+    for name in "ba":
+        restart(net, name, net.peers[name].membership.state)
+    net.run(2.0)
+    assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")
+    restart(net, "a", net.peers["a"].membership.state)
+    net.run(2.0)
+    assert net.events["a"].lost_state == 0 and net.peers["a"].connected("b")
+    assert not net.peers["b"].membership.state.superseded
+
+
+def test_restored_node_detects_loss_if_witness_learns_of_restart_indirectly() -> None:
+    """Only b knows the lost incarnation, and c reports the new one to b before a connects."""
+    net = Net().start_all()
+    copy = net.peers["a"].membership.state
+    net.runtimes["c"].process.crash()
+    restart(net, "a", copy)
+    net.run(2.0)
+    witness = net.peers["b"].membership
+    restart(net, "a", copy)
+    witness.merge_incarnations({"a": net.peers["a"].membership.incarnation}, "c")
     net.run(2.0)
     assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")

@@ -14,6 +14,9 @@ knows an incarnation that is missing from the node's directory, the node has los
 recover (see ``recovery``). Two nodes are connected only after each has persisted the other's
 incarnation. A restarted node sends no votes or acknowledgments until it is connected to all running
 peers (see ``peers``).
+
+A peer can learn a new incarnation from a third node, or in a handshake that fails. It therefore
+also keeps the *superseded* incarnation until the restarted node has completed a handshake with it.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ class MembershipState(msgspec.Struct):
         known: Latest known incarnation of every other node.
         confirmed: Whether the membership list was verified with the leader of group 0 or at
             bootstrap (see ``Membership.confirmed``).
+        superseded: See ``Membership.superseded``.
     """
 
     cluster_id: str = ""
@@ -57,6 +61,7 @@ class MembershipState(msgspec.Struct):
     known: dict[str, int] = {}
     member_list: MemberList = MemberList()
     confirmed: bool = False
+    superseded: dict[str, int] = {}
 
 
 class Membership:
@@ -105,6 +110,10 @@ class Membership:
         """
         self.incarnations = {**state.known}
         """Latest known incarnation (process start ID) of every other node."""
+        self.superseded = {**state.superseded}
+        """The incarnation that a node had before ``incarnations`` was updated, until that node has
+        checked that its data directory records it.
+        """
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation
         self._raise_incarnation_above(max(earlier, default=0))
@@ -124,7 +133,12 @@ class Membership:
         """The state to persist."""
         own_incarnations, incarnations = [*self.own_incarnations], {**self.incarnations}
         return MembershipState(
-            self.cluster_id, own_incarnations, incarnations, self.member_list, self.confirmed
+            self.cluster_id,
+            own_incarnations,
+            incarnations,
+            self.member_list,
+            self.confirmed,
+            {**self.superseded},
         )
 
     # -- cluster ID and membership list
@@ -196,6 +210,7 @@ class Membership:
         This drops its incarnation (process start ID) and the cluster ID that it reported.
         """
         self.incarnations.pop(node, None)
+        self.superseded.pop(node, None)
         self._reported_ids.pop(node, None)
 
     @property
@@ -301,10 +316,25 @@ class Membership:
         for node, incarnation in incarnations.items():
             tracked = node == sender or node in self.incarnations or node in self.other_members
             if tracked and self.incarnations.get(node, 0) < incarnation < MAX_INCARNATION:
+                if node in self.incarnations:
+                    self.superseded.setdefault(node, self.incarnations[node])
                 self.incarnations[node] = incarnation
                 changed = True
         if changed:
             self._on_change(self.state)
+
+    def on_handshake(self, node: str, incarnation: int) -> None:
+        """Record that the process ``incarnation`` of ``node`` has completed a handshake.
+
+        That process has checked the earlier incarnations and has recorded any loss on disk.
+        """
+        if node not in self.superseded:
+            return
+        if incarnation < self.incarnations[node]:
+            self.superseded[node] = incarnation  # the node has already restarted again
+        else:
+            del self.superseded[node]
+        self._on_change(self.state)
 
     def has_lost_incarnation(self, latest: int) -> bool:
         """Return whether ``latest`` identifies a run of this node that is not recorded in the local
@@ -313,7 +343,7 @@ class Membership:
         If so, the data directory is an older copy, or another process has run under this node's ID.
 
         Args:
-            latest: This node's latest incarnation (process start ID) known to a peer.
+            latest: An incarnation (process start ID) of this node that a peer knows.
         """
         if (
             self.own_incarnations[0] < latest < MAX_INCARNATION
@@ -334,5 +364,6 @@ class Membership:
         """
         self.confirmed = False
         self._raise_incarnation_above(latest)
-        self.own_incarnations = [latest, self.incarnation]
+        later = [each for each in self.own_incarnations[:-1] if each > latest]
+        self.own_incarnations = [latest, *later, self.incarnation]
         self._on_change(self.state)

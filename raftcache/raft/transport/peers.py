@@ -531,7 +531,7 @@ class Peers:
         self._unrecorded_loss = 0
         """An incarnation of this node whose state is lost, until the loss is recorded on disk.
 
-        The peer that revealed the loss does not do so again once it knows the current incarnation.
+        Until then, the node also rejects the peers that have no record of that incarnation.
         """
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
@@ -846,6 +846,7 @@ class Peers:
             cluster_version.releases_of(membership.member_list.cluster_version),
             options.colocate_prefixes,
             options.fixed_members,
+            membership.superseded.get(receiver, 0),
         )
 
     def check_introduction(self, link: PeerLink, introduction: wire.Introduction) -> None:
@@ -859,7 +860,7 @@ class Peers:
         node, membership = link.node, self.membership
         assert node is not None
         self._check_cluster(node, introduction)
-        self._check_lost_state(introduction.incarnations.get(self.options.node, 0))
+        self._check_lost_state(introduction)
         self._check_incarnation(node, introduction.incarnation)
         if buggify("handshake rejected"):
             raise WireError("fault injected by the simulator")
@@ -976,22 +977,20 @@ class Peers:
             )
             raise WireError(cluster_version.describe_mismatch(node, introduction.release, required))
 
-    def _check_lost_state(self, latest: int) -> None:
+    def _check_lost_state(self, introduction: wire.Introduction) -> None:
         """Start recovery if a peer's handshake shows that this node's stored state is outdated.
 
         The state is outdated if the peer has seen an incarnation (process start ID) of this node
         that is not recorded locally, as when the data directory is an older copy.
-
-        Args:
-            latest: The latest incarnation of this node that the peer knows.
 
         Raises:
             WireError: The state loss could not be recorded on disk, or this node had to change its
                 incarnation and must reconnect.
         """
         membership = self.membership
-        if membership.has_lost_incarnation(latest):
-            self._unrecorded_loss = max(self._unrecorded_loss, latest)
+        for known in (introduction.superseded, introduction.incarnations.get(self.node, 0)):
+            if membership.has_lost_incarnation(known):
+                self._unrecorded_loss = max(self._unrecorded_loss, known)
         if not (latest := self._unrecorded_loss):
             return
         if not self.events.on_lost_state():
@@ -1055,6 +1054,7 @@ class Peers:
         node = link.node
         assert node is not None
         self._close_older(link)
+        self.membership.on_handshake(node, link.incarnation)
         self._backoff.pop(node, None)
         self._links[node] = link
         self._queues.pop(node, None)
