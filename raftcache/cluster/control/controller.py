@@ -427,7 +427,8 @@ class Controller:
         situation = self._situation()
         if situation.leaderless and not lost_majority(situation):
             return None
-        reason = rejection_reason(situation, [*listed], replace(request, nodes=(*nodes,)))
+        limit = self.budgets.allocation.memory_limit
+        reason = rejection_reason(situation, [*listed], replace(request, nodes=(*nodes,)), limit)
         if reason is not None:
             return RemoveReply(request.id, reason)
         _log.info("removing nodes from cluster", nodes=nodes)

@@ -59,9 +59,13 @@ def _without_majority(group: int, voters: Voters, unreachable: Sequence[str]) ->
 
 
 def rejection_reason(
-    situation: ClusterState, members: Sequence[str], request: RemoveRequest
+    situation: ClusterState, members: Sequence[str], request: RemoveRequest, memory_limit: int = 0
 ) -> str | None:
-    """Return why the requested nodes cannot be removed, with a remedy, or None if they can."""
+    """Return why the requested nodes cannot be removed, with a remedy, or None if they can.
+
+    Args:
+        memory_limit: The capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
+    """
     if reason := check_members(request.nodes, members) or lost_majority(situation):
         return reason
     staying = [name for name, node in situation.nodes.items() if not node.leaving]
@@ -83,7 +87,7 @@ def rejection_reason(
             "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
             " raise max_memory, or delete keys"
         )
-    capacity, stored = _remaining_capacity(situation, placement), sum(situation.sizes)
+    capacity, stored = _remaining_capacity(situation, placement, memory_limit), sum(situation.sizes)
     if capacity < stored and not request.evict:
         return (
             f"the remaining nodes have capacity for {capacity // _MB} of {-(-stored // _MB)} MB:"
@@ -107,7 +111,9 @@ def _placement_without(situation: ClusterState, departing: Sequence[str]) -> lis
     return None if stuck and any(situation.pinned) else placement
 
 
-def _remaining_capacity(situation: ClusterState, placement: Sequence[Voters]) -> int:
+def _remaining_capacity(
+    situation: ClusterState, placement: Sequence[Voters], memory_limit: int
+) -> int:
     """Return how many bytes of the cached data would still fit if the groups had ``placement``."""
     stored, receivers = Counter[str](), set[str]()
     for before, after, size in zip(situation.placement, placement, situation.sizes, strict=True):
@@ -115,7 +121,7 @@ def _remaining_capacity(situation: ClusterState, placement: Sequence[Voters]) ->
         receivers.update({*after} - {*before})
 
     def share_kept(node: str) -> Fraction:
-        memory = situation.nodes[node].memory_bytes
+        memory = memory_limit or situation.nodes[node].memory_bytes
         overfull = node in receivers and stored[node] > memory
         return Fraction(memory, stored[node]) if overfull else Fraction(1)
 

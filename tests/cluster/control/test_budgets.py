@@ -239,6 +239,17 @@ def test_node_removal_counts_on_a_raised_maxmemory() -> None:
     stage.until(lambda: len(node.replicas) == 2, 10)
 
 
+def test_node_removal_is_rejected_if_data_exceeds_a_lowered_maxmemory() -> None:
+    stage = start(size=2, replication=1, groups=2)
+    client, node = Client(stage, "n1"), stage.node("n1")
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", str(CAPACITY // 2))) == [OK]
+    for group in range(2):
+        assert not errors(push(client, FULL * 35 // 100, stage.key_of(group).decode()))
+    stage.wait(1.5)
+    reply = stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    assert reply is not None and "pass --evict" in (reply.rejection or "")
+
+
 def test_protected_keys_of_all_groups_raise_the_alarm_before_a_write_fails() -> None:
     stage = start(policy="noeviction")
     client = Client(stage, "n1")
