@@ -257,7 +257,10 @@ def decorator(
     import inspect
     import string
 
-    def decorate(function: Callable[P, R]) -> CachedFunction[P, R]:
+    def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:
+        # After ``@cached`` without a key, this receives the arguments of the user's function.
+        if kwargs or len(args) != 1 or not callable(function := args[0]):
+            raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
         signature = inspect.signature(function)
 
         def format_key(*args: Any, **kwargs: Any) -> str:

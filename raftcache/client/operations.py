@@ -215,6 +215,8 @@ class Operations(Generic[V]):
         ttl: Duration | None = None,
     ) -> Self:
         """Make this new object a namespace within ``parent``, and return it."""
+        if codec is not None and not (hasattr(codec, "dumps") and hasattr(codec, "loads")):
+            raise TypeError(f"codec must be an object with dumps and loads, not {codec!r}.")
         self._prefix = parent._prefix + to_bytes(prefix, "prefix")
         self._codec = parent._codec if codec is None else codec
         self._ttl_ms = parent._milliseconds(ttl)

@@ -140,6 +140,11 @@ def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
         (lambda c: c.entry("k", consistency=None), ValueError, "consistency must be"),
         (lambda c: c.delete_prefix(), ValueError, "use flush"),
         (lambda c: c.command("SET", "a", None), TypeError, "An argument must be"),
+        (lambda c: c.namespace(codec="json"), TypeError, "codec must be an object with dumps"),
+        (lambda c: c.cached("k", codec=str), TypeError, "codec must be an object with dumps"),
+        (lambda c: c.cached(lambda year: "")(2026), TypeError, "cached needs a key"),
+        (lambda c: c.cached(lambda year: "")(year=2026), TypeError, "cached needs a key"),
+        (lambda c: c.cached(lambda: "")(), TypeError, "cached needs a key"),
         (lambda c: c.transaction(asyncio.sleep), TypeError, "sleep is a coroutine function"),
     ],
 )
