@@ -399,6 +399,8 @@ def _format_progress(mirror: Mirror) -> str:
     """Format a progress line, such as ``Copying: 61,000 of 170,000 keys, about 9 s.``"""
     progress, (pending, behind_s) = mirror.progress, mirror.lag()
     if not progress.phase:
+        if not progress.is_copied:
+            return "Examining the source and the target."
         state = f"{behind_s:,.1f} s behind, {pending:,} pending" if behind_s else "In sync"
         return f"{state}; {pluralize(progress.changed, 'change')} copied."
     done, total = progress.done, max(progress.done, progress.total)

@@ -102,6 +102,8 @@ class MigrationProgress:
 
     phase: str = ""
     """Label of the current scan of all keys, or empty while only changes are being copied."""
+    is_copied: bool = False
+    """Whether the initial copy is complete. Only then does the lag describe the target."""
     started: float = 0.0
     done: int = 0
     total: int = 0
@@ -281,6 +283,7 @@ class Mirror:
         await self._sweep("Copying", empty=empty)
         await self._copy_libraries()
         self.progress.changed, self.last_write = 0, time.monotonic()
+        self.progress.is_copied = True
 
     async def catch_up(self, *, force: bool = False) -> None:
         """Copy the keys that have changed on the source to the target.
