@@ -262,15 +262,22 @@ def _apply_tls_settings(settings: Mapping[str, Any]) -> None:
         os.environ["RAFTCACHE_TLS_CERT_FILE"], os.environ["RAFTCACHE_TLS_KEY_FILE"] = cert, key
 
 
+def _split_addresses(text: str) -> dict[str, str]:
+    """Parse ``peer/http/resp`` by protocol. ``config`` does the same, but is too slow to import."""
+    return dict(zip(("peer", "http", "resp"), map(str.strip, text.split("/")), strict=False))
+
+
 def _member_urls(settings: Mapping[str, Any], protocol: str) -> list[str]:
     """Return the member URLs from a node's configuration.
 
     The node's own URL comes first, because the other ``members`` may have left the cluster.
     """
     node_id = _get_setting(settings, "node") or socket.gethostname()
-    members = sorted(settings.get("members", ()), key=lambda member: member["id"] != node_id)
-    parts = _get_setting(settings, "address").split("/")  # ``config`` is too slow to import
-    own_address = dict(zip(("peer", "http", "resp"), parts, strict=False)).get(protocol)
+    if isinstance(members := settings.get("members", ()), str):
+        pairs = (part.partition("=") for part in members.split(",") if part.strip())
+        members = [{"id": name.strip()} | _split_addresses(text) for name, _, text in pairs]
+    members = sorted(members, key=lambda member: member["id"] != node_id)
+    own_address = _split_addresses(_get_setting(settings, "address")).get(protocol)
     found = [x for x in (own_address, *(member.get(protocol) for member in members)) if x]
     if not found:
         if members and protocol == "http":

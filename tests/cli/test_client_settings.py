@@ -70,6 +70,13 @@ def test_shared_config_without_node_id_lists_members() -> None:
     assert configured_password() == "known to members only"
 
 
+def test_members_may_be_a_string_as_for_the_node() -> None:
+    members = "n1=10.0.0.1:7001/10.0.0.1:8001, n2 = 10.0.0.2:7001/10.0.0.2:8001/10.0.0.2:6379,"
+    http_client.NODE_CONFIG_PATH.write_text(f'node = "n2"\nmembers = "{members}"')
+    assert http_client.base_urls(None) == ["http://10.0.0.2:8001", "http://10.0.0.1:8001"]
+    assert http_client.resolve_urls("resp", [], "") == ["http://10.0.0.2:6379"]
+
+
 def test_joined_node_is_contacted_before_configured_members() -> None:
     joined = 'node = "n4"\naddress = "10.0.0.4:7001/10.0.0.4:8001"'
     http_client.NODE_CONFIG_PATH.write_text(SETTINGS.replace('node = "n2"', joined))
