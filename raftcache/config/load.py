@@ -36,20 +36,17 @@ class _TomlSource(TomlConfigSettingsSource):
     """Settings source for the TOML file.
 
     If a setting appears under both its name and its Redis alias, the alias is rejected as unknown.
-    Relative file paths are resolved against the TOML file's directory.
+    Relative paths are resolved against the TOML file's directory.
     """
 
     def __call__(self) -> dict[str, Any]:
         values = super().__call__()
         directory = Path(str(self.toml_file_path)).parent
-        for name, value in values.items():
-            if (
-                name.endswith(("_file", "-file", "audit_log", "audit-log"))
-                and value
-                and isinstance(value, str)
-            ):
-                values[name] = str(directory / value)
         canonical = {name: _REDIS_NAMES.get(name, name) for name in values}
+        for name, value in values.items():
+            is_path = canonical[name].endswith(("_file", "data_dir", "audit_log"))
+            if is_path and value and isinstance(value, str):
+                values[name] = str(directory / value)
         return {
             name if canonical[name] in values else canonical[name]: values[name] for name in values
         }
@@ -147,6 +144,8 @@ def _problem(path: tuple[int | str, ...], code: str, value: object) -> str:
     name = ".".join(str(part + 1) if isinstance(part, int) else part for part in path)
     if code == "extra_forbidden" and name in _REDIS_NAMES:
         return f"{name}: alias of {_REDIS_NAMES[name]}, which is also set"
+    if code == "extra_forbidden" and len(path) > 1 and path[-1] in Settings.model_fields:
+        return f"{path[-1]}: not a key of a member; move it above the first [[members]] table"
     if code == "extra_forbidden":
         return f"{name}: unknown setting"
     if code == "missing":

@@ -253,6 +253,27 @@ def test_unknown_toml_key_is_rejected(tmp_path: Path) -> None:
         load_settings(toml(tmp_path, 'polcy = "lru"'))
 
 
+def test_setting_appended_after_members_is_explained(tmp_path: Path) -> None:
+    member = '[[members]]\nid = "n1"\npeer = "127.0.0.1:7001"\nhttp = "127.0.0.1:8001"\n'
+    config = toml(tmp_path, f'{member}max_memory = "1gb"\nhtp = 1')
+    assert error_text(config=config, members=None).splitlines() == [
+        "max_memory: not a key of a member; move it above the first [[members]] table",
+        "members.1.htp: unknown setting",
+    ]
+
+
+def test_relative_data_dir_in_file_does_not_depend_on_working_directory(tmp_path: Path) -> None:
+    config = toml(tmp_path, 'data_dir = "data"')
+    assert load_settings(config, data_dir=None).data_dir == tmp_path / "data"
+    assert load_settings(config, data_dir="flag").data_dir == Path("flag")
+
+
+def test_relative_path_under_redis_alias_is_resolved_against_file(tmp_path: Path) -> None:
+    (tmp_path / "users.acl").write_text("user default on nopass ~* +@all\n")
+    settings = load_settings(toml(tmp_path, 'aclfile = "users.acl"'), secret="sixteen characters")
+    assert settings.users_file == tmp_path / "users.acl"
+
+
 def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="No such file"):
         load_settings(tmp_path / "missing.toml")

@@ -26,6 +26,9 @@ A node takes each setting from the first of these sources that defines it:
    `max_memory = "1gb"`.
 4. The default value.
 
+In the TOML file, a relative path in `data_dir`, `audit_log` or a `*_file` setting is resolved
+against the directory of that file. Any other path is resolved against the working directory.
+
 If a value is invalid, two settings conflict, or the file has an unknown key, the node prints one
 line per problem and exits with status 2. Unknown `RAFTCACHE_*` environment variables are ignored,
 because container platforms define such variables automatically.
