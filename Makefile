@@ -27,6 +27,16 @@ MUTANTS_FLAGS ?= --jobs 2
 # The tests start hundreds of processes. Without cached bytecode, each would recompile its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Every target uses the interpreter of $(VENV), so PYTHON cannot take effect once that exists.
+python_version = $(shell $(1) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+ifeq ($(origin PYTHON)$(filter clean,$(MAKECMDGOALS)),command line)
+ifneq ($(wildcard $(BIN)/python),)
+ifneq ($(call python_version,$(PYTHON)),$(call python_version,$(BIN)/python))
+$(error $(VENV) has Python $(call python_version,$(BIN)/python). To use $(PYTHON), run `make clean` first)
+endif
+endif
+endif
+
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
 
@@ -92,7 +102,7 @@ wheel: $(RELEASE)/installed | $(VENV)/compiler ## Build a binary wheel and an sd
 	@ls dist/*
 
 dist: wheel ## Build and smoke-test the wheel, then write an SBOM and checksums
-	@$(PYTHON) -m venv --clear --without-pip $(SMOKE_VENV)
+	@$(BIN)/python -m venv --clear --without-pip $(SMOKE_VENV)
 	@$(call quietly,$(RELEASE)/bin/pip --python $(SMOKE_VENV) install $(NO_COMPILER) dist/*.whl)
 	@$(SMOKE_VENV)/bin/python .ci/try_installed.py
 	@sed 's/^dynamic = .*/version = "$(VERSION)"/' pyproject.toml >$(SMOKE_VENV)/pyproject.toml
@@ -165,7 +175,7 @@ $(VENV)/installed-dev: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
 
 $(RELEASE)/installed: pyproject.toml | $(VENV)/bin/python
 	@echo 'Installing the packaging tools into $(RELEASE) ...'
-	@$(PYTHON) -m venv $(RELEASE)
+	@$(BIN)/python -m venv $(RELEASE)
 	@$(call quietly,$(RELEASE)/bin/python -m pip install 'pip>=25.1')
 	@$(call quietly,$(RELEASE)/bin/python -m pip install --group release)
 	@touch $@

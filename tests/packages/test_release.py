@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -31,6 +32,44 @@ def test_changelog_cluster_version_and_chart_match_version() -> None:
     chart = yaml.safe_load(read("docker/chart/Chart.yaml"))
     assert chart["version"] == chart["appVersion"] == __version__
     assert {*re.findall(r"/raftcache:(\S+)", read("docs/operate/kubernetes.md"))} == {__version__}
+
+
+def test_installation_page_names_python_versions_of_metadata() -> None:
+    project = tomllib.loads(read("pyproject.toml"))["project"]
+    versions = re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"]))
+    assert project["requires-python"] == f">={versions[0]}"
+    assert f"CPython {versions[0]} to {versions[-1]}," in read(
+        "docs/getting-started/installation.md"
+    )
+
+
+def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Dry-run ``make`` in a checkout whose ``.venv`` exists."""
+    for name in ("Makefile", "pyproject.toml", "setup.py", "raftcache", "jepsen_like"):
+        (checkout / name).symlink_to(ROOT / name)
+    (checkout / ".venv/bin").mkdir(parents=True)
+    (checkout / ".venv/bin/python").symlink_to(sys.executable)
+    command, environment = ["make", "--dry-run", *arguments], {"PATH": os.environ["PATH"]}
+    return subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True)
+
+
+def test_wheel_is_built_and_tried_with_python_of_venv(tmp_path: Path) -> None:
+    plan = plan_make(tmp_path, "dist").stdout
+    assert re.findall(r"(\S+) -m venv", plan) == [".venv/bin/python"] * 2
+
+
+@pytest.mark.parametrize(
+    ("target", "is_same", "is_refused"),
+    [("demo", False, True), ("demo", True, False), ("clean", False, False)],
+)
+def test_make_refuses_python_that_differs_from_venv(
+    tmp_path: Path, target: str, is_same: bool, is_refused: bool
+) -> None:
+    other = tmp_path / "python3.99"
+    other.write_text("#!/bin/sh\necho 3.99\n")
+    other.chmod(0o755)
+    result = plan_make(tmp_path, target, f"PYTHON={sys.executable if is_same else other}")
+    assert bool(result.returncode) == ("run `make clean` first" in result.stderr) == is_refused
 
 
 @pytest.mark.e2e
