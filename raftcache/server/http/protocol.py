@@ -127,9 +127,10 @@ class SingleRequestHandler(web.RequestHandler):
 
     def __init__(self, connection: HttpConnection) -> None:
         server = connection.server
+        self._event_loop = asyncio.get_running_loop()
         super().__init__(
             server.web_server,
-            loop=asyncio.get_running_loop(),
+            loop=self._event_loop,
             tcp_keepalive=False,
             access_log=None,  # type: ignore[arg-type]
             # Each key byte takes up to 3 characters when percent-encoded; the rest is for the
@@ -379,7 +380,8 @@ class SingleRequestHandler(web.RequestHandler):
         if self._finished:
             self.connection_lost(None)
         else:
-            asyncio.get_running_loop().call_soon(self.connection_lost, None)
+            # If the garbage collector ends the task, no event loop or another one is running.
+            self._event_loop.call_soon(self.connection_lost, None)
         if attached:
             self.connection.on_handler_closed(self)
 

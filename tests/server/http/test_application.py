@@ -22,10 +22,11 @@ from raftcache.server.http.protocol import (
     SingleRequestHandler,
     _routing_url,
 )
+from tests.support.cluster.stage import Stage
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import RunningServer
 from tests.support.http.wire import request
-from tests.support.native.http import send_chunks, shared_server
+from tests.support.native.http import HttpClient, create_server, send_chunks, shared_server
 from tests.support.server.transport import Transport
 
 GET = request("GET", "/v1/keys/a", None, {"Host": "localhost"})
@@ -179,3 +180,17 @@ async def test_idle_connection_retains_no_request_or_response(
     finally:
         gc.enable()
         wire.close()
+
+
+def test_abandoned_handler_ends_without_running_event_loop() -> None:
+    """The garbage collector closes the tasks of a simulated cluster that was never stopped."""
+    stage = Stage(durable=False, size=1, groups=1)
+    client = HttpClient(stage, create_server(stage, native=False))
+    client.send("GET", "/v1/keys/missing?wait=60s")
+    stage.wait(0.01)
+    handler = client.connection._handler
+    assert handler is not None
+    coroutines = [task.get_coro() for task in stage.node().process.loop.tasks]
+    [coroutine] = [x for x in coroutines if x.__qualname__ == "RequestHandler.start"]
+    coroutine.close()
+    assert handler.detached
