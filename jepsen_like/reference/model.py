@@ -446,7 +446,7 @@ class ReferenceModel:
         return Result(Status.OK if follows else Status.PRECONDITION_FAILED)
 
     def assembled(self, command: LogCommand) -> LogCommand:
-        """Return the next log entry with the contents of the stages to which it refers."""
+        """Return ``command``, completed with the effects in the preceding ``Stage`` entries."""
         ops, staged = [*command.ops], self.staged
         for index, op in enumerate(ops if staged else ()):
             effects = effects_in(op)

@@ -32,7 +32,7 @@ The fraction grows with the unused memory.
 """
 MAX_STEP_S: Final = 0.02
 STEP_WORK: Final = 100_000
-"""Work between two readings of the clock, about 0.5 ms. The unit is one index slot."""
+"""Number of hash table slots to defragment between two checks of the clock, about 0.5 ms."""
 RETRY_S: Final = 0.5
 """Pause after a pass that left much unused memory, because snapshots held the entries."""
 RELEASED_SLABS: Final = 256

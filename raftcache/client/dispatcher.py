@@ -49,7 +49,7 @@ completes.
 MIN_BYTES_PER_S: Final = 2_000_000
 """Assumed transfer rate, which extends the attempts of a request with a large body."""
 NODE_TIMEOUT_FRACTION: Final = 0.8
-"""The part of an attempt's time that is passed to the node as ``timeout``."""
+"""Fraction of an attempt's timeout that is passed to the node as the ``timeout`` parameter."""
 MAX_NODE_TIMEOUT_S: Final = 60.0
 """The default of the nodes' ``max_timeout`` setting."""
 MAX_RETRY_INTERVAL_S: Final = 0.2

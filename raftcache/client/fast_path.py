@@ -57,7 +57,7 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
 
 
 def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
-    """Return the connection on which ``request`` was sent, or None if it was not sent."""
+    """Send ``request`` on an idle connection and return that connection, or None if not sent."""
     process, node, now = dispatcher._process, dispatcher.nodes[0], monotonic()
     if not dispatcher._healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None

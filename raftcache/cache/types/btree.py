@@ -152,7 +152,7 @@ class PythonElements:
         self.changed = False
         """Whether this object has been modified since it was created."""
         self.origin: bytes | None = None
-        """The name given to ``tracked``, or None if changes are not recorded.
+        """The key whose stored value the recorded changes start from, or None if none are recorded.
 
         Recording stops once the journal is larger than the elements.
         """

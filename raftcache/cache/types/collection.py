@@ -166,7 +166,7 @@ class Collection:
 
     @property
     def origin(self) -> bytes | None:
-        """The key given to ``tracked``, or None if no changes are recorded."""
+        """The key from whose stored value the recorded changes start, or None if untracked."""
         for slot in self.__slots__:
             origin: bytes | None = getattr(self, slot).origin
             if origin is not None:

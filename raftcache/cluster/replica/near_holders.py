@@ -143,7 +143,9 @@ class NearHolders:
         return holder
 
     def is_reachable(self, node: str) -> bool:
-        """Return whether revocations can be sent to the holders of ``node``."""
+        """Return whether revocations can reach the near cache clients that are connected to
+        ``node``.
+        """
         return node == self._node or self._peers.connected(node)
 
     def send(self, node: str, message: RevokeCopies | RevocationAck) -> None:

@@ -96,7 +96,7 @@ class _LeaseSession:
         self.keys: set[bytes | None] = set()
         """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
-        """The keys in ``revocations``."""
+        """The keys of all unacknowledged revocations."""
         self.revocations: dict[int, tuple[Keys, float]] = {}
         """The keys and the time of each unacknowledged revocation by its ID, oldest first."""
         self.bytes = 0
@@ -283,8 +283,9 @@ class NearLeases:
     # -- writes
 
     def admit(self, batches: Iterable[Batch]) -> list[Batch]:
-        """Return the parts of ``batches`` that may be proposed now, and revoke the copies that the
-        other parts have to wait for.
+        """Return the parts of ``batches`` that may be proposed now.
+
+        Revoke the near cache copies that delay the other parts.
 
         A pipeline waits as a whole, which keeps its order. If the batch has other pipelines, the
         delayed operations end as ``LOCKED`` and the router resubmits them.

@@ -36,7 +36,7 @@ LARGE_LOG: Final = 1 / 16
 replica.
 """
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
-"""Rate at which snapshots, backups or lagging replicas must progress for writes to be delayed."""
+"""Minimum rate of a snapshot, backup or lagging replica for which writes are throttled."""
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
 BACKOFF_S: Final = 10.0

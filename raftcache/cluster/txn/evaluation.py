@@ -116,7 +116,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
 
 
 class EvaluationHost(Protocol):
-    """The parts of a node that an evaluation uses."""
+    """The node interface that a cross-group evaluation requires."""
 
     run_script: Callable[[Eval, Overlay], Result]
 

@@ -116,7 +116,8 @@ class Session:
         self.tracker: Tracker | None = None
         """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
         self.functions: FunctionTable | None = None
-        """The functions as read for the client's current batch, or None if they were not read."""
+        """The Lua functions that were read for the client's current batch, or None if not read yet.
+        """
         self.script_outcomes: list[tuple[object, Outcome]] = []
         """The client's committed scripts whose messages have yet to be published."""
         self.reset()

@@ -722,7 +722,7 @@ def _pending_across_groups(session: Session, pending: PendingPlan) -> Waiting[Pl
 
 
 def standalone(plan: OpsPlan) -> OpsPlan:
-    """Return the plan for a command outside a transaction. Several deletions become atomic."""
+    """Return the plan for a command outside a transaction. A multi-key ``DEL`` is made atomic."""
     if len(plan.ops) < 2 or type(plan.ops[0]) is not Delete:
         return plan
     ops = tuple(op for op in plan.ops if isinstance(op, Simple))
