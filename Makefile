@@ -21,6 +21,7 @@ build_site = $(call quietly,$(MKDOCS) build --strict)
 TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
+BENCH_FLAGS ?=
 SIM_FLAGS ?= --seeds 1000 --jobs 2
 MUTANTS_FLAGS ?= --jobs 2
 
@@ -87,9 +88,8 @@ format: $(VENV)/installed-dev ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/clang-format -i $(C_FILES)
 
-bench: $(VENV)/installed-dev ## Run the benchmarks, including comparisons with other installed systems
-	@set -e; for name in compare everyday memory cluster_memory failover growth hit_ratio python_client; do \
-	    echo "== benchmarks/$$name.py"; $(BIN)/python benchmarks/$$name.py; done
+bench: $(VENV)/installed-dev ## Run the benchmarks and write docs/reference/benchmarks.md (about 12 minutes)
+	@$(BIN)/python benchmarks/publish.py $(BENCH_FLAGS)
 
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest
 # compatible manylinux tag, and fails if the C extension is missing.

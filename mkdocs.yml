@@ -120,5 +120,6 @@ nav:
       - Lua in the node's process: development/lua.md
       - Simulator: development/simulator.md
       - Fault-injection harness: development/fault-injection.md
+      - Benchmarking: development/benchmarking.md
       - Bugs found: development/bugs-found.md
       - Releasing: development/releasing.md

@@ -6,7 +6,7 @@
 The compared systems, including raftcache, are defined in ``systems/``. In each round, the script
 starts, measures and stops every installed system in sequence. All systems use the same clients,
 keys, values and durability. The median and range over all rounds are printed as a table and written
-to DIR as ``comparison.txt``, ``.md``, ``.json``, ``.png`` and ``.html``.
+to DIR as ``comparison.txt``, ``.md``, ``.json`` and ``.svg``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from measuring import machine, report
+from measuring import machine, prerequisites, report
 from measuring.servers import ServerError
 from measuring.stats import summarize
 from systems import (
@@ -43,14 +43,15 @@ OPERATIONS = ("set", "get")
 
 
 def build_loads(args: argparse.Namespace) -> list[BenchmarkLoad]:
-    """Return the workloads to run against every system: each operation at each pipeline depth."""
+    """Return the workloads to run against every system: all combinations of the options."""
     return [
         BenchmarkLoad(
             Workload(op, args.keys, args.value_bytes, 0.0, depth),
-            args.clients,
+            clients,
             args.seconds,
             TargetNodes(args.through),
         )
+        for clients in args.clients
         for op in OPERATIONS
         for depth in args.pipeline
     ]
@@ -121,7 +122,6 @@ class Comparison:
             "conditions": {
                 "nodes": 3,
                 "durable": args.durable,
-                "clients": args.clients,
                 "value_bytes": args.value_bytes,
                 "keys": args.keys,
                 "groups": args.groups,
@@ -170,44 +170,17 @@ def list_systems(known: dict[str, ComparedSystem]) -> None:
         print(f"{system.name:<20}{state}\n{'':<20}{system.description}")
 
 
-def install_missing(known: dict[str, ComparedSystem]) -> None:
-    """Install the Debian packages of the systems that are not installed.
-
-    Raises:
-        ComparedSystemError: The process is not root, apt-get is unavailable, or the installation
-            failed.
-    """
-    packages = sorted(
-        {each for system in known.values() if system.missing() for each in system.packages}
-    )
-    if not packages:
-        return
-    if os.geteuid() != 0 or shutil.which("apt-get") is None:
-        raise ComparedSystemError(
-            f"--install requires root and apt-get; run: apt-get install {' '.join(packages)}"
-        )
-    environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
-    for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
-        result = subprocess.run(
-            ["apt-get", "-qq", *command], env=environment, capture_output=True, text=True
-        )
-        if result.returncode != 0 and command[0] == "install":
-            raise ComparedSystemError(
-                f"apt-get install {' '.join(packages)} failed: {result.stderr.strip()[-400:]}"
-            )
-
-
 def log_progress(text: str) -> None:
     """Print a progress message to standard error."""
     print(text, file=sys.stderr, flush=True)
 
 
-def parse_depths(text: str) -> list[int]:
-    """Parse a comma-separated list of pipeline depths, such as ``1,16``."""
-    depths = [int(part) for part in text.split(",")]
-    if min(depths) < 1:
+def parse_counts(text: str) -> list[int]:
+    """Parse a comma-separated list of positive integers, such as ``1,16``."""
+    counts = [int(part) for part in text.split(",")]
+    if min(counts) < 1:
         raise ValueError
-    return depths
+    return counts
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -237,15 +210,15 @@ def build_parser() -> argparse.ArgumentParser:
         "--durable", action="store_true", help="sync writes to disk before acknowledging them"
     )
     durability.add_argument("--memory", action="store_true", help="disable persistence (default)")
-    parser.add_argument("--clients", type=int, default=50)
-    parser.add_argument("--pipeline", type=parse_depths, default=[1, 16], metavar="N[,N]")
+    parser.add_argument("--clients", type=parse_counts, default=[50], metavar="N[,N]")
+    parser.add_argument("--pipeline", type=parse_counts, default=[1, 16], metavar="N[,N]")
     parser.add_argument("--value-bytes", type=int, default=100)
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument(
         "--groups",
         type=int,
         default=1,
-        help="number of Raft groups, for systems that support sharding",
+        help="number of raftcache's groups, or 0 for the configuration of `make demo`",
     )
     parser.add_argument(
         "--through",
@@ -288,12 +261,13 @@ def main() -> int:
             return 0
         known = load_systems(args.system_file)
         if args.install:
-            install_missing(known)
+            missing = [system for system in known.values() if system.missing()]
+            prerequisites.install_packages(name for each in missing for name in each.packages)
         if args.list:
             list_systems(known)
             return 0
         comparison = Comparison(select_systems(known, args.systems), args)
-    except ComparedSystemError as error:
+    except (ComparedSystemError, prerequisites.PrerequisiteError) as error:
         log_progress(f"compare.py: {error}")
         return 2
     for name, system in known.items():

@@ -1,16 +1,16 @@
-"""Benchmark common application workloads against standalone Redis and memcached.
+"""Benchmark common application workloads against Redis and memcached.
 
     python benchmarks/everyday.py [--only incr,lock] [--rounds 5] [--seconds 1] [--path ../old]
 
-Four deployments run concurrently and are measured in interleaved rounds:
+These deployments run concurrently and are measured in interleaved rounds:
 
-- standalone Redis and standalone memcached, unreplicated and in memory
-- three raftcache nodes with one in-memory group, with clients connected to the leader
 - the ``make demo`` configuration, with clients connected to all nodes
+- three raftcache nodes with one in-memory group, with clients connected to the leader
+- a Redis primary with two replicas, on disk and in memory, with ``WAIT 1`` after writes
+- standalone Redis and, for its protocol, standalone memcached, both in memory
 
-Prints requests per second (median, minimum and maximum) and the CPU time per request summed over
-all nodes, with and without pipelining. With ``--jobs``, it runs job queue libraries instead, and
-prints the servers' CPU time per job.
+Prints requests per second and the CPU time per request summed over all nodes, with and without
+pipelining. With ``--jobs``, it runs job queue libraries instead, which do not send ``WAIT``.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ import itertools
 import json
 import random
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import redis
 import uvloop
-from measuring import machine
+from measuring import labels, machine
 from measuring.servers import HOST, Servers, send_request
-from measuring.stats import format_number, format_rate, markdown_table, text_table
+from measuring.stats import RunResult, Runs, interleave, print_tables
 from measuring.wire import Address
 from redis.lock import Lock
-from systems import SystemSetup
-from systems.raftcache_nodes import MAX_MEMORY, checkout_environment, leader_first
-from systems.redis_servers import run_redis
+from systems import ComparedSystemError, SystemSetup
+from systems.raftcache_nodes import DEMO, ONE_GROUP, checkout_environment, leader_first
+from systems.redis_servers import WaitClient, pipeline_trailer, run_redis
 
-from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
+from raftcache.testing.local_cluster import LocalCluster
 from raftcache.testing.ports import free_ports
 from raftcache.tools.loadgen.load import run_load
 from raftcache.tools.loadgen.protocols import (
@@ -56,17 +56,26 @@ from raftcache.tools.loadgen.protocols import resp_command as command
 sys.path.append(str(Path(__file__).parents[1]))
 from tests.support.clients.runner import command_for
 
-JOB_PROGRAMS = {"bullmq.mjs": 5000, "celery_tasks.py": 500, "rq_jobs.py": 500}
-"""The programs in ``jobs``, each with the number of jobs per measurement.
+JOB_PROGRAMS = {
+    "BullMQ": ("bullmq.mjs", 2000),
+    "Celery": ("celery_tasks.py", 200),
+    "RQ": ("rq_jobs.py", 100),
+}
+"""The program in ``jobs`` for each library, and the number of jobs per measurement.
 
 A program takes a port and that number. It prints a line before the first job and after the last.
 """
+JOB_TIMEOUT_S = 60.0
 KEYS = 10_000
 COLLECTIONS = 1000
 """Number of preloaded hashes, sets and sorted sets. Each has 10 elements."""
 VALUE = b"x" * 100
+LARGE_VALUE = b"x" * 50_000
+LARGE_KEYS = 1000
 PREGENERATED_REQUESTS = 40_000
 """Number of requests generated in advance for each workload, across all clients."""
+PREGENERATED_BYTES = 50_000_000
+"""Size at which fewer requests are generated."""
 PIPELINE_DEPTH = 16
 """Number of requests per pipeline."""
 PRELOAD_BATCH_SIZE = 1000
@@ -111,20 +120,34 @@ class CommandLoad:
     replies: int = 1
     protocol: str = "resp"
     pipeline: int = 1
+    read_only: bool = False
 
-    def request_streams(self, clients: int) -> Iterator[Iterator[bytes]]:
-        """Yield an endless request stream for each client.
+    @property
+    def title(self) -> str:
+        """The name, followed by the pipeline depth if it exceeds 1."""
+        return self.name + (f", pipeline {self.pipeline}" if self.pipeline > 1 else "")
 
-        Requests are generated in advance, so that generating them does not affect the measurement.
-        """
+    @functools.cached_property
+    def _encoded(self) -> list[bytes]:
+        """Requests generated in advance, so that generating them does not affect a measurement."""
         encoded: list[bytes] = []
-        while len(encoded) < PREGENERATED_REQUESTS:
-            encoded += self.requests(b"k:%d" % random.randrange(KEYS))
-        size = PREGENERATED_REQUESTS // clients // PIPELINE_DEPTH * PIPELINE_DEPTH
-        for first in range(0, clients * size, size):
-            offsets = range(first, first + size, self.pipeline)
+        size = 0
+        while len(encoded) < PREGENERATED_REQUESTS and size < PREGENERATED_BYTES:
+            requests = self.requests(b"k:%d" % random.randrange(KEYS))
+            encoded += requests
+            size += sum(map(len, requests))
+        return encoded
+
+    def request_streams(self, clients: int, trailer: bytes) -> Iterator[Iterator[bytes]]:
+        """Yield an endless stream of pipelines for each client. ``trailer`` ends each pipeline."""
+        source = itertools.cycle(self._encoded)
+        size = max(1, len(self._encoded) // clients // PIPELINE_DEPTH) * PIPELINE_DEPTH
+        for _ in range(clients):
             yield itertools.cycle(
-                [b"".join(encoded[offset : offset + self.pipeline]) for offset in offsets]
+                [
+                    b"".join(itertools.islice(source, self.pipeline)) + trailer
+                    for _ in range(size // self.pipeline)
+                ]
             )
 
 
@@ -193,17 +216,23 @@ RATE_LIMIT_SHA = redis.Redis().register_script(RATE_LIMIT_SCRIPT).sha.encode()
 RELEASE_SCRIPT_SHA = redis.Redis().register_script(Lock.LUA_RELEASE_SCRIPT).sha
 LOADS = [
     CommandLoad("SET", lambda key: [command(b"SET", key, VALUE)]),
-    CommandLoad("GET", lambda key: [command(b"GET", key)]),
+    CommandLoad("GET", lambda key: [command(b"GET", key)], read_only=True),
     CommandLoad("SET EX", lambda key: [command(b"SET", key, VALUE, b"EX", b"60")]),
+    CommandLoad(
+        "SET of 50 KB",
+        lambda _: [command(b"SET", b"large:%d" % random.randrange(LARGE_KEYS), LARGE_VALUE)],
+    ),
     CommandLoad("SET NX EX", lambda key: [command(b"SET", b"n" + key, VALUE, b"NX", b"EX", b"1")]),
     CommandLoad("INCR", lambda key: [command(b"INCR", b"n:" + key)]),
     CommandLoad(
         "SET, DEL", lambda key: [command(b"SET", b"d" + key, VALUE), command(b"DEL", b"d" + key)]
     ),
     CommandLoad("EXPIRE", lambda key: [command(b"EXPIRE", key, b"1000")]),
-    CommandLoad("TTL", lambda key: [command(b"TTL", key)]),
-    CommandLoad("MGET of 10", multi_key_command(b"MGET")),
-    CommandLoad("MGET of 10, half missing", multi_key_command(b"MGET", key_range=2 * KEYS)),
+    CommandLoad("TTL", lambda key: [command(b"TTL", key)], read_only=True),
+    CommandLoad("MGET of 10", multi_key_command(b"MGET"), read_only=True),
+    CommandLoad(
+        "MGET of 10, half missing", multi_key_command(b"MGET", key_range=2 * KEYS), read_only=True
+    ),
     CommandLoad(
         "90% MGET, 10% SET",
         lambda key: (
@@ -225,7 +254,7 @@ LOADS = [
         replies=2,
     ),
     CommandLoad("HSET", lambda key: [command(b"HSET", b"h" + key[:5], key, VALUE[:20])]),
-    CommandLoad("HGET", lambda key: [command(b"HGET", b"h" + key[:5], key)]),
+    CommandLoad("HGET", lambda key: [command(b"HGET", b"h" + key[:5], key)], read_only=True),
     CommandLoad(
         "LPUSH, RPOP", lambda key: [command(b"LPUSH", b"q", VALUE), command(b"RPOP", b"q")]
     ),
@@ -234,14 +263,14 @@ LOADS = [
     CommandLoad("XADD", lambda key: [command(*b"XADD x MAXLEN ~ 10000 * f".split(), VALUE)]),
     CommandLoad("HINCRBY", collection_command("HINCRBY hash:{key} {member} 1")),
     CommandLoad("ZADD GT", collection_command("ZADD zset:{key} GT {score} {member}")),
-    CommandLoad("HGETALL", collection_command("HGETALL hash:{key}")),
-    CommandLoad("ZRANGE", collection_command("ZRANGE zset:{key} 0 9")),
-    CommandLoad("SISMEMBER", collection_command("SISMEMBER set:{key} {member}")),
+    CommandLoad("HGETALL", collection_command("HGETALL hash:{key}"), read_only=True),
+    CommandLoad("ZRANGE", collection_command("ZRANGE zset:{key} 0 9"), read_only=True),
+    CommandLoad("SISMEMBER", collection_command("SISMEMBER set:{key} {member}"), read_only=True),
     CommandLoad(
-        "rate-limit script",
+        "Rate-limit script",
         lambda key: [command(b"EVALSHA", RATE_LIMIT_SHA, b"1", b"limit:" + key, b"1000")],
     ),
-    CommandLoad("lock", lock_commands),
+    CommandLoad("Lock and release", lock_commands),
     CommandLoad("MULTI, one group", lambda key: transaction(key, b"{%b}2" % key), replies=4),
     CommandLoad(
         "MULTI, any groups",
@@ -286,6 +315,9 @@ class Deployment:
 
     pids: Sequence[int]
     addresses: Callable[[str], Sequence[Address]]
+    protocols: Sequence[str] = ("resp",)
+    waits: bool = False
+    """Whether each pipeline that writes ends with ``WAIT 1``."""
 
     def fill(self) -> None:
         """Preload all keys and scripts."""
@@ -302,143 +334,155 @@ class Deployment:
             for first in range(0, KEYS, PRELOAD_BATCH_SIZE):
                 client.mset({f"k:{n}": VALUE for n in range(first, first + PRELOAD_BATCH_SIZE)})
 
-    def run(self, load: CommandLoad, clients: int, seconds: float) -> dict[str, float]:
-        """Run ``load`` and return the requests per second and CPU microseconds per request."""
-        streams, client_class = load.request_streams(clients), CLIENTS[load.protocol]
+    def run(self, load: CommandLoad, clients: int, seconds: float) -> RunResult:
+        """Warm up with ``load`` for 20% of ``seconds``, and then measure it."""
+        trailer = pipeline_trailer("set") if self.waits and not load.read_only else b""
+        streams = iter([*load.request_streams(clients, trailer)])
+        client_class = WaitClient if trailer else CLIENTS[load.protocol]
 
         def client(run: LoadRun) -> LoadClient:
             connection = client_class(run)
             connection.next_request = next(streams).__next__
             return connection
 
-        run = LoadRun(iter(()), load.pipeline, load.pipeline * load.replies)
+        def sample_cpu(phase: str, *_: object) -> None:
+            cpu_s[phase] = machine.cpu_seconds(self.pids)
+
+        cpu_s: dict[str, float] = {}
+        run = LoadRun(iter(()), load.pipeline, load.pipeline * load.replies + bool(trailer))
         addresses = self.addresses(load.protocol)
-        with machine.CpuMonitor(self.pids) as watch:
-            report = uvloop.run(run_load(client, addresses, run, clients, seconds))
-        if report.errors:
-            sys.exit(f"{load.name}: {report.errors} errors; first error: {report.first_error}")
-        count = max(1, report.latencies.count)
-        return {"per_s": report.per_second, "cpu_us": watch.server_cpu_s * 1e6 / count}
+        report = uvloop.run(
+            run_load(client, addresses, run, clients, seconds, seconds / 5, sample_cpu)
+        )
+        if not (count := report.latencies.count):
+            raise ComparedSystemError(report.first_error or f"no reply within {seconds} s")
+        cpu_us = (cpu_s["measuring"] - cpu_s["warm-up"]) * 1e6 / count
+        return {**report.summary(), "server_cpu_us_per_op": cpu_us}
 
-    def run_jobs(self, name: str) -> float:
-        """Run one of ``JOB_PROGRAMS`` and return the servers' CPU microseconds per job."""
-        program, jobs = Path(__file__).with_name("jobs") / name, JOB_PROGRAMS[name]
+    def run_jobs(self, program: Sequence[str | Path], jobs: int) -> RunResult:
+        """Run a command from ``job_command``. Each job counts as one operation."""
         _, port = self.addresses("resp")[0]
-        args = [*command_for(program, program.read_text()), str(port), str(jobs)]
-        with subprocess.Popen(args, stdout=subprocess.PIPE) as process:
+        with subprocess.Popen([*program, str(port), str(jobs)], stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
-            process.stdout.readline()
-            with machine.CpuMonitor(self.pids) as watch:
+            limit = threading.Timer(JOB_TIMEOUT_S, process.kill)
+            limit.start()
+            try:
                 process.stdout.readline()
-        if process.returncode:
-            sys.exit(f"{name} exited with status {process.returncode}")
-        return watch.server_cpu_s * 1e6 / jobs
+                with machine.CpuMonitor(self.pids) as watch:
+                    last_line = process.stdout.readline()
+            finally:
+                limit.cancel()
+                process.kill()  # Celery takes seconds to shut down
+        if last_line != b"done\n":
+            raise ComparedSystemError(f"the program failed or took more than {JOB_TIMEOUT_S:.0f} s")
+        cpu_us = watch.server_cpu_s * 1e6 / jobs
+        return {"ops_per_s": jobs / watch.seconds, "server_cpu_us_per_op": cpu_us}
 
 
-@contextlib.contextmanager
-def start_deployments(path: str | None) -> Iterator[dict[str, Deployment]]:
-    """Start and preload all deployments, and yield them by name."""
+def job_command(library: str) -> list[str | Path]:
+    """Install a library of ``JOB_PROGRAMS``, and return the command that runs its program.
+
+    The command is valid until the next call.
+    """
+    program = Path(__file__).with_name("jobs") / JOB_PROGRAMS[library][0]
+    return command_for(program, program.read_text())
+
+
+def start_memcached(stack: contextlib.ExitStack) -> Deployment:
+    """Start and preload a memcached server, which runs until ``stack`` is closed."""
+    servers = stack.enter_context(Servers(Path(stack.enter_context(tempfile.TemporaryDirectory()))))
+    (port,) = free_ports(1)
+    servers.start("memcached", "-u", "nobody", "-l", HOST, "-p", str(port))
+    preload = b"".join(
+        b"set k:%d 0 0 %d noreply\r\n%b\r\n" % (n, len(VALUE), VALUE) for n in range(KEYS)
+    )
+    servers.wait(
+        lambda: send_request(port, preload + b"version\r\n").startswith(b"VERSION"),
+        "memcached to respond",
+    )
+    return Deployment(servers.pids, lambda _: [(HOST, port)], ("memcached",))
+
+
+def start_deployments(stack: contextlib.ExitStack, path: str | None) -> dict[str, Deployment]:
+    """Start and preload raftcache and Redis, which run until ``stack`` is closed."""
     environment = {} if path is None else checkout_environment(path)
-    with contextlib.ExitStack() as stack:
+    deployments = {}
+    for name, spec, nodes in (
+        (labels.DEFAULT, DEMO, 3),
+        (labels.IN_MEMORY, dataclasses.replace(ONE_GROUP, memory=True), 1),
+    ):
+        cluster = stack.enter_context(
+            LocalCluster(dataclasses.replace(spec, environment=environment))
+        )
+        cluster.wait_until_ready()
+        deployments[name] = Deployment(
+            cluster.pids,
+            lambda protocol, cluster=cluster, nodes=nodes: leader_first(cluster, protocol)[:nodes],
+            tuple(CLIENTS),
+        )
+    for name, durable, nodes in (
+        (labels.WAIT_ON_DISK, True, 3),
+        (labels.WAIT_IN_MEMORY, False, 3),
+        (labels.REDIS, False, 1),
+    ):
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        memcached = stack.enter_context(Servers(directory))
-        standalone_redis = stack.enter_context(
-            run_redis(SystemSetup(directory, durable=False), nodes=1)
-        )
-        [(_, redis_port)] = standalone_redis.leader_first()
-        ports = {"resp": redis_port, "memcached": free_ports(1)[0]}
-        memcached.start("memcached", "-u", "nobody", "-l", HOST, "-p", str(ports["memcached"]))
-        preload = b"".join(
-            b"set k:%d 0 0 %d noreply\r\n%b\r\n" % (n, len(VALUE), VALUE) for n in range(KEYS)
-        )
-        memcached.wait(
-            lambda: send_request(ports["memcached"], preload + b"version\r\n").startswith(
-                b"VERSION"
-            ),
-            "memcached to respond",
-        )
-        pids = [*standalone_redis.pids, *memcached.pids]
-        deployments = {"standalone": Deployment(pids, lambda protocol: [(HOST, ports[protocol])])}
-        for name, plan in {
-            "one group": ClusterSpec(
-                groups=1, port=0, memory=True, settings={"max_memory": MAX_MEMORY}
-            ),
-            "demo": ClusterSpec(port=0, settings={"max_memory": MAX_MEMORY}),
-        }.items():
-            cluster = stack.enter_context(
-                LocalCluster(dataclasses.replace(plan, environment=environment))
-            )
-            cluster.wait_until_ready()
-            nodes = 1 if name == "one group" else None
-            deployments[name] = Deployment(
-                cluster.pids,
-                lambda protocol, cluster=cluster, nodes=nodes: leader_first(cluster, protocol)[
-                    :nodes
-                ],
-            )
-        for server in deployments.values():
-            server.fill()
-        yield deployments
+        servers = stack.enter_context(run_redis(SystemSetup(directory, durable), nodes))
+        primary = servers.leader_first()[:1]
+        deployments[name] = Deployment(servers.pids, lambda _, x=primary: x, waits=nodes > 1)
+    for deployment in deployments.values():
+        deployment.fill()
+    return deployments
 
 
-Runs = dict[tuple[str, int], dict[str, list[dict[str, float]]]]
+def all_loads() -> dict[str, CommandLoad]:
+    """Return every workload at every pipeline depth that its protocol supports, by title."""
+    loads = [
+        dataclasses.replace(load, pipeline=depth)
+        for load in LOADS
+        for depth in ((1,) if load.protocol == "http" else (1, PIPELINE_DEPTH))
+    ]
+    return {load.title: load for load in loads}
 
 
-def rows(runs: Runs) -> list[list[str]]:
-    """Return the result table, one row per workload."""
-    table = []
-    for (name, pipeline), servers in runs.items():
-        cells = [f"{name}, x {pipeline}" if pipeline > 1 else name]
-        baseline = (
-            statistics.median(run["per_s"] for run in servers["standalone"])
-            if "standalone" in servers
-            else 0
-        )
-        for server in ("standalone", "one group", "demo"):
-            rates = sorted(run["per_s"] for run in servers.get(server, ()))
-            if not rates:
-                cells += ["-"] * (1 if server == "standalone" else 4)
-                continue
-            median = statistics.median(rates)
-            cells.append(format_rate(median))
-            if server != "standalone":
-                cells.append(f"{format_rate(rates[0])}, {format_rate(rates[-1])}")
-                cells.append(f"{median / baseline:.2f}" if baseline else "-")
-                cells.append(
-                    format_number(statistics.median(run["cpu_us"] for run in servers[server]), 1)
-                )
-        table.append(cells)
-    return table
+def measure(
+    loads: Sequence[CommandLoad], rounds: int, seconds: float, clients: int, path: str | None = None
+) -> Runs:
+    """Run each of ``loads`` on the deployments that support its protocol."""
+    with contextlib.ExitStack() as stack:
+        deployments = start_deployments(stack, path)
+        if any(load.protocol == "memcached" for load in loads):
+            deployments["memcached"] = start_memcached(stack)
+        plan = {
+            load.title: {
+                name: functools.partial(deployment.run, load, clients, seconds)
+                for name, deployment in deployments.items()
+                if load.protocol in deployment.protocols
+            }
+            for load in loads
+        }
+        return interleave(plan, rounds)
 
 
-CLUSTER_COLUMNS = ("min, max", "vs. standalone", "CPU us")
-HEADERS = ("load", "standalone", "one group", *CLUSTER_COLUMNS, "demo", *CLUSTER_COLUMNS)
+def measure_jobs(jobs: Mapping[str, int], rounds: int, path: str | None = None) -> Runs:
+    """Run each library on all deployments. ``jobs`` gives the number of jobs for each library."""
 
+    def run(deployment: Deployment, library: str) -> RunResult:
+        return deployment.run_jobs(job_command(library), jobs[library])
 
-JOB_HEADERS = (
-    *("program", "standalone CPU us"),
-    *("one group CPU us", "min, max", "vs. standalone"),
-    *("demo CPU us", "min, max", "vs. standalone"),
-)
-
-
-def job_rows(
-    servers: Mapping[str, Deployment], programs: Sequence[str], rounds: int
-) -> Iterator[list[str]]:
-    """Run each of ``programs`` on all deployments in turn, and yield its table row."""
-    for program in programs:
-        costs: dict[str, list[float]] = {name: [] for name in servers}
-        for round_index in range(rounds):
-            print(f"round {round_index + 1}/{rounds}: {program}", file=sys.stderr, flush=True)
-            for name, server in servers.items():
-                costs[name].append(server.run_jobs(program))
-        baseline = statistics.median(costs.pop("standalone"))
-        cells = [program, f"{baseline:,.0f}"]
-        for each in costs.values():
-            median = statistics.median(each)
-            spread = f"{min(each):,.0f}, {max(each):,.0f}"
-            cells += f"{median:,.0f}", spread, f"{median / baseline:.1f}"
-        yield cells
+    without_wait = {
+        labels.WAIT_ON_DISK: labels.REPLICAS_ON_DISK,
+        labels.WAIT_IN_MEMORY: labels.REPLICAS_IN_MEMORY,
+    }
+    with contextlib.ExitStack() as stack:
+        deployments = start_deployments(stack, path)
+        plan = {
+            library: {
+                without_wait.get(name, name): functools.partial(run, deployment, library)
+                for name, deployment in deployments.items()
+            }
+            for library in jobs
+        }
+        return interleave(plan, rounds)
 
 
 def main() -> int:
@@ -459,42 +503,23 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=50)
     parser.add_argument("--path", help="benchmark the raftcache package of another checkout")
     parser.add_argument("--jobs", action="store_true", help="run the job queue libraries instead")
-    parser.add_argument("--markdown", action="store_true")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    patterns = args.only.lower().split(",")
-    selected = [
-        dataclasses.replace(load, pipeline=depth)
-        for load in LOADS
-        for depth in ((1,) if load.protocol == "http" else (1, PIPELINE_DEPTH))
-        if any(pattern in load.name.lower() for pattern in patterns)
-    ]
-    runs: Runs = {}
-    table = markdown_table if args.markdown else text_table
-    with start_deployments(args.path) as servers:
-        if args.jobs:
-            programs = [name for name in JOB_PROGRAMS if any(x in name for x in patterns)]
-            print(table(JOB_HEADERS, [*job_rows(servers, programs, args.rounds)]))
-            return 0
-        for round_index in range(args.rounds):
-            for load_index, load in enumerate(selected):
-                print(
-                    f"round {round_index + 1}/{args.rounds}: {load.name}",
-                    file=sys.stderr,
-                    flush=True,
-                )
-                names = [
-                    name for name in servers if load.protocol != "http" or name != "standalone"
-                ]
-                for name in [
-                    *names[(round_index + load_index) % len(names) :],
-                    *names[: (round_index + load_index) % len(names)],
-                ]:
-                    run = servers[name].run(load, args.clients, args.seconds)
-                    load_runs = runs.setdefault((load.name, load.pipeline), {})
-                    load_runs.setdefault(name, []).append(run)
-    print(table(HEADERS, rows(runs)))
-    return 0
+
+    def selected(name: str) -> bool:
+        return any(pattern in name.lower() for pattern in args.only.lower().split(","))
+
+    if args.jobs:
+        jobs = {name: count for name, (_, count) in JOB_PROGRAMS.items() if selected(name)}
+        runs, unit = measure_jobs(jobs, args.rounds, args.path), "job"
+    else:
+        loads = [load for load in all_loads().values() if selected(load.name)]
+        runs, unit = measure(loads, args.rounds, args.seconds, args.clients, args.path), "request"
+    return print_tables(
+        runs,
+        ops_per_s=f"{unit.title()}s per second",
+        server_cpu_us_per_op=f"Server CPU per {unit} in µs",
+    )
 
 
 if __name__ == "__main__":

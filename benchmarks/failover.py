@@ -1,145 +1,131 @@
 """Measure write unavailability after a group leader is killed, stopped or paused.
 
-    python benchmarks/failover.py [--trials 20] [--memory] [--writers 8]
+    python benchmarks/failover.py [--trials 20] [--memory]
 
-In each trial, one of three nodes receives SIGKILL, SIGTERM or SIGSTOP. Meanwhile, clients write to
-the groups that it leads through the other two nodes, with a 250 ms timeout. The result of a trial
-is the longest gap between two acknowledged writes around the fault. Prints the minimum, median and
-maximum over all trials in milliseconds.
+The cluster has the configuration of ``make demo``, in which one of three nodes leads all groups. In
+each trial, that node receives SIGKILL, SIGTERM or SIGSTOP. Meanwhile, one client for each group and
+each other node writes with a 250 ms timeout. The result of a trial is the longest time for which
+any group acknowledged no write.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import dataclasses
 import itertools
 import signal
-import statistics
 import sys
 import time
-from http.client import HTTPConnection
+from functools import partial
 
 import uvloop
+from measuring import labels
+from measuring.stats import RunResult, Runs, interleave, print_tables
+from systems import ComparedSystemError
+from systems.raftcache_nodes import DEMO
 
 from raftcache.cluster.slots import SlotMap
-from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from raftcache.testing.local_cluster import LocalCluster
 from raftcache.tools.loadgen.load import parse_address, run_load
 from raftcache.tools.loadgen.protocols import HttpClient, LoadRun, http_message
 
-GROUPS = 4
-SETTLE_S = 1.0
-OBSERVE_S = 3.0
+FAULTS = {
+    "Crash (SIGKILL)": signal.SIGKILL,
+    "Graceful shutdown (SIGTERM)": signal.SIGTERM,
+    "Unresponsive (SIGSTOP)": signal.SIGSTOP,
+}
+SETTLE_S = 0.5
+OBSERVE_S = 1.2
+"""Minimum duration of the load after the fault."""
+RESUMED_S = 0.25
+"""The load continues until every group has acknowledged a write within this time."""
+TIMEOUT_S = 20.0
 
 
-def keys_in_groups(groups: set[int]) -> list[str]:
-    """Return 1,000 keys that map to ``groups``."""
-    slots = SlotMap(GROUPS)
-    candidates = (f"key-{i}" for i in itertools.count())
-    return list(
-        itertools.islice((k for k in candidates if slots.group_of(k.encode()) in groups), 1000)
-    )
+def wait_for_first_leader(cluster: LocalCluster) -> int:
+    """Wait until the first node leads all groups, and return the number of groups."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        groups = cluster.wait_until_ready()["placement"]
+        if all(group["leader"] == cluster.nodes[0].id for group in groups):
+            return len(groups)
+        time.sleep(0.1)
+    raise ComparedSystemError(f"the first node did not lead all groups within {TIMEOUT_S:.0f} s")
 
 
-def select_victim(cluster: LocalCluster) -> tuple[int, set[int]]:
-    """Return the index of the node that leads the most groups, and the IDs of those groups."""
-    status = cluster_status(cluster.urls[0])
-    assert status is not None
-    groups_by_leader: dict[str, set[int]] = {node.id: set() for node in cluster.nodes}
-    for group in status["groups"]:
-        groups_by_leader[group["leader"]].add(group["id"])
-    position = max(
-        range(len(cluster.nodes)), key=lambda i: len(groups_by_leader[cluster.nodes[i].id])
-    )
-    return position, groups_by_leader[cluster.nodes[position].id]
-
-
-async def run_trial(
-    cluster: LocalCluster, fault: signal.Signals, writers: int
-) -> tuple[float, int]:
-    """Run one trial and return the longest write gap in seconds and the number of failed
-    requests.
-    """
-    victim, groups = select_victim(cluster)
-    keys = itertools.cycle(keys_in_groups(groups))
-    addresses = [parse_address(url) for i, url in enumerate(cluster.urls) if i != victim]
-    acknowledged: list[float] = []
-
-    def put() -> bytes:
-        return http_message("PUT", f"/v1/keys/{next(keys)}?timeout=250ms", b"v" * 100)
+async def observe(cluster: LocalCluster, groups: int, fault: signal.Signals) -> RunResult:
+    """Send ``fault`` to the first node while clients write through the others."""
+    slots = SlotMap(groups)
+    keys = {slots.group_of(b"key-%d" % n): f"key-{n}" for n in range(1000)}
+    addresses = [parse_address(url) for url in cluster.urls[1:]]
+    acknowledged: dict[str, list[float]] = {key: [] for key in keys.values()}
+    assignments = [key for key in acknowledged for _ in addresses]
 
     class Writer(HttpClient):
+        def __init__(self, run: LoadRun) -> None:
+            super().__init__(run)
+            self._key = assignments.pop()
+            request = http_message("PUT", f"/v1/keys/{self._key}?timeout=250ms", b"v" * 100)
+            self.next_request = lambda: request
+
         def is_hit(self, data: bytes, head: int, end: int) -> bool:
-            acknowledged.append(time.perf_counter())
+            acknowledged[self._key].append(time.perf_counter())
             return True
 
-    async def inject_fault() -> float:
-        await asyncio.sleep(SETTLE_S)
-        cluster.nodes[victim].process.send_signal(fault)
-        return time.perf_counter()
+    async def wait_for_writes() -> None:
+        while not all(x and x[-1] > time.perf_counter() - RESUMED_S for x in acknowledged.values()):
+            if load.done():
+                raise ComparedSystemError(f"a group accepted no writes after {TIMEOUT_S:.0f} s")
+            await asyncio.sleep(0.05)
 
-    writes = LoadRun(iter(put, None), depth=1, replies=1)
-    load = asyncio.create_task(run_load(Writer, addresses, writes, writers, SETTLE_S + OBSERVE_S))
-    fault_time = await inject_fault()
-    report = await load
-    ack_times = [t for t in acknowledged if t > fault_time - 0.2]
-    ack_times.append(time.perf_counter() if fault_time > ack_times[-1] else ack_times[-1])
-    return max(b - a for a, b in itertools.pairwise(ack_times)), report.errors
+    run = LoadRun(iter(()), depth=1, replies=1)
+    load = asyncio.create_task(run_load(Writer, addresses, run, len(assignments), TIMEOUT_S))
+    await wait_for_writes()
+    await asyncio.sleep(SETTLE_S)
+    cluster.nodes[0].process.send_signal(fault)
+    fault_time = time.perf_counter()
+    await asyncio.sleep(OBSERVE_S)
+    await wait_for_writes()
+    run.stopped = True
+    load.cancel()
+    await asyncio.sleep(0.05)  # each client disconnects after its next response
+    gaps = [
+        end - start
+        for times in acknowledged.values()
+        for start, end in itertools.pairwise(times)
+        if end > fault_time
+    ]
+    return {"gap_ms": max(gaps) * 1000, "failed_requests": run.report.errors}
 
 
-def recover_victim(cluster: LocalCluster, fault: signal.Signals) -> None:
-    """Restart or resume the node that received ``fault``, and wait for leaders to rebalance."""
-    for i, node in enumerate(cluster.nodes):
-        if fault is signal.SIGSTOP:
-            node.process.send_signal(signal.SIGCONT)
-        else:
-            if fault is signal.SIGTERM and node.exit_reason is None:
-                continue
-            if node.exit_reason is not None:
-                cluster.restart(i)
-    cluster.wait_until_ready()
-    time.sleep(3.0)
+def run_trial(fault: signal.Signals, memory: bool) -> RunResult:
+    """Measure one failover in a new cluster.
+
+    A cluster cannot be reused, because leadership does not return to a failed node for 30 s.
+    """
+    with LocalCluster(dataclasses.replace(DEMO, memory=memory)) as cluster:
+        try:
+            return uvloop.run(observe(cluster, wait_for_first_leader(cluster), fault))
+        finally:
+            cluster.kill()
+
+
+def measure(trials: int, memory: bool = False) -> Runs:
+    """Run ``trials`` trials of each fault, alternating between the faults."""
+    label = f"{labels.DEFAULT}, in memory" if memory else labels.DEFAULT
+    plan = {name: {label: partial(run_trial, fault, memory)} for name, fault in FAULTS.items()}
+    return interleave(plan, trials)
 
 
 def main() -> int:
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--trials", type=int, default=20)
-    parser.add_argument("--writers", type=int, default=8)
     parser.add_argument("--memory", action="store_true", help="disable persistence")
     args = parser.parse_args()
-    print(f"{'fault':<10}{'trials':>6}{'min ms':>9}{'median':>9}{'max ms':>9}{'failed':>8}")
-    for fault in (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP):
-        gaps, failed = [], 0
-        with LocalCluster(
-            ClusterSpec(nodes=3, groups=GROUPS, port=0, memory=args.memory)
-        ) as cluster:
-            cluster.wait_until_ready()
-            for number in range(args.trials):
-                gap, failures = uvloop.run(run_trial(cluster, fault, args.writers))
-                gaps.append(gap * 1000)
-                failed += failures
-                print(f"  {fault.name} {number + 1}: {gap * 1000:.0f} ms", file=sys.stderr)
-                if fault is signal.SIGTERM:
-                    for node in cluster.nodes:
-                        if node.exit_reason is None and not _is_healthy(node.url):
-                            node.process.wait(20)
-                recover_victim(cluster, fault)
-        print(
-            f"{fault.name:<10}{len(gaps):>6}{min(gaps):>9.0f}{statistics.median(gaps):>9.0f}"
-            f"{max(gaps):>9.0f}{failed:>8}"
-        )
-    return 0
-
-
-def _is_healthy(url: str) -> bool:
-    connection = HTTPConnection(url.removeprefix("http://"), timeout=2)
-    try:
-        connection.request("GET", "/healthz")
-        return connection.getresponse().status == 200
-    except OSError:
-        return False
-    finally:
-        connection.close()
+    runs = measure(args.trials, args.memory)
+    return print_tables(runs, gap_ms="Longest gap in ms", failed_requests="Failed requests")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Compare conditional and idempotent HTTP requests with plain ones, and with etcd's JSON gateway.
 
-Both systems have three nodes that sync writes to disk. Each round measures every request on
-raftcache and then its equivalent on etcd. wrk generates the load, and every response is verified.
+All clusters have three nodes that sync writes to disk. raftcache is measured in its default
+configuration with clients on all nodes, and with one group and clients on its leader. etcd is
+measured with both client placements. wrk generates the load, and every response is verified.
 The exit status is 1 if any response was unexpected.
 
 etcd has no increment, so increments are compared with a single successful compare-and-set. Its
@@ -12,12 +13,11 @@ from __future__ import annotations
 
 import argparse
 import base64
+import itertools
 import json
-import shutil
 import sys
 import uuid
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
@@ -25,14 +25,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from measuring import machine
+from measuring import labels, machine, prerequisites
 from measuring.servers import ServerError
-from measuring.stats import format_number, format_rate, markdown_table, summarize
+from measuring.stats import Runs, interleave, print_tables
 from measuring.wire import SocketSystem
 from measuring.wrk import Replay, run_wrk
 from systems import ComparedSystemError, SystemSetup, TargetNodes
 from systems.etcd import Etcd
 from systems.raftcache_nodes import RaftcacheHttp
+
+from raftcache.cluster.slots import SlotMap
+from raftcache.testing.local_cluster import cluster_status
 
 KEYS = 10_000
 VALUE = "v" * 100
@@ -40,12 +43,8 @@ SESSIONS = 1000
 """Number of idempotency keys that the requests with a sequence number use in rotation."""
 MAX_IDEMPOTENCY_KEYS = 100_000
 """Default value of the setting ``max_idempotency_keys``."""
-HEADROOM = 1.5
-"""Number of single-use requests to prepare, as a multiple of the plain writes that complete in one
-run.
-"""
-MAX_CLIENT_CPU = 0.8
-"""Fraction of a core above which wrk may have limited the throughput."""
+HEADROOM = 2
+"""Number of single-use requests to prepare, as a multiple of the plain writes in one run."""
 SUCCEEDED = '"succeeded":true'
 
 Json = dict[str, Any]
@@ -56,8 +55,8 @@ class Target:
 
     def __init__(self, system: SocketSystem, through: TargetNodes) -> None:
         self.pids = system.pids
-        self.address = partial(system.address, through)
-        self._first_address = self.address()
+        self.addresses = partial(system.addresses, through)
+        self._first_address = self.addresses()[0]
         self.count = 0
         """Number of requests to prepare for a load whose requests are valid only once."""
 
@@ -129,20 +128,31 @@ class RaftcacheTarget(Target):
         return {key: result["version"] for key, result in zip(keys, results, strict=True)}
 
     def fill_idempotency_records(self) -> None:
-        """Store idempotency records until the oldest has been discarded to make space."""
+        """Store idempotency records in each group until the oldest has been discarded."""
+        status = cluster_status("http://{}:{}".format(*self._first_address))
+        assert status is not None
+        groups = len(status["placement"])
+        slots = SlotMap(groups)
+        for key in {slots.group_of(k.encode()): k for k in names("filler", 1000)}.values():
+            self._fill_group(key)
 
+    def _fill_group(self, key: str) -> None:
         def increment(name: str, count: int) -> Any:
-            operations = [{"op": "incr", "key": "filler"}] * count
-            return self.call("/v1/batch", operations, {"Idempotency-Key": name})["results"]
+            operations = [{"op": "incr", "key": key}] * count
+            return self.call("/v1/batch", operations, {"Idempotency-Key": key + name})["results"]
 
-        first = increment("first", 1)
-        for number in range(MAX_IDEMPOTENCY_KEYS // 1000):
-            increment(f"{number:032d}", 1000)
-        if increment("first", 1) == first:
-            raise ComparedSystemError("raftcache: the idempotency records are below their limit")
+        # A small memory budget limits the records before max_idempotency_keys does.
+        probes = {f"probe-{n}": increment(f"probe-{n}", 1) for n in range(10)}
+        numbers = itertools.count()
+        for name, result in probes.items():
+            for _ in range(MAX_IDEMPOTENCY_KEYS // 1000 // len(probes)):
+                increment(f"{next(numbers):013d}", 1000)
+            if increment(name, 1) != result:
+                return
+        raise ComparedSystemError("raftcache: the idempotency records are below their limit")
 
     def get(self) -> Replay:
-        return Replay([_get(key) for key in self.existing()], 200, marker=VALUE)
+        return Replay([_get(key) for key in names("key", KEYS)], 200, marker=VALUE)
 
     def get_unchanged(self) -> Replay:
         versions = self.existing().items()
@@ -225,7 +235,7 @@ class EtcdTarget(Target):
         return revisions
 
     def get(self) -> Replay:
-        requests = [_gateway("range", {"key": _base64(key)}) for key in self.existing()]
+        requests = [_gateway("range", {"key": _base64(key)}) for key in names("key", KEYS)]
         return Replay(requests, 200, marker='"kvs"')
 
     def get_unchanged(self) -> Replay:
@@ -280,93 +290,79 @@ class Load(NamedTuple):
 
     title: str
     method: str
-    plain: str = "put"
     etcd: str = ""
     """The load to run on etcd instead, if etcd has no direct equivalent."""
 
 
 LOADS = (
-    Load("`GET`", "get", "get"),
-    Load("`GET`, `If-None-Match` (304)", "get_unchanged", "get"),
-    Load("`GET`, missing key (404)", "get_missing", "get"),
+    Load("`GET`", "get"),
+    Load("`GET`, `If-None-Match` (304)", "get_unchanged"),
+    Load("`GET`, missing key (404)", "get_missing"),
+    Load("`PUT`", "put"),
     Load("`PUT`, `If-Match` (200)", "compare_and_set"),
     Load("`PUT`, `If-Match` (412)", "conflict"),
     Load("`PUT`, `If-None-Match: *` (201)", "create"),
-    Load("`PUT`", "put"),
     Load("`PUT`, new `Idempotency-Key`", "idempotent_put"),
     Load("`PUT`, `Idempotency-Sequence`", "sequenced_put"),
     Load("`DELETE` (204)", "delete"),
     Load("`incr`", "incr", etcd="compare_and_set"),
     Load("`incr?ttl=`, new `Idempotency-Key`", "idempotent_incr", etcd="idempotent_put"),
 )
-"""The loads in the order of measurement.
-
-Each plain load runs next to the loads that are compared with it.
-"""
-
-Results = dict[tuple[str, str], Json]
-"""The summary of each load's runs, by system name and ``Load.method``."""
 
 
-def measure(targets: dict[str, Target], loads: Sequence[Load], args: argparse.Namespace) -> Results:
-    """Warm up each system, and then run all loads on all systems in each round."""
+def measure(args: argparse.Namespace) -> Runs:
+    """Start and warm up the clusters, and run the selected loads on them in interleaved rounds."""
 
-    def run(target: Target, method: str, seconds: int) -> Json:
-        prepare: Callable[[], Replay] = getattr(target, method)
-        return run_wrk(target.address(), target.pids, prepare(), args.connections, seconds)
+    def run(target: Target, method: str, seconds: int = args.seconds) -> Json:
+        replay = getattr(target, method)()
+        return run_wrk(target.addresses(), target.pids, replay, args.connections, seconds)
 
-    for target in targets.values():
-        target.existing()
-        if isinstance(target, RaftcacheTarget):
+    loads = [load for load in LOADS if load.method in args.only]
+    one_node = TargetNodes.FOLLOWER if args.follower else TargetNodes.LEADER
+    suffix = ", via a follower" * args.follower
+    with ExitStack() as stack:
+
+        def start(system: RaftcacheHttp | Etcd, groups: int) -> Any:
+            directory = stack.enter_context(
+                TemporaryDirectory(prefix="raftcache-bench-", dir=args.directory)
+            )
+            return stack.enter_context(system.start(SystemSetup(Path(directory), True, groups)))
+
+        own = {
+            labels.DEFAULT: RaftcacheTarget(start(RaftcacheHttp(), 0), TargetNodes.ALL),
+            labels.ONE_GROUP + suffix: RaftcacheTarget(start(RaftcacheHttp(), 1), one_node),
+        }
+        others = {}
+        if not args.no_etcd:
+            etcd = start(Etcd(), 1)
+            others[labels.ETCD_ALL] = EtcdTarget(etcd, TargetNodes.ALL)
+            others["etcd, follower" if args.follower else labels.ETCD_LEADER] = EtcdTarget(
+                etcd, one_node
+            )
+        for name, target in own.items():
+            print(f"  filling the idempotency records of {name}", file=sys.stderr, flush=True)
             target.fill_idempotency_records()
-        target.count = int(HEADROOM * args.seconds * run(target, "put", 1)["ops_per_s"])
-    runs = defaultdict(list)
-    for number in range(args.rounds):
-        print(f"round {number + 1} of {args.rounds}", file=sys.stderr)
-        for load in loads:
-            for name, target in targets.items():
-                if hasattr(target, load.method):
-                    runs[name, load.method].append(run(target, load.method, args.seconds))
-    return {key: summarize(each) for key, each in runs.items()}
+        for name, target in (own | others).items():
+            print(f"  warming up {name}", file=sys.stderr, flush=True)
+            target.existing()
+            target.count = int(HEADROOM * args.seconds * run(target, "put", 1)["ops_per_s"])
+        plan = {
+            load.title: {name: partial(run, each, load.method) for name, each in own.items()}
+            | {name: partial(run, each, load.etcd or load.method) for name, each in others.items()}
+            for load in loads
+        }
+        return interleave(plan, args.rounds)
 
 
-def format_table(loads: Sequence[Load], results: Results) -> str:
-    """Format the medians, with the minimum and maximum throughput of the rounds."""
-
-    def rate(summary: Json | None) -> str:
-        if summary is None:
-            return "-"
-        median, low, high = (format_rate(summary["ops_per_s"][x]) for x in ("median", "min", "max"))
-        return f"{median} ({low} to {high})"
-
-    def ratio(summary: Json, other: Json | None, digits: int) -> str:
-        value = (
-            None if other is None else summary["ops_per_s"]["median"] / other["ops_per_s"]["median"]
-        )
-        return format_number(value, digits)
-
-    rows = []
-    for load in sorted(loads, key=lambda each: (each.plain, each.method != each.plain)):
-        own, etcd = (
-            results["raftcache", load.method],
-            results.get(("etcd", load.etcd or load.method)),
-        )
-        row = [load.title, rate(own), ratio(own, results.get(("raftcache", load.plain)), 2)]
-        row += [f"{own['p99_ms']:.1f} ms", f"{own['server_cpu_us_per_op']:.0f} µs"]
-        rows.append([*row, rate(etcd), ratio(own, etcd, 1)])
-    headers = ["Request", "Requests per second", "Relative to plain", "p99", "CPU per request"]
-    return markdown_table([*headers, "etcd, requests per second", "Relative to etcd"], rows)
-
-
-def main() -> int:
-    """Run the benchmark and return the exit status."""
+def build_parser() -> argparse.ArgumentParser:
+    """Build the command-line parser."""
     methods = [load.method for load in LOADS]
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3, help="runs of each load (default: 3)")
     parser.add_argument("--seconds", type=int, default=2, help="duration of a run (default: 2)")
-    parser.add_argument("--connections", type=int, default=64, help="connections (default: 64)")
+    parser.add_argument("--connections", type=int, default=48, help="connections (default: 48)")
     parser.add_argument(
         "--follower", action="store_true", help="connect to a follower instead of the leader"
     )
@@ -384,48 +380,25 @@ def main() -> int:
         type=Path,
         help="parent of the data directories (default: the temporary directory)",
     )
-    args = parser.parse_args()
-    if shutil.which("wrk") is None:
-        parser.error("wrk was not found on PATH; run apt-get install wrk")
-    if not args.no_etcd and (missing := Etcd().missing()):
-        parser.error(f"{missing}; run {Etcd().how_to_install()}, or pass --no-etcd")
-    host = machine.format_description(machine.describe())
-    loads = [load for load in LOADS if load.method in args.only]
-    through = TargetNodes.FOLLOWER if args.follower else TargetNodes.LEADER
-    systems = [("raftcache", RaftcacheHttp(), RaftcacheTarget), ("etcd", Etcd(), EtcdTarget)]
-    with ExitStack() as stack:
-        targets: dict[str, Target] = {}
-        for name, system, kind in systems[: 1 if args.no_etcd else 2]:
-            directory = stack.enter_context(
-                TemporaryDirectory(prefix="raftcache-bench-", dir=args.directory)
-            )
-            running = stack.enter_context(system.start(SystemSetup(Path(directory), durable=True)))
-            assert isinstance(running, SocketSystem)
-            targets[name] = kind(running, through)
-        results = measure(targets, loads, args)
-    print(
-        f"{host}\n{args.connections} connections to the {through}, one group,"
-        f" {len(VALUE)}-byte values; medians of {args.rounds} runs of {args.seconds} s\n"
+    return parser
+
+
+def main() -> int:
+    """Run the benchmark and return the exit status."""
+    args = build_parser().parse_args()
+    prerequisites.require(["wrk"] if args.no_etcd else ["wrk", "etcd"])
+    print(machine.format_description(machine.describe()), end="\n\n")
+    return print_tables(
+        measure(args),
+        ops_per_s="Requests per second",
+        p99_ms="p99 in ms",
+        server_cpu_us_per_op="Server CPU per request in µs",
+        client_cpu="Cores used by wrk",
     )
-    print(format_table(loads, results), end="\n\n")
-    runs = [run for summary in results.values() for run in summary["runs"]]
-    client_cpu, other_cpu = (max(run[name] for run in runs) for name in ("client_cpu", "other_cpu"))
-    print(
-        f"wrk used at most {client_cpu:.0%} of one core,"
-        f" and other processes at most {other_cpu:.0%} of the machine."
-    )
-    if client_cpu > MAX_CLIENT_CPU:
-        print("Warning: wrk may have limited the throughput.")
-    failed = {key: summary for key, summary in results.items() if summary["errors"]}
-    for (name, method), summary in failed.items():
-        print(f"Unexpected responses from {name} for {method}: {summary['first_error']}")
-    if not failed:
-        print("All responses were as expected.")
-    return int(bool(failed))
 
 
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except (ComparedSystemError, ServerError) as error:
+    except (ComparedSystemError, ServerError, prerequisites.PrerequisiteError) as error:
         sys.exit(f"http_requests.py: {error}")

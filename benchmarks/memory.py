@@ -22,14 +22,16 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import redis
 from measuring.shapes import SHAPES, Commands, charged_bytes, commands_for_keys, fill, key_name
+from measuring.stats import Runs, print_tables
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
@@ -103,16 +105,18 @@ def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
         return float(client.info("memory")["used_memory"] - before) / keys
 
 
-def compare_shapes(selection: str, megabytes: int) -> None:
-    """Print a table row for each shape whose description contains ``selection``."""
-    print("| Value | Resident | Charged | Charged / resident | Redis | Resident / Redis |")
-    print("|---|---:|---:|---:|---:|---:|")
-    for shape in [name for name in SHAPES if selection in name]:
+def measure(shapes: Iterable[str], megabytes: int) -> Runs:
+    """Return the resident and the charged bytes per key of each shape, and those of Redis."""
+    runs: Runs = {}
+    for shape in shapes:
+        print(f"  {shape}", file=sys.stderr, flush=True)
         keys, resident, charged = in_new_process(measure_shape, shape, megabytes)
-        other = in_new_process(measure_redis, shape, keys)
-        versus = "n/a | n/a" if other is None else f"{other:,.0f} | {resident / other:.2f}"
-        own = f"{resident:,.0f} | {charged:,.0f} | {charged / resident:.2f}"
-        print(f"| {shape} | {own} | {versus} |", flush=True)
+        runs[shape] = {
+            "raftcache, resident": [{"bytes": resident}],
+            "raftcache, charged": [{"bytes": charged}],
+            "Redis": [{"bytes": in_new_process(measure_redis, shape, keys)}],
+        }
+    return runs
 
 
 def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
@@ -170,7 +174,8 @@ def main() -> None:
     parser.add_argument("--ttl", action="store_true")
     options = parser.parse_args()
     if not options.churn:
-        compare_shapes(options.shape, options.megabytes)
+        shapes = [name for name in SHAPES if options.shape in name]
+        print_tables(measure(shapes, options.megabytes), bytes="Bytes per key")
         return
     print("policy   value ttl  phase       entries  RSS/ent cost/ent RSS vs. cost")
     cases = [(options.policy, options.value, options.ttl)] if options.policy else CASES

@@ -6,6 +6,11 @@
 ``wrk``                load generation with wrk and its script ``replay.lua``
 ``machine``            host description and CPU accounting
 ``shapes``             values of every type and size, for ``memory.py``
-``stats``              aggregation of repeated runs, and table formatting
-``report``, ``chart``  report generation for ``compare.py``
+``stats``              interleaved rounds, their aggregation, and table formatting
+``labels``             names of the measured deployments
+``prerequisites``      installation of third-party programs
+``chart``              bar charts
+``report``             the reports of ``compare.py``
+``sections``           the measurements of ``publish.py``
+``page``               the page and the README section that ``publish.py`` writes
 """

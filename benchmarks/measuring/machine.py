@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import platform
-import resource
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -14,6 +13,8 @@ from typing import Any
 _CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 MAX_IDLE_LOAD_AVERAGE = 0.5
 """Load average above which results are likely to be noisy."""
+_PF_KTHREAD = 0x00200000
+_CPUCLOCK_SCHED = 2
 
 
 def describe() -> dict[str, Any]:
@@ -53,52 +54,62 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 
     Processes that have exited count as 0.
     """
-    total, children = 0, list[int]()
+    total, children = 0.0, list[int]()
     for pid in pids:
         try:
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             children += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+            # The result of clock_getcpuclockid(3). /proc has a resolution of only 10 ms.
+            total += time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED)
         except OSError:
             continue
-        total += int(fields[11]) + int(fields[12])
-    return total / _CLOCK_TICKS_PER_S + (cpu_seconds(children) if children else 0.0)
+    return total + (cpu_seconds(children) if children else 0.0)
 
 
 class CpuMonitor:
     """Context manager that measures the CPU time of the servers and of background load."""
 
-    def __init__(self, pids: Sequence[int]) -> None:
+    def __init__(self, pids: Sequence[int] = ()) -> None:
         self._pids = pids
+        self.seconds = 0.0
         self.server_cpu_s = 0.0
         self.background_share = 0.0
-        """Fraction of the host's CPU capacity used by neither the servers nor the load
-        generator.
-        """
+        """Fraction of the host's CPU capacity used by unrelated processes."""
+        self.steal_share = 0.0
+        """Fraction of the host's CPU capacity that the hypervisor withheld."""
 
     def __enter__(self) -> CpuMonitor:
         self._before = self._sample()
         return self
 
     def __exit__(self, *_: object) -> None:
-        elapsed, busy, servers, client_cpu = (
+        self.seconds, self.server_cpu_s, background, steal = (
             after - before for after, before in zip(self._sample(), self._before, strict=True)
         )
-        self.server_cpu_s = servers
-        self.background_share = max(0.0, busy - servers - client_cpu) / (
-            elapsed * (os.cpu_count() or 1)
-        )
+        capacity = self.seconds * (os.cpu_count() or 1)
+        self.background_share, self.steal_share = max(0.0, background) / capacity, steal / capacity
 
     def _sample(self) -> tuple[float, float, float, float]:
-        client_cpu = sum(
-            usage.ru_utime + usage.ru_stime
-            for usage in map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-        )
-        return time.monotonic(), _busy_s(), cpu_seconds(self._pids), client_cpu
+        steal = int(Path("/proc/stat").read_text().split(maxsplit=9)[8]) / _CLOCK_TICKS_PER_S
+        return time.monotonic(), cpu_seconds(self._pids), _unrelated_cpu_s(), steal
 
 
-def _busy_s() -> float:
-    """Return the busy time of all cores since boot, in seconds."""
-    user, nice, system, _idle, _iowait, irq, softirq, steal = (
-        int(each) for each in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
-    )
-    return (user + nice + system + irq + softirq + steal) / _CLOCK_TICKS_PER_S
+def _unrelated_cpu_s() -> float:
+    """Return the CPU time of all processes except this one, its descendants and kernel threads.
+
+    Kernel threads are excluded because they do the servers' disk and network I/O. The time of a
+    process that has exited is included in that of its parent.
+    """
+    parents, ticks = {}, {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        try:
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except OSError:
+            continue
+        if fields and not int(fields[6]) & _PF_KTHREAD:
+            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
+    related = {os.getpid()}
+    while related:
+        for pid in related:
+            del ticks[pid]
+        related = {pid for pid, parent in parents.items() if parent in related}
+    return sum(ticks.values()) / _CLOCK_TICKS_PER_S

@@ -1,4 +1,4 @@
-"""Reports of ``compare.py`` in text, Markdown, JSON, PNG and HTML formats."""
+"""Reports of ``compare.py`` in text, Markdown, JSON and SVG formats."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from measuring import chart, machine
-from measuring.stats import format_number, format_rate, markdown_table, text_table
+from measuring.stats import format_number, format_rate, markdown_table, metric_values, text_table
 
 BASENAME = "comparison"
 HEADERS = (
@@ -37,9 +37,12 @@ def write(results: dict[str, Any], out: Path | None) -> str:
     write_json(results, out)
     (out / f"{BASENAME}.txt").write_text(text + "\n")
     (out / f"{BASENAME}.md").write_text(as_markdown(results))
-    if warning := chart.draw(results, out / f"{BASENAME}.png", out / f"{BASENAME}.html"):
-        text += f"\n{warning}"
-    return f"{text}\nReports: {out}/{BASENAME}.txt, .md, .json, .png, .html"
+    panels: dict[str, dict[str, list[float]]] = {}
+    for each in results["measurements"]:
+        label = f"{each['system']} ({each['generator']})"
+        panels.setdefault(each["load"], {})[label] = metric_values(each["runs"], "ops_per_s")
+    chart.draw(out / f"{BASENAME}.svg", "Operations per second (higher is better)", panels, 1)
+    return f"{text}\nReports: {out}/{BASENAME}.txt, .md, .json, .svg"
 
 
 def write_json(results: dict[str, Any], out: Path) -> None:
@@ -83,7 +86,7 @@ def conditions(results: dict[str, Any]) -> str:
     targets = {"leader": "the leader (primary)", "follower": "a follower", "all": "all nodes"}
     storage = "synced to disk before acknowledgment" if config["durable"] else "in memory"
     return (
-        f"{config['nodes']} nodes each, data {storage}; {config['clients']} clients connected to"
+        f"{config['nodes']} nodes each, data {storage}; clients connected to"
         f" {targets[config['through']]}, {config['keys']:,} 16-byte keys,"
         f" {config['value_bytes']:,}-byte values; median of {config['repeats']} rounds of"
         f" {config['seconds']:g} s"

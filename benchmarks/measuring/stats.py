@@ -1,15 +1,19 @@
-"""Aggregation of repeated benchmark runs, and table formatting."""
+"""Interleaved benchmark rounds, their aggregation, and table formatting."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 RunResult = Mapping[str, Any]
 """The result of one run: all or some fields of
 ``raftcache.tools.loadgen.report.LoadResult.summary``.
 """
+
+Runs = dict[str, dict[str, list[RunResult]]]
+"""The result of each round, by workload and then by deployment."""
 
 MEDIAN_FIELDS = (
     "p50_ms",
@@ -20,6 +24,45 @@ MEDIAN_FIELDS = (
     "other_cpu",
 )
 SUM_FIELDS = ("errors", "misses")
+
+
+def interleave(plan: Mapping[str, Mapping[str, Callable[[], RunResult]]], rounds: int) -> Runs:
+    """Run each measurement of ``plan``, which is keyed like the result, once per round.
+
+    The deployments of a workload are measured consecutively, in an order that rotates. A
+    measurement that raises an exception is recorded as a run with one error and no metrics.
+    """
+    runs: Runs = {workload: {name: [] for name in each} for workload, each in plan.items()}
+    for number in range(rounds):
+        for position, (workload, measurements) in enumerate(plan.items()):
+            print(f"  round {number + 1} of {rounds}: {workload}", file=sys.stderr, flush=True)
+            names = list(measurements)
+            first = (number + position) % len(names)
+            for name in names[first:] + names[:first]:
+                try:
+                    run = measurements[name]()
+                except Exception as error:
+                    run = {"errors": 1, "first_error": f"{type(error).__name__}: {error}"}
+                if run.get("errors"):
+                    print(f"    {name}: {run['first_error']}", file=sys.stderr, flush=True)
+                runs[workload][name].append(run)
+    return runs
+
+
+def error_messages(runs: Runs) -> list[str]:
+    """Return one line for each workload and deployment that had errors."""
+    return [
+        f"{workload} on {name}: {sum(run['errors'] for run in failed):,} errors, the first of which"
+        f" was `{' '.join(failed[0]['first_error'].replace('`', '').split())[:200]}`"
+        for workload, deployments in runs.items()
+        for name, each in deployments.items()
+        if (failed := [run for run in each if run.get("errors")])
+    ]
+
+
+def metric_values(runs: Sequence[RunResult], metric: str) -> list[float]:
+    """Return the value of ``metric`` in each run that has one."""
+    return [run[metric] for run in runs if run.get(metric) is not None]
 
 
 def median_and_range(values: Sequence[float]) -> dict[str, float]:
@@ -35,7 +78,7 @@ def summarize(runs: Sequence[RunResult]) -> dict[str, Any]:
     """
     summary: dict[str, Any] = {"ops_per_s": median_and_range([run["ops_per_s"] for run in runs])}
     for name in MEDIAN_FIELDS:
-        values = [run[name] for run in runs if run.get(name) is not None]
+        values = metric_values(runs, name)
         summary[name] = round(statistics.median(values), 3) if values else None
     for name in SUM_FIELDS:
         summary[name] = sum(run.get(name, 0) for run in runs)
@@ -52,11 +95,19 @@ def format_number(value: float | None, digits: int = 0) -> str:
 
 
 def format_rate(value: float) -> str:
-    """Format operations per second to three significant digits; further digits are noise."""
+    """Format a result to three significant digits; further digits are noise."""
     if value <= 0:
         return "0"
-    unit = 10 ** max(0, len(str(int(value))) - 3)
-    return f"{round(value / unit) * unit:,.0f}"
+    mantissa, _, exponent = f"{value:.2e}".partition("e")
+    return f"{float(mantissa) * 10 ** int(exponent):,.{max(0, 2 - int(exponent))}f}"
+
+
+def format_spread(values: Sequence[float]) -> str:
+    """Format the median of ``values``, followed by their range if there are several."""
+    if not values:
+        return "-"
+    median, low, high = map(format_rate, median_and_range(values).values())
+    return f"{median} ({low} to {high})" if len(values) > 1 else median
 
 
 Row = Sequence[str]
@@ -79,3 +130,22 @@ def markdown_table(headers: Row, rows: Sequence[Row], left: int = 1) -> str:
     """Format a Markdown table whose first ``left`` columns are left-aligned."""
     rule = ["---" if index < left else "---:" for index in range(len(headers))]
     return "\n".join(f"| {' | '.join(row)} |" for row in [headers, rule, *rows])
+
+
+def metric_table(runs: Runs, metric: str, unit: str) -> str:
+    """Format a Markdown table of ``metric``, with one column per deployment."""
+    names = list(dict.fromkeys(name for deployments in runs.values() for name in deployments))
+    rows = [
+        [workload, *(format_spread(metric_values(each.get(name, ()), metric)) for name in names)]
+        for workload, each in runs.items()
+    ]
+    return markdown_table([unit, *names], rows)
+
+
+def print_tables(runs: Runs, **units: str) -> int:
+    """Print a table for each metric in ``units``, and any errors. Return the exit status."""
+    errors = error_messages(runs)
+    print(
+        *(metric_table(runs, metric, unit) for metric, unit in units.items()), *errors, sep="\n\n"
+    )
+    return int(bool(errors))

@@ -51,7 +51,7 @@ class SocketSystem(RunningSystem):
         self._rates: dict[tuple[str, int], float] = {}
 
     def generators(self, load: BenchmarkLoad) -> Sequence[str]:
-        if (load.workload.pipeline > 1 and not self._pipelines) or not self._target_addresses(load):
+        if (load.workload.pipeline > 1 and not self._pipelines) or not self.addresses(load.through):
             return ()
         if load.workload.name in self._redis_benchmark and load.through is not TargetNodes.ALL:
             return (BENCH, REDIS_BENCHMARK)
@@ -59,10 +59,10 @@ class SocketSystem(RunningSystem):
 
     def fill(self, load: BenchmarkLoad) -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(fill(self._dialect, self._target_addresses(load), load.workload))
+            runner.run(fill(self._dialect, self.addresses(load.through), load.workload))
 
     def run(self, generator: str, load: BenchmarkLoad) -> dict[str, Any]:
-        addresses = self._target_addresses(load)
+        addresses = self.addresses(load.through)
         if generator == REDIS_BENCHMARK:
             return self._run_redis_benchmark(load, addresses[0])
         measurement = measure(
@@ -77,17 +77,14 @@ class SocketSystem(RunningSystem):
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(measurement).summary()
 
-    def address(self, through: TargetNodes) -> Address:
-        """Return the current address of the leader or of a follower."""
-        return self._addresses()[through is TargetNodes.FOLLOWER]
-
-    def _target_addresses(self, load: BenchmarkLoad) -> Sequence[Address]:
+    def addresses(self, through: TargetNodes) -> Sequence[Address]:
+        """Return the current addresses of the nodes that ``through`` selects."""
         addresses = self._addresses()
         return {
             TargetNodes.LEADER: addresses[:1],
             TargetNodes.FOLLOWER: addresses[1:2],
             TargetNodes.ALL: addresses,
-        }[load.through]
+        }[through]
 
     def _run_redis_benchmark(self, load: BenchmarkLoad, address: Address) -> dict[str, Any]:
         """Run a workload with redis-benchmark.

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import resource
 import subprocess
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from systems import ComparedSystemError
@@ -33,11 +34,16 @@ class Replay:
 
 
 def run_wrk(
-    address: Address, pids: Sequence[int], replay: Replay, connections: int, seconds: int
+    addresses: Sequence[Address],
+    pids: Sequence[int],
+    replay: Replay,
+    connections: int,
+    seconds: int,
 ) -> dict[str, Any]:
-    """Send the requests of ``replay`` from one thread, with one in flight per connection.
+    """Send the requests of ``replay`` with one in flight per connection.
 
     Args:
+        addresses: Ports of one host. Each gets a thread and an equal share of the connections.
         pids: The server processes, whose CPU time is measured.
 
     Returns:
@@ -47,12 +53,15 @@ def run_wrk(
     Raises:
         ComparedSystemError: wrk failed or received no response.
     """
-    with NamedTemporaryFile(prefix="raftcache-requests-") as file:
-        file.write(b"\0".join([*replay.requests, b""]))
-        file.flush()
-        command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}", "--timeout=10", f"-s{SCRIPT}"]
-        command += ["http://{}:{}".format(*address), "--", file.name]
+    threads = len(addresses)
+    with TemporaryDirectory(prefix="raftcache-requests-") as directory:
+        for number in range(threads):
+            share = replay.requests[number::threads]
+            Path(directory, str(number + 1)).write_bytes(b"\0".join([*share, b""]))
+        command = ["wrk", f"-t{threads}", f"-c{connections}", f"-d{seconds}", "--timeout=10"]
+        command += [f"-s{SCRIPT}", "http://{}:{}".format(*addresses[0]), "--", directory]
         command += ["once" if replay.once else "repeat", replay.marker]
+        command += [str(port) for _, port in addresses]
         before_s = _children_cpu_s()
         with CpuMonitor(pids) as cpu:
             process = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -60,9 +69,11 @@ def run_wrk(
     if process.returncode != 0:
         raise ComparedSystemError(f"wrk failed: {process.stderr or process.stdout}")
     report = json.loads(process.stdout.splitlines()[-1])
-    counts = {(status, has_marker): count for status, has_marker, count in report["outcomes"]}
+    counts = Counter[tuple[int, bool]]()
+    for status, has_marker, count in report["outcomes"]:
+        counts[status, has_marker] += count
     if not (total := sum(counts.values())):
-        raise ComparedSystemError(f"wrk received no response from {address}")
+        raise ComparedSystemError(f"wrk received no response from {addresses}")
     counts.pop((replay.status, replay.has_marker), None)
     problems = [
         f"{count} with status {status}{' and a wrong body' * (status == replay.status)}"
@@ -72,6 +83,7 @@ def run_wrk(
         problems.append(f"{report['socket_errors']} socket errors")
     return {
         "ops_per_s": total / report["seconds"],
+        "seconds": report["seconds"],
         "p99_ms": report["p99_ms"],
         "server_cpu_us_per_op": cpu.server_cpu_s / total * 1e6,
         "client_cpu": client_cpu_s / report["seconds"],

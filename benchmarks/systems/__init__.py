@@ -41,7 +41,10 @@ class SystemSetup:
     be disabled entirely.
     """
     groups: int = 1
-    """Number of Raft groups or shards, for systems that support sharding."""
+    """Number of Raft groups or shards, for systems that support sharding.
+
+    0 selects the system's default configuration.
+    """
 
 
 class TargetNodes(StrEnum):
@@ -66,9 +69,10 @@ class BenchmarkLoad:
 
     @property
     def name(self) -> str:
-        """Display name: ``SET`` or ``GET``, followed by the pipeline depth if it exceeds 1."""
+        """Display name, such as ``SET, 50 clients, pipeline 16``."""
         depth = self.workload.pipeline
-        return self.workload.name.upper() + (f", pipeline {depth}" if depth > 1 else "")
+        name = f"{self.workload.name.upper()}, {self.clients} client{'s' * (self.clients > 1)}"
+        return name + (f", pipeline {depth}" if depth > 1 else "")
 
 
 class RunningSystem:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.metadata import version
@@ -10,6 +11,7 @@ from typing import ClassVar
 
 from measuring.wire import Address, SocketSystem
 
+from raftcache.cli.demo import NEAR_CACHE_PREFIX
 from raftcache.testing.local_cluster import (
     ClusterSpec,
     LocalCluster,
@@ -21,6 +23,9 @@ from raftcache.tools.loadgen.protocols import DIALECTS
 from systems import ComparedSystem, ComparedSystemError, RunningSystem, SystemSetup
 
 MAX_MEMORY = "2gb"
+DEMO = ClusterSpec(port=0, settings={"near_cache_prefixes": NEAR_CACHE_PREFIX})
+"""The configuration of ``make demo``, on free ports."""
+ONE_GROUP = ClusterSpec(groups=1, port=0, settings={"max_memory": MAX_MEMORY})
 
 
 class Raftcache(ComparedSystem):
@@ -46,13 +51,11 @@ class Raftcache(ComparedSystem):
 
     @contextmanager
     def start(self, setup: SystemSetup) -> Iterator[RunningSystem]:
-        plan = ClusterSpec(
-            nodes=3,
-            groups=setup.groups,
-            port=0,
+        plan = dataclasses.replace(
+            ONE_GROUP if setup.groups else DEMO,
+            groups=setup.groups or None,
             directory=setup.directory,
             memory=not setup.durable,
-            settings={"max_memory": MAX_MEMORY},
             environment=dict(self.environment),
         )
         try:

@@ -40,8 +40,8 @@ def test_compare_measures_a_cluster_and_writes_reports(tmp_path: Path) -> None:
     small = ["--clients", "4", "--keys", "100", "--pipeline", "1"]
     run("compare.py", "--systems", "raftcache-http", *short, *small, "--out", tmp_path)
     rows = json.loads((tmp_path / "comparison.json").read_text())["measurements"]
-    assert [row["load"] for row in rows] == ["SET", "GET"]
+    assert [row["load"] for row in rows] == ["SET, 4 clients", "GET, 4 clients"]
     for row in rows:
         assert row["ops_per_s"]["median"] > 0
         assert (row["errors"], row["misses"]) == (0, 0)
-    assert {path.suffix for path in tmp_path.iterdir()} == {".txt", ".md", ".json", ".png", ".html"}
+    assert {path.suffix for path in tmp_path.iterdir()} == {".txt", ".md", ".json", ".svg"}

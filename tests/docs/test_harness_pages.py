@@ -28,7 +28,7 @@ from tests.support.paths import ROOT
 SIMULATOR: Final = "docs/development/simulator.md"
 HARNESS: Final = "docs/development/fault-injection.md"
 BUGS: Final = "docs/development/bugs-found.md"
-BENCHMARKS: Final = "docs/reference/benchmarks.md"
+BENCHMARKS: Final = "docs/development/benchmarking.md"
 
 
 def test_harness_commands_have_valid_flags() -> None:

@@ -1,0 +1,81 @@
+"""Tests of the generated benchmark page, and of the conditions for publishing it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from benchmarks.measuring import labels, page
+from benchmarks.measuring.stats import interleave
+from tests.support.docs.pages import read
+
+
+def results_with_failover(**changes: Any) -> dict[str, Any]:
+    trials = [{"gap_ms": gap, "failed_requests": 1} for gap in (30.0, 1234.0, 20.0)]
+    section = {
+        "command": "make bench",
+        "started": "2030-01-02T03:04:05+00:00",
+        "seconds": 1.0,
+        "c_extension": True,
+        "dirty": False,
+        "other_cpu": 0.01,
+        "steal": 0.01,
+        "parameters": {"rounds": 3},
+        "runs": {"Crash (SIGKILL)": {labels.DEFAULT: trials}},
+    }
+    host = {"cores": 2, "cpu": "test", "memory_gib": 1, "kernel": "6", "python": "3"}
+    sections = {"failover": section | changes}
+    return {
+        "commit": "0" * 40,
+        "quick": False,
+        "machine": host,
+        "versions": {},
+        "sections": sections,
+    }
+
+
+def test_page_shows_median_and_range_and_marks_missing_sections() -> None:
+    results = results_with_failover()
+    text = page.Page(results).text
+    assert "| Crash (SIGKILL) | 30.0 (20.0 to 1,230) | 3 |" in text
+    assert "Section `http`: not measured." in text
+    assert "Section `failover`" not in text
+    assert "unreliable" in page.render_readme(results, read(page.README))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"other_cpu": 0.06}, "the machine was busy"),
+        ({"steal": 0.06}, "the machine was busy"),
+        ({"dirty": True}, "the tree had uncommitted changes"),
+        ({"c_extension": False}, "the C extension was disabled"),
+        ({"failure": "timeout", "runs": {}}, "the measurement failed"),
+        (
+            {"runs": {"Crash": {labels.DEFAULT: [{"errors": 1, "first_error": "refused"}]}}},
+            "some requests or runs failed",
+        ),
+    ],
+)
+def test_page_warns_about_a_defective_section(changes: dict[str, Any], reason: str) -> None:
+    assert f"Section `failover`: {reason}" in page.Page(results_with_failover(**changes)).text
+
+
+def test_interleave_rotates_the_order_and_survives_a_failure() -> None:
+    order = []
+
+    def working() -> dict[str, float]:
+        order.append("working")
+        return {"ops_per_s": 1.0}
+
+    def broken() -> dict[str, float]:
+        order.append("broken")
+        raise OSError("refused")
+
+    runs = interleave({"load": {"working": working, "broken": broken}}, rounds=2)
+    assert order == ["working", "broken", "broken", "working"]
+    assert runs["load"] == {
+        "working": [{"ops_per_s": 1.0}] * 2,
+        "broken": [{"errors": 1, "first_error": "OSError: refused"}] * 2,
+    }
