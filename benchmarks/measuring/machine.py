@@ -15,6 +15,8 @@ MAX_IDLE_LOAD_AVERAGE = 0.5
 """Load average above which results are likely to be noisy."""
 _PF_KTHREAD = 0x00200000
 _CPUCLOCK_SCHED = 2
+_Ticks = dict[int, tuple[int, int]]
+"""The CPU time in clock ticks of each process, and of the children that it has waited for."""
 
 
 def describe() -> dict[str, Any]:
@@ -78,26 +80,38 @@ class CpuMonitor:
         """Fraction of the host's CPU capacity that the hypervisor withheld."""
 
     def __enter__(self) -> CpuMonitor:
+        self._unrelated = _unrelated_processes()
         self._before = self._sample()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.seconds, self.server_cpu_s, background, steal = (
+        self.seconds, self.server_cpu_s, steal = (
             after - before for after, before in zip(self._sample(), self._before, strict=True)
         )
         capacity = self.seconds * (os.cpu_count() or 1)
-        self.background_share, self.steal_share = max(0.0, background) / capacity, steal / capacity
+        self.background_share = _cpu_between(self._unrelated, _unrelated_processes()) / capacity
+        self.steal_share = steal / capacity
 
-    def _sample(self) -> tuple[float, float, float, float]:
+    def _sample(self) -> tuple[float, float, float]:
         steal = int(Path("/proc/stat").read_text().split(maxsplit=9)[8]) / _CLOCK_TICKS_PER_S
-        return time.monotonic(), cpu_seconds(self._pids), _unrelated_cpu_s(), steal
+        return time.monotonic(), cpu_seconds(self._pids), steal
 
 
-def _unrelated_cpu_s() -> float:
-    """Return the CPU time of all processes except this one, its descendants and kernel threads.
+def _cpu_between(before: _Ticks, after: _Ticks) -> float:
+    """Return the CPU seconds that processes used between two samples.
 
-    Kernel threads are excluded because they do the servers' disk and network I/O. The time of a
-    process that has exited is included in that of its parent.
+    The totals include processes that have exited, but lose the entire time of one that no parent
+    waited for. The time of the processes that are still running is therefore a lower bound.
+    """
+    total = sum(map(sum, after.values())) - sum(map(sum, before.values()))
+    running = sum(max(0, own - before.get(pid, (0, 0))[0]) for pid, (own, _) in after.items())
+    return max(total, running) / _CLOCK_TICKS_PER_S
+
+
+def _unrelated_processes() -> _Ticks:
+    """Sample all processes except this one, its descendants and kernel threads.
+
+    Kernel threads are excluded because they do the servers' disk and network I/O.
     """
     parents, ticks = {}, {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
@@ -106,10 +120,11 @@ def _unrelated_cpu_s() -> float:
         except OSError:
             continue
         if fields and not int(fields[6]) & _PF_KTHREAD:
-            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
+            parents[pid] = int(fields[1])
+            ticks[pid] = sum(map(int, fields[11:13])), sum(map(int, fields[13:15]))
     related = {os.getpid()}
     while related:
         for pid in related:
             del ticks[pid]
         related = {pid for pid, parent in parents.items() if parent in related}
-    return sum(ticks.values()) / _CLOCK_TICKS_PER_S
+    return ticks

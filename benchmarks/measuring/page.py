@@ -74,8 +74,9 @@ def warnings(results: Json) -> list[str]:
 
 
 def _wrap(text: str, indent: str = "", hanging: str = "") -> str:
-    """Fill a paragraph. No line ends inside code or a link."""
-    joined = re.sub(r"`.*?`|\[.*?\]", lambda x: x[0].replace(" ", "\0"), " ".join(text.split()))
+    """Fill a paragraph. No line ends inside code or a link, or between a number and its unit."""
+    unbreakable = r"`.*?`|\[.*?\]|\d (?:ms|µs|s)\b"
+    joined = re.sub(unbreakable, lambda x: x[0].replace(" ", "\0"), " ".join(text.split()))
     lines = textwrap.wrap(
         joined, _WIDTH, initial_indent=indent, subsequent_indent=hanging or indent,
         break_long_words=False, break_on_hyphens=False,
@@ -350,15 +351,13 @@ class Page:
         panels |= _panels(_select(self._runs("queues"), "RQ"), "ops_per_s", ": jobs/s")
         title = "Throughput in the slow cases (higher is better)"
         return [
-            "These workloads get the least benefit from batching, or need extra coordination:",
+            "These workloads need extra copying or coordination:",
             _bullets(
                 "`MSET` of 10 random keys is a [transaction](../concepts/transactions.md) across"
                 " groups in the default configuration.",
-                "A 50 KB value is copied to three logs, which fills them quickly and causes"
-                " frequent snapshots.",
-                "A script without pipelining shares its log entry with few others.",
-                "RQ sends many commands per job, and most of its writes need their own round of"
-                " replication.",
+                "A 50 KB value is copied to the log of each replica, and again in each snapshot.",
+                "Without pipelining, a client waits for one round of replication per script.",
+                "RQ sends several writes per job, and waits for one reply after another.",
                 "A write to a key in near caches waits until each *holder*, a process with a copy,"
                 " has acknowledged the revocation. The holders share the cores with the nodes.",
             ),
