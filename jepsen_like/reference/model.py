@@ -183,7 +183,7 @@ class Step(NamedTuple):
     events: Sequence[Event]
     """The keyspace notifications of all event classes.
 
-    For an ``Effects``, this is empty unless notifications are enabled.
+    For an ``Effects`` or a commit, this is empty unless notifications are enabled.
     """
     position: int
     """Number of the log entry's operations that were complete before the change."""
@@ -834,7 +834,8 @@ class ReferenceModel:
                 self._use(key)
         self._end_leases()
         del self.outcomes[op.txn]
-        self.prepared[op.txn] = PreparedTransaction(op, result, writes, self._events)
+        events = self._events if {"K", "E"} & {*self.settings.events} else []
+        self.prepared[op.txn] = PreparedTransaction(op, result, writes, events)
         return result
 
     def _vote_on_effects(self, op: Effects, evaluated: tuple[Result, bytes] | None) -> Result:

@@ -72,10 +72,10 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
         reserve(cache, op)
         if count := len(changes):
             apply_changes(cache, changes)
-    if count and table.used > table.budget:  # the changes alone may exceed the budget
-        table.evict(count)
     if op.events:
         cache.emit_events(op.events)
+    if count and table.used > table.budget:  # the changes alone may exceed the budget
+        table.evict(count)
     for use in op.sessions:
         if use.result is None:
             sessions.check_retry(cache, use.session, use.seq, use.digest)

@@ -59,8 +59,10 @@ session (the stored result of a retryable write).
 """
 
 
-_Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int]
-"""The result of a group's part of a transaction, its changes, and their memory cost in bytes."""
+_Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int, tuple[Event, ...]]
+"""The result of a group's part of a transaction, its changes, their memory cost in bytes, and its
+keyspace notifications.
+"""
 
 
 class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
@@ -102,6 +104,8 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
     """
     cost: int = 0
     """Memory used by ``changes``, in bytes."""
+    events: tuple[Event, ...] = ()
+    """The keyspace notifications to emit at commit, if they were enabled at the vote."""
 
     @property
     def locks(self) -> Sequence[Lockable]:
@@ -129,8 +133,6 @@ class Participant:
         """Memory used by the pending writes of prepared transactions."""
         self.locks: dict[Lockable, bytes] = {}
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
-        self._events: dict[bytes, list[Event]] = {}
-        """Keyspace notifications of prepared transactions. They are not included in snapshots."""
 
     def blocks(self, op: Any) -> bool:
         """Return whether a transaction holds a lock on any key of ``op`` or on its idempotency
@@ -179,13 +181,14 @@ class Participant:
                 return self._vote_no(
                     op, replace(cached, status=Status.CREATED) if succeeded else cached
                 )
-        result, changes, cost = _reserve_in_table(cache, op) or self._reserve(cache, sessions, op)
+        reservation = _reserve_in_table(cache, op) or self._reserve(cache, sessions, op)
+        result, changes, cost, events = reservation
         if result.status is not Status.OK:
             return self._vote_no(op, result)
         locked = tuple(dict.fromkeys(all_keys(op.part)))
         since_ms = now_ms + min(max(op.hold_ms, 0), MAX_AHEAD_MS)
         transaction = self.prepared[op.txn] = PreparedTransaction(
-            op.groups, op.until_ms, since_ms, locked, result, changes, session, cost=cost
+            op.groups, op.until_ms, since_ms, locked, result, changes, session, False, cost, events
         )
         self.locks.update(dict.fromkeys(transaction.locks, op.txn))
         self.bytes += cost
@@ -201,11 +204,9 @@ class Participant:
             if result.status is Status.OK and not writes.reserve():
                 result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
-            return result, (), 0
-        if cache.notifies:
-            self._events[op.txn] = writes.events
+            return result, (), 0, ()
         changes = tuple((k, None if e is None else Entry(*e)) for k, e in writes.new_entries())
-        return result, changes, writes.cost
+        return result, changes, writes.cost, tuple(writes.events) if cache.notifies else ()
 
     def _vote_no(self, op: Prepare, result: Result) -> Result:
         self.outcomes[op.txn] = op.until_ms, False
@@ -246,7 +247,6 @@ class Participant:
                 self._commit(cache, sessions, op.txn, transaction)
             else:
                 del self.prepared[op.txn]
-                self._events.pop(op.txn, None)
                 self.outcomes[op.txn] = transaction.until_ms, False
         return Result(Status.OK)
 
@@ -263,15 +263,12 @@ class Participant:
 
         if not cache.commit(changes):
             apply_changes(cache, {k: None if e is None or expired(e) else e for k, e in changes})
-        events = self._events.pop(txn, None)
-        if events is None and cache.table.events is not None:
-            events = [("del" if entry is None else "set", key) for key, entry in changes]
-        cache.emit_events(events or ())
+        cache.emit_events(transaction.events)
         cache.emit_events(("expired", key) for key, entry in changes if entry and expired(entry))
         cache.table.evict(len(changes))  # the budget may have shrunk since the vote
         if transaction.session is not None:
             sessions.remember(cache, *transaction.session, transaction.result)
-        self.prepared[txn] = replace(transaction, locked=(), changes=(), committed=True)
+        self.prepared[txn] = replace(transaction, locked=(), changes=(), committed=True, events=())
 
     def forget(self, op: Forget) -> Result:
         """Drop the ``PreparedTransaction`` records of transactions that all groups have
@@ -347,7 +344,7 @@ def _reserve_in_table(cache: Cache, op: Prepare) -> _Reservation | None:
         return None
     context = cache.epoch_ms, cache.refresh_leases.table, Entry
     reserved = cache.table.prepare(part.ops, part.independent, limit, *context)
-    return reserved and (Result(Status.OK, parts=reserved[0]), reserved[1], reserved[2])
+    return reserved and (Result(Status.OK, parts=reserved[0]), reserved[1], reserved[2], ())
 
 
 def all_keys(op: Any) -> Sequence[bytes]:

@@ -1,0 +1,39 @@
+"""The keyspace notifications of writes that take effect after they were evaluated."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcache.cache import Machine, SnapshotRestorer
+from raftcache.cache.keyspace.table import DEFAULT_TABLE
+from raftcache.cache.ops import Atomic, Configure, Decide, Incr, LogCommand, Prepare, Set
+
+
+def configure(budget_bytes: int) -> Configure:
+    return Configure(
+        budget_bytes, "allkeys-lru", idempotency_key_ttl_ms=1, max_idempotency_keys=1, events="KA"
+    )
+
+
+def events_of(machine: Machine, *ops: Any) -> list[str]:
+    machine.cache.table.events = []
+    machine.apply(LogCommand(1, (), ops))
+    return [event for event, _ in machine.cache.table.events]
+
+
+def test_notifications_of_transaction_survive_snapshot_between_phases() -> None:
+    machine, restorer = Machine(), SnapshotRestorer(DEFAULT_TABLE)
+    prepare = Prepare(b"t", ((0, 100), (1, 100)), 100, Atomic((Incr(b"k", 1),)))
+    assert events_of(machine, configure(2**20), prepare) == []
+    for chunk in machine.snapshot():
+        restorer.add(chunk)
+    assert events_of(restorer.finish(), Decide(b"t", 100, True)) == ["new", "incrby"]
+
+
+def test_notifications_of_effects_precede_eviction_of_their_key() -> None:
+    machine = Machine()
+    events_of(machine, configure(2**20))
+    overlay = machine.overlay(1, 0, 0)
+    overlay.evaluate(Set(b"k", bytes(1000)))
+    effects = overlay.effects()
+    assert events_of(machine, configure(500), effects) == ["new", "set", "evicted"]
