@@ -274,7 +274,7 @@ class ChangeFeeds:
             return
         feed.received_at, feed.granted = self._now(), changes.interest
         if changes.gap:
-            self._on_gap(changes.group)
+            self._on_gap(changes.group, changes.flags)
         self._deliver(changes, dict(zip(changes.keys, changes.versions, strict=False)).__getitem__)
         self._on_fresh(feed, changes.fresh_at, True)
         if self._waiting:
@@ -291,11 +291,12 @@ class ChangeFeeds:
         if changes.events and self._subscriptions.keyspace_subscribers:
             self._subscriptions.notify(_as_messages(changes.events, changes.flags))
 
-    def _on_gap(self, group: int) -> None:
+    def _on_gap(self, group: int, source_flags: str = "") -> None:
+        """Handle missed changes. ``source_flags`` may be more recent than the group's report."""
         if self.key_listeners or self._subscriptions.keyspace_subscribers:
             mark("node missed key changes from a group")
         self._invalidate_all()
-        if notifications_enabled(self.flags(group)):
+        if notifications_enabled(self.flags(group) + source_flags):
             for subscriber in [*self._subscriptions.keyspace_subscribers]:
                 subscriber.disconnect()
 
@@ -401,9 +402,9 @@ class ChangeFeeds:
         if not request.interest:
             return
         self._request_prompt_commits(replica, request.interest)
-        self._peers.send(
-            node, payload(Changes(request.group, request.feed, request.interest, gap=is_new))
-        )
+        flags = replica.machine.settings.events
+        granted = Changes(request.group, request.feed, request.interest, flags=flags, gap=is_new)
+        self._peers.send(node, payload(granted))
 
         def confirmed(fresh: bool) -> None:
             if fresh and self._followers.get(replica, {}).get(node) is follower:

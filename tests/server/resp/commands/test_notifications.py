@@ -104,6 +104,15 @@ def test_subscribers_are_disconnected_when_feed_source_dies() -> None:
     assert (events(stage, client), other.closed) == ([b"k set"], False)
 
 
+def test_subscribers_are_disconnected_after_gap_despite_outdated_flags() -> None:
+    stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
+    (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
+    client = subscribe(stage, node)
+    stage.node(node).feeds.flags = lambda group: ""  # type: ignore[method-assign]
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.until(lambda: client.closed)
+
+
 def test_event_collection_stops_without_subscribers() -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     tables = [replica.machine.cache.table for _, replica in stage.cluster.replicas(0)]
