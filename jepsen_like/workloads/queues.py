@@ -1,13 +1,14 @@
-"""Workload that uses lists as queues with blocking pops.
+"""Workload that uses lists, sorted sets and streams as queues with blocking pops.
 
-The workload runs in independent *rounds*. Each round has two new lists, a few consumers on random
-nodes, and one producer of unique elements. At the end of the round, the lists are read and
+The workload runs in independent *rounds*. Each round has two new queues of one type, a few
+consumers on random nodes, and one producer of unique elements. The consumers of streams form a
+consumer group, and one more client follows them with ``XREAD``. At the end, the queues are read and
 ``check_round`` validates all results. One element may be missing for each pop with an unknown
 outcome. The same holds for each pop that was applied twice, which happens if a node retries the pop
 after the cluster has dropped the stored result of the first attempt.
 
-Two additional consumers block without a timeout on a separate list. They must receive elements
-pushed to the list, as long as their nodes serve writes to the list. While the first of them is in
+Two additional consumers block without a timeout on a separate queue. They must receive its
+elements, as long as their nodes serve writes to it. While the first of them is in
 the leader's wait queue, neither the other consumer nor a nonblocking pop may receive an element.
 """
 
@@ -36,11 +37,18 @@ REPLY_MARGIN_S: Final = 4 * REQUEST_TIMEOUT_S
 """Time that a consumer waits for a reply beyond the command's own timeout."""
 PROBES: Final = 6
 PROBE_INTERVAL_S: Final = 0.15
-"""Seconds between checks that a blocked consumer has been woken by a push to its list.
+"""Seconds between checks that a blocked consumer has been woken by a push to its queue.
 
-Each check is an ``LPUSHX``, which succeeds only while the list is not empty. The consumer has
-missed its wakeup if ``PROBES`` consecutive checks succeed.
+Each check is a write such as ``LPUSHX``, which succeeds only if the queue has an element afterward.
+The consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
 """
+COUNTERS: Final = {
+    "list": "list elements pushed",
+    "zset": "sorted set elements pushed",
+    "stream": "stream entries pushed",
+}
+"""The types of queue, each with the name of its counter."""
+_GROUP: Final = ("XREADGROUP", "GROUP", "g", "c")
 
 
 @dataclass(slots=True)
@@ -72,6 +80,8 @@ class QueueRound:
     """Elements that were in the ``BLMOVE`` destination list after all producers and consumers had
     finished.
     """
+    reads: list[QueueOperation] = field(default_factory=list)
+    """The entries that the client that uses ``XREAD`` received, and its timeouts, in order."""
 
 
 def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
@@ -129,9 +139,32 @@ def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
                 )
 
 
+def check_reader(history: QueueRound, streams: Mapping[str, list[str]]) -> Iterator[str]:
+    """Describe each reply to ``XREAD`` that contradicts the final contents of ``streams``."""
+    offsets = dict.fromkeys(streams, 0)
+    for read in history.reads:
+        if read.element is not None:
+            (key,) = read.keys
+            if streams[key][offsets[key] :][:1] != [read.element]:
+                yield f"{read.element} is not entry {offsets[key]} of {key}: {streams[key]}"
+            offsets[key] += 1
+            continue
+        for push in history.pushed:
+            if (
+                push.end < read.start
+                and push.element in streams[push.keys[0]][offsets[push.keys[0]] :]
+            ):
+                yield f"a read that started at {read.start:.6f} timed out without {push.element}"
+
+
+def _entries(reply: Any) -> list[tuple[str, str, str]]:
+    """Return the key, ID and element of each entry in a reply to ``XREAD`` or ``XREADGROUP``."""
+    return [(key, at, fields[1]) for key, entries in reply or () for at, fields in entries]
+
+
 class QueueWorkload(SelfCheckingClient):
-    """A workload that repeatedly pushes to and pops from new lists, and checks that the
-    lists behave as FIFO queues.
+    """A workload that repeatedly pushes to and pops from new keys, and checks that they behave as
+    FIFO queues.
     """
 
     prefix = "jobs"
@@ -139,6 +172,9 @@ class QueueWorkload(SelfCheckingClient):
     def __init__(self, host: ClientHost) -> None:
         super().__init__(host)
         self._elements = (f"e{number}" for number in count())
+        self._scores = map(str, count())
+        self._kind = "list"
+        """The type of the queues in the current round."""
 
     async def _pause(self) -> None:
         await self._host.think(0.0)
@@ -146,6 +182,13 @@ class QueueWorkload(SelfCheckingClient):
     async def _step(self) -> None:
         first, second, arrivals, blocking_key = (next(self._names) for _ in range(4))
         keys, history, late_retries = (first, second), QueueRound(), self._late_retries()
+        self._kind = kind = self._random.choice(("list", *COUNTERS))
+        try:
+            for key in (*keys, blocking_key) if kind == "stream" else ():
+                await self._create_group(key)
+        except (Rejected, OutcomeUnknown):
+            await self._host.think(PROBE_INTERVAL_S)
+            return
         nodes = self._random.sample(self._host.nodes, min(2, len(self._host.nodes)))
         blocked = {
             node: asyncio.ensure_future(self._block_indefinitely(node, blocking_key))
@@ -155,19 +198,48 @@ class QueueWorkload(SelfCheckingClient):
         consumers = [
             self._consume(keys, arrivals, history) for _ in range(self._random.randint(1, 4))
         ]
+        consumers += [self._follow(keys, history)] if kind == "stream" else []
         await asyncio.gather(self._produce(keys, history), *consumers)
         with suppress(Rejected, OutcomeUnknown):
-            await self._check_fairness(blocked, blocking_key, since)
+            if kind != "stream":
+                await self._check_fairness(blocked, blocking_key, since)
             await self._check_wakeup(blocked[nodes[0]], nodes[0], blocking_key, since)
         for consumer in blocked.values():
             consumer.cancel()
-        lists = await self._read(first, second, arrivals)
-        if lists is not None:
-            history.remaining, history.arrived = [*lists[0], *lists[1]], lists[2]
-            history.indeterminate_pops += self._late_retries() - late_retries
-            self._host.counts["queue elements pushed"] += len(history.pushed)
-            for kind, details in check_round(history):
-                self._host.violation(kind, f"{first} and {second}: {details}")
+        if (streams := await self._read(keys, arrivals, history)) is not None:
+            retries = self._late_retries() - late_retries
+            history.indeterminate_pops += retries * (len(keys) if kind == "stream" else 1)
+            for counter in ("queue elements pushed", COUNTERS[kind]):
+                self._host.counts[counter] += len(history.pushed)
+            for problem, details in check_round(history):
+                self._host.violation(problem, f"{kind}s {first} and {second}: {details}")
+            for details in check_reader(history, streams):
+                self._host.violation("wrong reply to XREAD", details)
+
+    async def _create_group(self, key: str) -> None:
+        await self._execute("XGROUP", "CREATE", key, "g", "0", "MKSTREAM")
+
+    def _push(self, key: str, *elements: str) -> tuple[str, ...]:
+        """Return the command that appends ``elements``, of which a stream takes only one."""
+        if self._kind == "zset":
+            return ("ZADD", key, *(x for each in elements for x in (next(self._scores), each)))
+        return (
+            ("RPUSH", key, *elements)
+            if self._kind == "list"
+            else ("XADD", key, "*", "f", elements[0])
+        )
+
+    def _pop(self, keys: Sequence[str], timeout_s: float) -> list[str]:
+        """Return a command that blocks until it can take the first element of one of ``keys``."""
+        if self._kind == "stream":
+            block = "COUNT", "1", "BLOCK", str(round(timeout_s * 1000))
+            return [*_GROUP, *block, "STREAMS", *keys, *">" * len(keys)]
+        single, multiple, end = (
+            ("BLPOP", "BLMPOP", "LEFT") if self._kind == "list" else ("BZPOPMIN", "BZMPOP", "MIN")
+        )
+        if self._random.random() < 0.25:
+            return [multiple, str(timeout_s), str(len(keys)), *keys, end]
+        return [single, *keys, str(timeout_s)]
 
     async def _call(self, client: RespClient, timeout_s: float, *command: str) -> Any:
         try:
@@ -183,9 +255,10 @@ class QueueWorkload(SelfCheckingClient):
         for _ in range(rng.randint(4, 12)):
             await asyncio.sleep(rng.choice((0.0, 0.002, 0.02, 0.05)))
             key, start = rng.choice(keys), self._host.time_s
-            elements = [next(self._elements) for _ in range(rng.choice((1, 1, 3)))]
+            size = 1 if self._kind == "stream" else rng.choice((1, 1, 3))
+            elements = [next(self._elements) for _ in range(size)]
             try:
-                await self._execute("RPUSH", key, *elements)
+                await self._execute(*self._push(key, *elements))
             except Rejected:
                 continue
             except OutcomeUnknown:
@@ -203,51 +276,95 @@ class QueueWorkload(SelfCheckingClient):
         for _ in range(rng.randint(3, 8)):
             timeout_s, start = rng.choice(TIMEOUTS_S), self._host.time_s
             selected, roll = rng.sample(keys, rng.randint(1, 2)), rng.random()
-            if is_move := roll < 0.25:
+            if is_move := roll < 0.25 and self._kind == "list":
                 selected = selected[:1]
                 command = ["BLMOVE", *selected, arrivals, "LEFT", "RIGHT", str(timeout_s)]
-            elif roll < 0.4:
-                command = ["BLMPOP", str(timeout_s), str(len(selected)), *selected, "LEFT"]
             else:
-                command = ["BLPOP", *selected, str(timeout_s)]
+                command = self._pop(selected, timeout_s)
             try:
                 reply = await self._call(client, timeout_s + REPLY_MARGIN_S, *command)
             except Rejected:
                 await asyncio.sleep(timeout_s)
                 continue
             except OutcomeUnknown:
-                history.indeterminate_pops += 1
+                history.indeterminate_pops += len(selected) if self._kind == "stream" else 1
                 break
-            element = None
-            if reply is not None:
-                key, element = (selected[0], reply) if is_move else reply
-                selected, element = [key], element[0] if isinstance(element, list) else element
+            end = self._host.time_s
+            if reply is None:
+                history.pops.append(QueueOperation(selected, None, start, end))
+            elif self._kind == "stream":
+                history.pops += (
+                    QueueOperation([key], x, start, end) for key, _, x in _entries(reply)
+                )
+            else:
+                key, element, *_ = (selected[0], reply) if is_move else reply
+                while isinstance(element, list):
+                    element = element[0]
                 history.moved += [element] * is_move
-            history.pops.append(QueueOperation(selected, element, start, self._host.time_s))
+                history.pops.append(QueueOperation([key], element, start, end))
             if self._stopped:
                 break
         await client.close()
 
-    async def _read(self, *keys: str) -> list[list[str]] | None:
-        """Read the lists atomically. Return None if the read fails."""
+    async def _follow(self, keys: Sequence[str], history: QueueRound) -> None:
+        """Read the streams ``keys`` from their beginning with ``XREAD``."""
+        rng, ids = self._random, dict.fromkeys(keys, "0")
+        client = self._host.resp(rng.choice(self._host.nodes))
+        with suppress(Rejected, OutcomeUnknown):
+            for _ in range(rng.randint(3, 8)):
+                timeout_s, start = rng.choice(TIMEOUTS_S), self._host.time_s
+                block = "BLOCK", str(round(timeout_s * 1000))
+                command = "XREAD", *block, "STREAMS", *ids, *ids.values()
+                reply = await self._call(client, timeout_s + REPLY_MARGIN_S, *command)
+                if reply is None:
+                    history.reads.append(QueueOperation(keys, None, start, self._host.time_s))
+                for key, ids[key], element in _entries(reply):
+                    history.reads.append(QueueOperation([key], element, start, self._host.time_s))
+                if self._stopped:
+                    break
+        await client.close()
+
+    async def _read(
+        self, keys: Sequence[str], arrivals: str, history: QueueRound
+    ) -> dict[str, list[str]] | None:
+        """Atomically read the remaining elements into ``history``.
+
+        Returns:
+            All elements of each stream in ``keys``, or None if the read fails.
+        """
         client = self._host.resp(self._random.choice(self._host.nodes))
-        reads = [("LRANGE", key, "0", "-1") for key in keys]
+        name = "ZRANGE" if self._kind == "zset" else "LRANGE"
+        reads: list[tuple[str, ...]] = [(name, key, "0", "-1") for key in (*keys, arrivals)]
+        if self._kind == "stream":
+            reads = [(*_GROUP, "STREAMS", *keys, ">", ">"), ("XREAD", "STREAMS", *keys, "0", "0")]
         try:
-            *_, lists = await client.send([("MULTI",), *reads, ("EXEC",)], TIMEOUT_S)
-            return [client.check_reply(each) for each in client.check_reply(lists)]
+            *_, replies = await client.send([("MULTI",), *reads, ("EXEC",)], TIMEOUT_S)
+            replies = [client.check_reply(each) for each in client.check_reply(replies)]
         except (Rejected, OutcomeUnknown):
             return None
         finally:
             await client.close()
+        if self._kind != "stream":
+            history.remaining, history.arrived = [*replies[0], *replies[1]], replies[2]
+            return {}
+        history.remaining = [element for _, _, element in _entries(replies[0])]
+        return {key: [x for owner, _, x in _entries(replies[1]) if owner == key] for key in keys}
 
     # -- consumer without a timeout
 
     async def _block_indefinitely(self, node: str, key: str) -> Any:
-        """Block on ``key`` and sometimes on a second, empty list. Return the reply, or None."""
+        """Block on ``key`` and sometimes on a second, empty key. Return the reply, or None."""
         client = self._host.resp(node)
-        keys = [key, next(self._names)] if self._random.random() < 0.4 else [key]
+        several = self._kind != "stream" and self._random.random() < 0.4
+        keys = [key, next(self._names)] if several else [key]
+        if self._kind == "list":
+            command = ["BRPOP", *keys, "0"]
+        elif self._kind == "stream" and self._random.random() < 0.5:
+            command = ["XREAD", "BLOCK", "0", "STREAMS", key, "0"]
+        else:
+            command = self._pop(keys, 0)
         try:
-            return await self._call(client, 3600.0, "BRPOP", *keys, "0")
+            return await self._call(client, 3600.0, *command)
         except (Rejected, OutcomeUnknown):
             return None
         finally:
@@ -275,14 +392,18 @@ class QueueWorkload(SelfCheckingClient):
     ) -> None:
         if blocked_consumer.done():
             return
-        await self._execute("RPUSH", key, "wake", "wake")
+        await self._execute(*self._push(key, "wake", "x"))
+        self._host.counts["wakeups checked"] += 1
         client = self._host.resp(node)
         try:
             for _ in range(PROBES):
                 await asyncio.wait((blocked_consumer,), timeout=PROBE_INTERVAL_S)
-                if blocked_consumer.done() or not await self._call(
-                    client, TIMEOUT_S, "LPUSHX", key, "x"
-                ):
+                probe = {
+                    "list": ("LPUSHX", key, "x"),
+                    "zset": ("ZADD", key, "XX", "INCR", "1", "x"),
+                    "stream": self._push(key, "x"),
+                }[self._kind]
+                if blocked_consumer.done() or not await self._call(client, TIMEOUT_S, *probe):
                     return
         finally:
             await client.close()
@@ -290,5 +411,5 @@ class QueueWorkload(SelfCheckingClient):
             self._host.violation(
                 "blocked client not woken",
                 f"a client has been blocked on {key} on {node} since {since:.6f} s; expected it"
-                " to be woken, because the list is not empty",
+                f" to be woken, because the {self._kind} is not empty",
             )

@@ -54,13 +54,18 @@ class SimQueueWorkload(QueueWorkload):
         # A client whose node has lost the leader makes an attempt regardless of its position.
         queued_on = {each.client[0] for each in self._queued(key)}
         client = self._host.resp(self._random.choice(self._host.nodes))
+        pop = "LPOP" if self._kind == "list" else "ZPOPMIN"
         try:
-            _, popped = await client.send([("RPUSH", key, "fair"), ("LPOP", key)], TIMEOUT_S)
+            _, popped = await client.send([self._push(key, "fair"), (pop, key)], TIMEOUT_S)
         finally:
             await client.close()
-        self._host.log(f"RPUSH and LPOP of {key}: {popped!r}")
+        self._host.log(f"push and {pop} of {key}: {popped!r}")
         self._cluster.counts["pushes to a blocked client"] += 1
-        takers = ["a nonblocking pop"] if popped == "fair" else []
+        takers = (
+            ["a nonblocking pop"]
+            if popped == "fair" or (isinstance(popped, list) and popped)
+            else []
+        )
         for node, consumer in blocked.items():
             later = node in queued_on - {first.client[0]} and self._host.is_healthy(node, since)
             if later and consumer.done() and consumer.result():
