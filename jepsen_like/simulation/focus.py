@@ -20,11 +20,14 @@ from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.workloads import near, watch
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
+from jepsen_like.simulation.workloads.changes import ChangeWorkload
+from jepsen_like.simulation.workloads.notifications import NotificationWorkload
 from jepsen_like.simulation.workloads.queues import SimQueueWorkload
+from jepsen_like.simulation.workloads.tracking import SimTrackingWorkload
 from jepsen_like.simulation.workloads.ttl import SimTtlClient
 from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
 from jepsen_like.workloads.ledgers import LedgerWorkload
-from jepsen_like.workloads.pubsub import PubSubWorkload, TrackingWorkload
+from jepsen_like.workloads.pubsub import PubSubWorkload
 from jepsen_like.workloads.self_checking import ScanClient
 from jepsen_like.workloads.users import LEASE_S, AclWorkload
 
@@ -124,17 +127,29 @@ TESTERS: Final[Mapping[str, Focus]] = {
         faults=(*_FAILOVER, *_LINKS),
     ),
     "pubsub": Focus(
-        clients=lambda run: [PubSubWorkload(run.target)],
+        clients=lambda run: [
+            PubSubWorkload(run.target, notifications=False),
+            NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
+            ChangeWorkload(run.target, "notified"),
+        ],
         code=("cluster.pubsub",),
         faults=(*_LINKS, "pause", "snapshot", "leave"),
     ),
     "tracking": Focus(
-        clients=lambda run: [TrackingWorkload(run.target)],
+        clients=lambda run: [
+            SimTrackingWorkload(run.target, run.invariants.state_checker.timeline),
+            ChangeWorkload(run.target, "tracked"),
+        ],
         code=("cluster.pubsub.changefeed", "server.resp.commands.tracking"),
         faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
     ),
     "backups": Focus(
-        clients=lambda run: [SimBackupWorkload(run.target, run.marks)],
+        clients=lambda run: [
+            SimBackupWorkload(
+                run.cluster, run.target, run.invariants.state_checker.timeline, run.marks
+            ),
+            ChangeWorkload(run.target, "saved"),
+        ],
         code=("cluster.backup", "cache.engine.records"),
         faults=("partition-leader", "transfer-storm", "pause", "delay"),
         options=_GROUPS,
@@ -253,15 +268,15 @@ SPECIAL: Final[Mapping[str, Focus]] = {
 }
 """Runs with one node, and runs without workers.
 
-Without workers, the only client is the tester ``near`` if the run has it, and otherwise ``redis``.
-It can then send commands that flush or count all keys.
+Without workers, the only testers are ``near`` and ``tracking`` if the run has ``near``, and
+otherwise ``redis``. They can then send commands that flush or count all keys.
 """
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
 """All declarations by name. If their ``options`` conflict, the earlier one takes precedence."""
 
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
-    (*TESTERS, "alone redis", "single-node", "alone near"),
+    (*TESTERS, "alone redis", "single-node", "alone near tracking"),
     (*reversed([*TESTERS]), "pipelines", "http", "contention", "watch", "near", "queues"),
     (*[*TESTERS][::2], "redis", *[*TESTERS][1::2], "pipelines"),
     (*TOPICS,),

@@ -268,7 +268,8 @@ class SimRun:
         )
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         if not options.clients and "near" in options.testers:
-            self.strict, self.participants = [], [*TESTERS["near"].clients(self)]
+            testers = [TESTERS[name] for name in ("near", "tracking") if name in options.testers]
+            self.strict, self.participants = [], [x for each in testers for x in each.clients(self)]
             return
         if not options.clients:
             other_keys = self._probe_keys()

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from raftcache.cache.engine.records import StringRecord, decode_page, is_first
+from raftcache.cache.engine.records import Record, StringRecord, decode_page, is_first
 from raftcache.cluster.slots import SlotMap
 
 ROUND_S: Final = 0.4
@@ -131,7 +131,7 @@ class BackupWorkload:
         if response.status != 200 or rng.random() < ABANDON_PROBABILITY:
             return
         backup = json.loads(response.body)
-        path, values = f"/v1/backups/{backup['id']}", dict[bytes, bytes]()
+        path, values = f"/v1/backups/{backup['id']}", dict[bytes, list[Record]]()
         try:
             for group, source in enumerate(backup["groups"]):
                 await self._read(rng, f"{path}?group={group}&node={source['node']}", values)
@@ -140,8 +140,8 @@ class BackupWorkload:
         finally:
             await self._request(rng, "DELETE", path)
 
-    async def _read(self, rng: random.Random, path: str, values: dict[bytes, bytes]) -> None:
-        """Add the keys of one group to ``values``.
+    async def _read(self, rng: random.Random, path: str, values: dict[bytes, list[Record]]) -> None:
+        """Add the records of one group to ``values``, by key.
 
         Raises:
             Rejected: A page could not be read.
@@ -150,10 +150,10 @@ class BackupWorkload:
             response = await self._page(rng, f"{path}&page={number}")
             if response.status == 204:
                 return
-            for record in filter(is_first, decode_page(response.body)):
-                if record.key in values:
+            for record in decode_page(response.body):
+                if is_first(record) and record.key in values:
                     self._host.violation("duplicate key in backup", repr(record.key))
-                values[record.key] = record.value if isinstance(record, StringRecord) else b""
+                values.setdefault(record.key, []).append(record)
 
     async def _page(self, rng: random.Random, path: str) -> Response:
         for _ in range(PAGE_ATTEMPTS):
@@ -166,10 +166,11 @@ class BackupWorkload:
                     return response
         raise Rejected("could not read the backup page")
 
-    def _check(self, values: dict[bytes, bytes], began: int, ended: int) -> None:
+    def _check(self, values: dict[bytes, list[Record]], began: int, ended: int) -> None:
         """Verify a backup whose snapshot was taken between the times ``began`` and ``ended``."""
         violation = self._host.violation
-        numbers = {x: int(values.get(x.encode(), 0)) for x in (*self._accounts, *self._counters)}
+        strings = {key: x.value for key, (x, *_) in values.items() if isinstance(x, StringRecord)}
+        numbers = {x: int(strings.get(x.encode(), 0)) for x in (*self._accounts, *self._counters)}
         if sum(numbers[key] for key in self._accounts):
             violation("partial transaction in backup", repr(numbers))
         included = [each for each in self._increments if each.value <= numbers[each.key]]

@@ -94,12 +94,16 @@ class PubSubWorkload(PushClient):
     """Workload with two publishers and three subscribers that checks Pub/Sub delivery.
 
     Each publisher connection writes increasing numbers to its own key and publishes each number.
+
+    Args:
+        notifications: Whether to also enable and check keyspace notifications.
     """
 
     prefix = "published"
 
-    def __init__(self, host: ClientHost) -> None:
+    def __init__(self, host: ClientHost, *, notifications: bool = True) -> None:
         super().__init__(host)
+        self._notifications = notifications
         self._channel = CHANNEL + host.namespace.encode()
         self._sent: list[Publication] = []
         self._written: Counter[bytes] = Counter()
@@ -124,7 +128,7 @@ class PubSubWorkload(PushClient):
 
     async def _publish(self, connection: PushConnection) -> None:
         key = next(self._names).encode()
-        if not self._notifications_enabled and self._random.random() < 0.4:
+        if self._notifications and not self._notifications_enabled and self._random.random() < 0.4:
             await connection.execute((b"config", b"set", b"notify-keyspace-events", b"K$"))
             self._notifications_enabled = True
         for _ in range(self._random.randint(1, 30)):

@@ -10,6 +10,8 @@
   confirms reads with a quorum.
 - ``membership``: voters change one at a time, and every replica move completes.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
+- ``timeline``: the states of every key over time, against which clients' observations are checked.
+- ``read_sets``: the keys that a script has read were all current at one instant of its request.
 - ``freshness``: every read observes a sufficiently recent log index.
 - ``at_most_once``: no write is applied more often than clients submitted it.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.

@@ -72,6 +72,10 @@ class CommitTracker:
         elif change:
             self._notify(change)
 
+    def is_unanimous(self, vote_id: bytes) -> bool:
+        """Return whether all groups have voted yes on the transaction of the vote ``vote_id``."""
+        return self._transaction(vote_id).unanimous
+
     def _transaction(self, vote_id: bytes) -> _Transaction:
         return self._transactions.setdefault(vote_id[:TXN_BYTES], _Transaction())
 

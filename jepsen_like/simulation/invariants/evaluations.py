@@ -3,7 +3,7 @@
 The log contains only ``Effects``, so the operations behind them are recorded when a leader
 evaluates them. When the effects are installed, the model executes the same operations on a copy of
 its state. The results and the changed keys must be equal. The model cannot run Lua, so evaluations
-with scripts are left to the clients' checkers.
+with scripts are left to ``read_sets`` and the clients' checkers.
 
 An evaluation over several groups is replayed once every group has validated its part, on the
 entries that the groups' models had at those moments.
@@ -12,7 +12,7 @@ entries that the groups' models had at those moments.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -140,15 +140,19 @@ class Evaluations:
         self._pending: dict[Any, list[Evaluation]] = {}
         self._parts: dict[Any, list[_CrossGroupEvaluation]] = {}
         """The evaluations over several groups, by the identity of each unvalidated part."""
+        self.on_read_set: Callable[[Any, dict[bytes, int]], None] = lambda op, versions: None
+        """Called with each script and each operation that was evaluated over several groups, and
+        the versions of the stored keys that its overlay has used so far.
+        """
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the evaluations of all state machines for the duration of the context."""
-        pending, pending_parts = self._pending, self._parts
+        pending, pending_parts, on_read_set = self._pending, self._parts, self.on_read_set
 
         class Recorder(Overlay):
             evaluated: tuple[tuple[Any, Result], ...] = ()
-            reserved_reply_bytes = 0
+            reserved_reply_bytes = depth = 0
 
             def evaluate(self, op: Any) -> Result:
                 return self._record(super().evaluate, op)
@@ -168,10 +172,18 @@ class Evaluations:
 
             def _record(self, function: Any, op: Any, *args: Any) -> Result:
                 before = self.evaluated
+                self.depth += 1
                 try:
                     result: Result = function(op, *args)
                 finally:
                     self.evaluated = before  # nested operations are part of ``op``
+                    self.depth -= 1
+                if (
+                    not self.depth
+                    and type(op) is not Idempotent
+                    and (self.all_groups or _has_script(op))
+                ):
+                    on_read_set(op, {key: x[1] if x else 0 for key, x in self._stored.items()})
                 self.evaluated += ((op, _detached(result)),)
                 return result
 

@@ -36,6 +36,8 @@ from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
 from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.commits import CommitTracker
 from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
+from jepsen_like.simulation.invariants.read_sets import ReadSetChecker
+from jepsen_like.simulation.invariants.timeline import Timeline
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
@@ -158,6 +160,12 @@ class StateChecker:
             )
             for group in range(cluster.groups)
         ]
+        self.timeline = Timeline(cluster.scheduler, self.commits, [x.model for x in self.groups])
+        self.entry_listeners.append(self.timeline.on_entry)
+        self._read_sets = ReadSetChecker(cluster, self.timeline)
+        self.evaluations.on_read_set = self._read_sets.on_evaluated
+        self.node_listeners: list[Callable[[SimNode], None]] = []
+        """Callbacks that receive each new node."""
 
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
@@ -188,9 +196,11 @@ class StateChecker:
         """Instrument a new node so that its replies are checked."""
         node.submit = partial(self._submit, node, node.submit)  # type: ignore[method-assign]
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
-        node.sequence = partial(self._sequence, node.sequence)  # type: ignore[method-assign]
+        node.sequence = partial(self._sequence, node, node.sequence)  # type: ignore[method-assign]
         node.atomically = partial(self._atomically, node, node.atomically)  # type: ignore[method-assign]
         node.waits.begin = partial(self._block, node.waits.begin)  # type: ignore[method-assign]
+        for listener in self.node_listeners:
+            listener(node)
 
     def _block(self, begin: Callable[..., Any], *args: Any) -> Any:
         """Count a blocked client's pop as submitted, because a leader may execute it."""
@@ -200,6 +210,7 @@ class StateChecker:
 
     def _sequence(
         self,
+        node: SimNode,
         sequence: Callable[..., None],
         ops: Sequence[Any],
         deadline: float,
@@ -210,7 +221,7 @@ class StateChecker:
         The versions in its results are not checked here, because a client receives them before the
         groups store them, and because an epoch does not store its intermediate versions.
         """
-        submitted = [*ops]
+        submitted, began = [*ops], self._cluster.scheduler.now
         self._at_most_once.on_submitted(submitted)
 
         def finished(results: Sequence[Result]) -> None:
@@ -218,6 +229,7 @@ class StateChecker:
             if type(results) is PartialResults:
                 ended = [submitted[index] for index in results.indexes]
             self._at_most_once.on_results(ended, results)
+            self._read_sets.on_results(node, ended, results, began)
             finish(results)
 
         sequence(ops, deadline, finished)
@@ -231,9 +243,11 @@ class StateChecker:
         finish: Callable[[Sequence[Result]], None],
     ) -> None:
         self._at_most_once.on_submitted((op,))
+        began = self._cluster.scheduler.now
 
         def finished(results: Sequence[Result]) -> None:
             self._at_most_once.on_results((op,), results)
+            self._read_sets.on_results(node, (op,), results, began)
             inner = op.op if type(op) is Idempotent else op
             groups = set(node.topology.slots.groups_of(all_keys(inner)))
             if len(groups) == 1 and results[0].status <= Status.CREATED:
@@ -251,7 +265,7 @@ class StateChecker:
         finish: Callable[[Sequence[Result]], None],
         **options: Any,
     ) -> None:
-        submitted = [*ops]
+        submitted, began = [*ops], self._cluster.scheduler.now
         self._at_most_once.on_submitted(submitted)
         stale = (
             options.get("max_staleness") is not None
@@ -268,6 +282,8 @@ class StateChecker:
             if type(results) is PartialResults:
                 ended = [submitted[index] for index in results.indexes]
             self._at_most_once.on_results(ended, results)
+            if not stale:
+                self._read_sets.on_results(node, ended, results, began)
             if reads:
                 for op, result in zip(ended, results, strict=True):
                     group = node.topology.slots.group_of(op.key)
@@ -298,7 +314,7 @@ class StateChecker:
             submit(group, ops, callers, deadline, finish, kind)
 
         if kind is BatchKind.SEQUENCE:
-            self._sequence(send, ops, deadline, finish)
+            self._sequence(node, send, ops, deadline, finish)
         else:
             self._submit(node, send, ops, deadline, finish)
 
@@ -575,8 +591,7 @@ class _GroupChecker:
             if type(last.op) is not bytes
         )
         command = LogCommand(model.time_ms, (), retries)
-        # A snapshot omits the notifications of undecided transactions.
-        notifies = self._rng.random() < NOTIFY_PROBABILITY and not model.prepared
+        notifies = self._rng.random() < NOTIFY_PROBABILITY
         if notifies:
             command = replace(command, ops=(_NOTIFY, *retries))
         for _ in range(RANDOM_ENTRIES):

@@ -1,13 +1,30 @@
-"""The backup workload, with more frequent fault injection (buggify) in the backup code."""
+"""The backup workload, checked against the timeline, and restores of its backups.
+
+The type, contents, flags and expiration time of every key must equal those in the reference model
+at one position between the request and the response. Some keys of each backup are then restored
+under new names, and must equal the originals.
+"""
 
 from __future__ import annotations
 
+import json
 import random
+from functools import reduce
+from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
+from jepsen_like.checkers.collections.keyspace import without_expired
+from jepsen_like.reference import ReferenceEntry
+from jepsen_like.reference.semantics import Plain, plain, with_record
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.backups import BackupWorkload
+from raftcache.cache.engine.records import Record, StringRecord, encode_page
+from raftcache.server.http.backups import PAGE_TYPE
 
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
 """Minimum firing probabilities of the buggify points (rare code paths that the simulator takes at
@@ -15,17 +32,130 @@ random) in the backup code.
 
 A run takes few backups, so these points would otherwise rarely fire.
 """
+MAX_RESTORED_BYTES: Final = 2048
+"""Size above which a key is not restored, so that restores do not fill the memory."""
+_PAGE_HEADER: Final = b"Content-Type: %b\r\n" % PAGE_TYPE.encode()
+
+
+def _value(records: list[Record]) -> Plain:
+    return reduce(with_record, records[1:], with_record(None, records[0]))
+
+
+def _is_equal(entry: ReferenceEntry, records: list[Record], unix_ms: int = 0) -> bool:
+    """Return whether ``entry`` has the value and flags in ``records``, apart from the hash fields
+    that expire by ``unix_ms``.
+    """
+    first = records[0]
+    if isinstance(first, StringRecord):
+        same = type(entry.value) is bytes and entry.value == first.value
+        return same and entry.flags == first.flags and len(records) == 1
+    values = plain(entry.value), _value(records)
+    return without_expired(values[0], unix_ms) == without_expired(values[1], unix_ms)
 
 
 class SimBackupWorkload(BackupWorkload):
-    """A ``BackupWorkload`` that makes the fault-injection hooks (buggify points) of backups fire
-    more often.
-    """
+    """A ``BackupWorkload`` that has access to the reference model."""
 
-    def __init__(self, target: SimTarget, marks: Marks) -> None:
+    def __init__(
+        self, cluster: Cluster, target: SimTarget, timeline: Timeline, marks: Marks
+    ) -> None:
         super().__init__(target)
-        self._marks = marks
+        self._cluster, self._timeline, self._marks = cluster, timeline, marks
+        self._epochs: list[set[int]] = []
+        """For each group, the offsets between its clock and Unix time that its leaders have had
+        while they took the current backup. A leader's offset may not be in the log yet.
+        """
+        self._unrestored: dict[bytes, list[Record]] = {}
+        self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))
+        self._sessions = count()
+        marks.on_mark.append(self._on_mark)
+
+    def _on_mark(self, name: str) -> None:
+        for group, epochs in enumerate(self._epochs if name == "group paused for backup" else ()):
+            for node, replica in self._cluster.replicas(group):
+                if node.process is self._cluster.scheduler.current:
+                    epochs.add(replica.epoch_ms)
 
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
+        self._epochs = [set() for _ in range(self._cluster.groups)]
         await super()._back_up(rng)
+        values, self._unrestored = self._unrestored, {}
+        if values and self._accounts and not self._stopped:
+            await self._restore(rng, values)
+
+    def _check(self, values: dict[bytes, list[Record]], began: int, ended: int) -> None:
+        timeline = self._timeline
+        first, last = timeline.position_at(began / 1e9 - 1e-6), timeline.position_at(ended / 1e9)
+
+        def matches(key: bytes, state: KeyState) -> bool:
+            entry, records = state.entry, values.get(key)
+            if entry is None:
+                return records is None
+            if records is None:  # a write may expire before its second phase
+                return state.voted and 0 < entry.deadline <= timeline.time_ms(state.group)
+            times = {entry.deadline and entry.unix_ms}
+            if entry.deadline and not entry.unix_ms:
+                times = {entry.deadline + epoch_ms for epoch_ms in self._epochs[state.group]}
+            return all(x.expires_ms in times for x in records) and _is_equal(entry, records)
+
+        self._host.counts["backed-up keys checked"] += len(values)
+        key = timeline.find_conflict({**timeline.states, **values}, matches, first, last)
+        if key is None:
+            self._unrestored = values
+        else:
+            self._host.violation(
+                "backup not point-in-time",
+                f"no instant from {began} to {ended} ns explains the other keys and the records"
+                f" {values.get(key)!r:.300} of {key!r}, which had the states"
+                f" {timeline.describe(key, first, last)}",
+            )
+
+    async def _restore(self, rng: random.Random, values: dict[bytes, list[Record]]) -> None:
+        """Restore one key of each type with and without a TTL, check the copies and delete them."""
+        samples = {
+            (type(records[0]), records[0].expires_ms > 0): records
+            for records in rng.sample([*values.values()], len(values))
+            if len(encode_page(records)) <= MAX_RESTORED_BYTES
+        }
+        copies = {
+            key: [replace(record, key=key) for record in records]
+            for records, key in zip(samples.values(), map(str.encode, self._names), strict=False)
+        }
+        node, session = rng.choice(self._host.nodes), next(self._sessions)
+        # The parts of a large collection go in separate pages, as they do in the backup.
+        for seq in range(max(map(len, copies.values()), default=0)):
+            page = encode_page([records[seq] for records in copies.values() if seq < len(records)])
+            path = f"/v1/restore?session=s{session}&seq={seq}"
+            response = await self._host.http(node, "POST", path, page, headers=_PAGE_HEADER)
+            if response.status in (400, 404, 415, 500):
+                self._host.violation("unexpected reply", f"POST {path} returned {response}")
+            if response.status != 200:
+                break
+            if json.loads(response.body)["lost"] and not any(
+                x[0].expires_ms for x in copies.values()
+            ):
+                self._host.violation("restore lost records", f"{copies!r:.500}")
+        else:
+            for key, records in copies.items():
+                self._check_restored(key, records)
+        if copies:
+            operations = [{"op": "delete", "key": key.decode()} for key in copies]
+            await self._request(
+                rng, "POST", "/v1/batch", json.dumps({"operations": operations}).encode()
+            )
+
+    def _check_restored(self, key: bytes, records: list[Record]) -> None:
+        entry, unix_ms = self._timeline.current(key), self._timeline.unix_ms
+        expires_ms = records[0].expires_ms
+        if 0 < expires_ms <= unix_ms:
+            return
+        self._host.counts["restored keys checked"] += 1
+        if entry is None:
+            same = without_expired(_value(records), unix_ms) == ["hash", {}]
+        else:
+            same_expiry = entry.unix_ms == expires_ms and bool(entry.deadline) == bool(expires_ms)
+            same = same_expiry and _is_equal(entry, records, unix_ms)
+        if not same:
+            details = f"{records!r:.300} was restored as {entry!r:.300}"
+            self._host.violation("restored key differs from backup", details)

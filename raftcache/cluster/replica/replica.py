@@ -448,6 +448,8 @@ class Replica:
         keys, table.changed = table.changed, []
         if keys is not None and len(keys) > MAX_REPORTED_KEYS:
             keys = None
+        if keys is None:
+            mark("changes of a log entry not reported")
         for listener in [*self._listeners]:
             if keys is not None:
                 try:

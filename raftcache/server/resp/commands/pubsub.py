@@ -27,6 +27,7 @@ from raftcache.cluster.pubsub.subscriptions import (
     matches_keyspace_events,
     pattern_cost,
 )
+from raftcache.runtime.buggify import mark
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.resp import permissions
 from raftcache.server.resp.backend import Backend
@@ -188,6 +189,7 @@ class Subscriber:
         self._connection.send_message(delivery.encoded[resp3])
 
     def disconnect(self) -> None:
+        mark("subscriber disconnected")
         self.close()
         self._connection.abort()
 

@@ -1,0 +1,257 @@
+"""Subscribers to the keyspace notifications of all keys, checked against the timeline.
+
+For each key, a subscriber must receive a contiguous part of the reference model's events. That part
+must include every event that was committed after the subscription began, until the subscriber is
+disconnected. A node may disconnect subscribers only for a documented reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from jepsen_like.clients.resp_client import PushConnection
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.state_checker import StateChecker
+from jepsen_like.simulation.invariants.timeline import Notification
+from jepsen_like.simulation.marks import Marks
+from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.pubsub import DELIVERY_TIMEOUT_S, POLL_INTERVAL_S, PushClient
+from raftcache.cache import Machine
+from raftcache.cache.databases import PREFIXES
+from raftcache.cluster.messages import PublishRequest
+
+FLAGS: Final = ("KA", "KA", "EA", "KEAn", "KEAn", "Kg$xe", "Elshztn")
+_CLASSES: Final = {
+    "g": ("del", "expire", "persist", "rename_", "move_", "copy_to", "restore"),
+    "$": ("setrange", "setbit", "incrby", "append", "pfadd"),
+    "l": ("l", "rpush", "rpop", "sortstore"),
+    "s": ("sadd", "srem", "spop", "sinterstore", "sunionstore", "sdiffstore"),
+    "h": ("h",),
+    "z": ("z", "geo"),
+    "t": ("x",),
+}
+"""The prefixes of the event names in each class, according to the Redis documentation."""
+_SINGLE: Final = {"set": "$", "expired": "x", "evicted": "e", "new": "n"}
+
+
+def _is_published(notification: Notification, form: str) -> bool:
+    """Return whether an event is published in ``form``, which is ``K`` or ``E``."""
+    event, flags = notification.event, notification.flags.replace("A", "g$lshzxet")
+    letter = _SINGLE.get(event) or next(x for x, y in _CLASSES.items() if event.startswith(y))
+    return form in flags and letter in flags
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """The progress of one subscriber connection."""
+
+    server: SimNode
+    form: str
+    machines: dict[int, weakref.ref[Machine]]
+    """The state machines of the node's replicas before the subscription, by group."""
+    committed: list[int] = field(default_factory=list)
+    """The commit index of each group when the subscription was confirmed. Empty until then."""
+    forwarded: bool = False
+    """Whether the node receives the events of some group from another node."""
+    disconnected: bool = False
+    expected: dict[bytes, list[Notification]] = field(default_factory=dict)
+    examined: Counter[bytes] = field(default_factory=Counter)
+    """Number of the timeline's events that have been filtered into ``expected``, by key."""
+    cursors: dict[bytes, list[int]] = field(default_factory=dict)
+    """The possible offsets of each key's next event in ``expected``, in ascending order.
+
+    There may be several, because a lagging replica also reports events that precede the
+    subscription.
+    """
+
+
+class NotificationWorkload(PushClient):
+    """A client that enables keyspace notifications, and subscribers to those of all keys."""
+
+    prefix = "notified"
+
+    def __init__(
+        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
+    ) -> None:
+        super().__init__(target)
+        self._cluster, self._checker, self._timeline = cluster, checker, checker.timeline
+        self._subscriptions: dict[PushConnection, _Subscription] = {}
+        self._flags = self._random.choice(FLAGS)
+        self._published = 0
+        """Number of batches of Pub/Sub messages that all nodes have sent."""
+        self._received: Counter[str] = Counter()
+        """Number of those batches that each node's current process has received."""
+        self._excused_at: dict[str, float] = {}
+        """Simulated time at which each node last found that it had missed something."""
+        checker.node_listeners.append(self._on_node)
+        marks.on_mark.append(self._on_mark)
+
+    def start(self) -> None:
+        """Start the clients."""
+        self._host.spawn(self._enable())
+        for _ in range(2):
+            self._keep_connected(self._subscribe, self._on_message)
+
+    async def _enable(self) -> None:
+        while not self._stopped:
+            with suppress(Rejected, OutcomeUnknown):
+                await self._execute("CONFIG", "SET", "notify-keyspace-events", self._flags)
+                flags = [group.model.settings.events for group in self._checker.groups]
+                if any({*each} != {*self._flags} for each in flags):
+                    details = f"the groups have the flags {flags}, expected {self._flags}"
+                    self._host.violation("keyspace notifications not enabled", details)
+                return
+            await self._pause()
+
+    async def _subscribe(self, connection: PushConnection) -> None:
+        if (server := self._cluster.nodes.get(connection.node)) is None:
+            return
+        form = self._random.choice([each for each in "KE" if each in self._flags])
+        machines = {group: weakref.ref(x.machine) for group, x in server.replicas.items()}
+        subscription = self._subscriptions[connection] = _Subscription(server, form, machines)
+        connection.on_reply = lambda _: self._on_confirmed(subscription)
+        try:
+            pattern = b"__keyspace@*" if form == "K" else b"__keyevent@*"
+            await connection.execute((b"PSUBSCRIBE", pattern))
+            while not self._stopped:
+                await asyncio.sleep(3 * POLL_INTERVAL_S)
+                await connection.execute((b"PING",))
+            ends = [group.index + 1 for group in self._checker.groups]
+            deadline = self._host.time_s + DELIVERY_TIMEOUT_S
+            while self._missing(subscription, ends) and self._host.time_s < deadline:
+                await self._host.think(POLL_INTERVAL_S)
+                await connection.execute((b"PING",))
+            self._report_missing(subscription, ends)
+        except OutcomeUnknown:
+            self._report_missing(subscription, self._reached(subscription))
+        finally:
+            del self._subscriptions[connection]
+
+    def _on_confirmed(self, subscription: _Subscription) -> None:
+        if subscription.committed:
+            return
+        for group, reference in enumerate(self._checker.groups):
+            known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
+            subscription.committed.append(max((reference.index, *known)))
+        feeds = subscription.server.feeds._feeds
+        local = [feed for feed in feeds.values() if not isinstance(feed.source, str)]
+        subscription.forwarded = len(local) < self._cluster.groups
+
+    # -- events
+
+    def _events(
+        self, subscription: _Subscription, key: bytes
+    ) -> tuple[list[Notification], list[int]]:
+        """Return the published events of ``key`` so far, and the cursors into them."""
+        events = self._timeline.notifications.get(key, [])
+        expected = subscription.expected.setdefault(key, [])
+        new, subscription.examined[key] = events[subscription.examined[key] :], len(events)
+        expected += (each for each in new if _is_published(each, subscription.form))
+        if key in subscription.cursors:
+            return expected, subscription.cursors[key]
+        earlier = sum(each.index <= subscription.committed[each.group] for each in expected)
+        return expected, [*range(earlier + 1)]
+
+    def _on_message(self, connection: PushConnection, push: list[Any]) -> None:
+        if (subscription := self._subscriptions.get(connection)) is None:
+            return
+        head, _, tail = push[-2].partition(b"__:")
+        name, event = (tail, push[-1]) if subscription.form == "K" else (push[-1], tail)
+        key = PREFIXES[int(head.partition(b"@")[2])] + name
+        expected, cursors = self._events(subscription, key)
+        matching = [
+            x + 1 for x in cursors if x < len(expected) and expected[x].event == event.decode()
+        ]
+        self._host.counts["keyspace notifications checked"] += 1
+        if matching:
+            subscription.cursors[key] = matching
+        else:
+            self._host.violation(
+                "wrong keyspace notification",
+                f"{connection.node} sent {event!r} for {key!r}, expected"
+                f" {expected[cursors[-1] :][:1] or 'none'}",
+            )
+
+    def _reached(self, subscription: _Subscription) -> list[int]:
+        """Return for each group a log index up to which the node has sent events."""
+        indexes = [0] * self._cluster.groups
+        for key, cursors in subscription.cursors.items():
+            last = subscription.expected[key][cursors[0] - 1]
+            indexes[last.group] = max(indexes[last.group], last.index)
+        return indexes
+
+    def _missing(self, subscription: _Subscription, ends: list[int]) -> str:
+        """Describe an event below its group's log index in ``ends`` that has not arrived."""
+        for key in self._timeline.notifications if subscription.committed else ():
+            expected, cursors = self._events(subscription, key)
+            for each in expected[cursors[-1] :]:
+                if subscription.committed[each.group] < each.index < ends[each.group]:
+                    return f"{each} for {key!r}"
+        return ""
+
+    def _report_missing(self, subscription: _Subscription, ends: list[int]) -> None:
+        if problem := self._missing(subscription, ends):
+            details = f"{subscription.server.name} did not send {problem}"
+            self._host.violation("keyspace notification not delivered", details)
+
+    # -- disconnections
+
+    def _on_node(self, server: SimNode) -> None:
+        self._received[server.name] = 0
+        receive = partial(self._on_published, server.name, server.channels.on_publish_request)
+        server.channels.on_publish_request = receive  # type: ignore[method-assign]
+
+    def _on_published(
+        self,
+        receiver: str,
+        receive: Callable[[str, PublishRequest], None],
+        sender: str,
+        request: PublishRequest,
+    ) -> None:
+        self._published += sender == receiver
+        self._received[receiver] += 1
+        receive(sender, request)
+
+    def _on_mark(self, name: str) -> None:
+        if (process := self._cluster.scheduler.current) is None:
+            return
+        node, now = process.name, self._host.time_s
+        missed = name == "node missed Pub/Sub messages" and self._received[node] < self._published
+        if missed or name == "changes of a log entry not reported":
+            self._excused_at[node] = now
+        elif name == "subscriber disconnected":
+            for each in self._subscriptions.values():
+                if each.server.process is process and each.committed and not each.disconnected:
+                    each.disconnected = True
+                    self._check_disconnection(each)
+
+    def _check_disconnection(self, subscription: _Subscription) -> None:
+        """Report a violation unless the node has a documented reason to disconnect subscribers.
+
+        The reasons of a node that receives forwarded events are not modeled.
+        """
+        server = subscription.server
+        members = server.topology.listed
+        reachable = members.keys() & {server.name, *server.peers.connected_nodes}
+        machines = {group: replica.machine for group, replica in server.replicas.items()}
+        if subscription.forwarded:
+            return
+        self._host.counts["subscriber disconnections checked"] += 1
+        if (
+            self._excused_at.get(server.name) != self._host.time_s
+            and 2 * len(reachable) > len(members)
+            and server.peers.id_stored
+            and machines == {group: ref() for group, ref in subscription.machines.items()}
+        ):
+            self._host.violation(
+                "subscriber disconnected needlessly",
+                f"{server.name} reaches a majority, has the same replicas and has missed nothing",
+            )
