@@ -301,8 +301,8 @@ class Replica:
         """CPU cost of the read batches served so far in this event-loop iteration. The unit is the
         cost of copying one byte.
         """
-        self._configuring = False
-        """Whether a ``Configure`` operation has been issued and has not ended."""
+        self._configuring: Batch | None = None
+        """The batch of the ``Configure`` operation that has been issued and has not ended."""
         self._configure_next = False
         """Whether the next log entry is reserved for a ``Configure`` operation."""
         self.demand = DemandTracker(
@@ -536,6 +536,11 @@ class Replica:
         if batch.kind not in MUTATING_KINDS:
             # The read was confirmed before it began to wait, so any later state is recent enough.
             self._serve_read(batch, self.clock.now_ms())
+            return
+        if batch is self._configuring:
+            # Its budget is outdated, and it must not queue behind writes that wait for a new one.
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            self.update_settings()
             return
         self._large_next = batch.size > self._options.large_bytes
         self.submit(batch)
@@ -1289,14 +1294,14 @@ class Replica:
         outdated = settings != merge_settings(settings, self._desired_settings())
         if not (outdated or buggify("unchanged settings rewritten")):
             return False
-        if not self._configuring:
+        if self._configuring is None:
             self._configure_next = True
             self._schedule()
         return True
 
     def _propose_settings(self) -> None:
-        self._configure_next, self._configuring = False, True
-        configure = Batch(self.id, BatchKind.WRITE, self._on_configured)
+        self._configure_next = False
+        configure = self._configuring = Batch(self.id, BatchKind.WRITE, self._on_configured)
         configure.ops = CommandBatch([self._desired_settings()])
         if batches := self._admit([configure]):
             self._propose(batches)
@@ -1336,7 +1341,7 @@ class Replica:
         )
 
     def _on_configured(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
-        self._configuring = False
+        self._configuring = None
 
     def _update_raft_metrics(self) -> None:
         """Copy the Raft group's counters into ``metrics``.

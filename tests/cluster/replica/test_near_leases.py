@@ -316,3 +316,22 @@ def test_find_prefixed_writes_misses_no_write(ops: list[Any]) -> None:
 def test_find_prefixed_writes_rules_out_reads_and_other_keys() -> None:
     ops = CommandBatch([Get(b"near:"), Set(b"near:1", b""), Set(b"a", b"near:"), Incr(b"near:")])
     assert find_prefixed_writes(decode_commands(ops.encode()), (b"near:",)) == [1, 3]
+
+
+def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory() -> None:
+    """The settings carry the larger budget, so they must not queue behind those writes."""
+    stage = start(leader_placement="first", max_memory=4 * 2**20, max_value_bytes=2**21)
+    replica, results = stage.node("n1").replicas[1], list[Result]()
+    stage.wait(1.0)
+    assert acquire(stage, new_key(stage, 1)) is not None
+    for node in stage.cluster.nodes.values():
+        node.reports.settings = msgspec.structs.replace(
+            node.reports.settings, near_cache_lease_ms=250
+        )
+        node.reports.send_soon()
+    stage.until(lambda: bool(replica.leases._waiting))
+    large = Set(stage.key_of(1), bytes(replica.machine.settings.budget_bytes + 1000))
+    stage.node("n1").submit((large,), stage.node("n1").now() + 5, results.extend)
+    stage.until(lambda: replica.demand.holding)
+    assert duration(stage, lambda: stage.until(lambda: bool(results))) < LEASE_S + PROMPT_S
+    assert results[0].status is Status.CREATED
