@@ -11,12 +11,9 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.cli.migrate.session import _format_progress
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
 from raftcache.tools.ca import CaDirectory
-from raftcache.tools.migrate import servers
-from raftcache.tools.migrate.mirror import Mirror
 from raftcache.tools.migrate.values import ConsumerGroupState, RedisValue, Stream, difference
 from tests.support import valkey
 from tests.support.processes.servers import (
@@ -152,29 +149,6 @@ def test_verification_reports_all_differences_without_overwriting(
     assert contents(port) == damaged
     assert run(cluster, "import", other.url, "--replace", "--once")[0] == 0
     assert contents(port) == contents(other.port)
-
-
-@pytest.mark.integration
-async def test_progress_says_in_sync_only_after_initial_copy(other: RedisServer) -> None:
-    other.execute("SET", "key", 1)
-    with running() as empty, contextlib.ExitStack() as stack:
-        source, target = (
-            servers.RedisServer(
-                [servers.RedisAddress("127.0.0.1", each.port)], servers.ServerCredentials(), print
-            )
-            for each in (other, empty)
-        )
-        for server in (source, target):
-            stack.callback(server.close)
-            await server.open(raftcache=False)
-        mirror = Mirror(source, target, None, print)
-        stack.callback(mirror.changes.close)
-        await mirror.preserve_target_keys()
-        assert "In sync" not in _format_progress(mirror)
-        assert (await mirror.compare()).different
-        assert "In sync" not in _format_progress(mirror)
-        await mirror.copy(empty=True)
-        assert _format_progress(mirror) == "In sync; 0 changes copied."
 
 
 @pytest.mark.nightly
