@@ -25,6 +25,8 @@ COMPOSE_RELEASE = "trixie"
 """The first Debian release with Compose v2. Version 1 does not support the top-level ``name``
 key.
 """
+BOOTSTRAP_TIMEOUT_S = 900.0
+"""Time limit for building the base image, which can take over 4 minutes on a busy host."""
 _PACKAGES = "ca-certificates,python3,python3-venv,python3-dev,gcc,libc6-dev"
 """Packages of the base image. They include a compiler, because the build container may not be able
 to reach a mirror.
@@ -55,7 +57,8 @@ def _bootstrap(archive: Path) -> None:
             f"--customize-hook=upload /{_CERTIFICATES} /{_CERTIFICATES}",
             f"--customize-hook=printf '{config}' > \"$1/etc/pip.conf\"",
         ]
-    _run(*command, "--format=tar", BASE_RELEASE, str(archive), _mirror(), timeout_s=240)
+    command += ["--format=tar", BASE_RELEASE, str(archive), _mirror()]
+    _run(*command, timeout_s=BOOTSTRAP_TIMEOUT_S)
 
 
 def compose_plugin(directory: Path, cache: Path) -> None:
