@@ -31,10 +31,12 @@ from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.service import (
     ClusterStatus,
     Consistency,
+    GroupMemory,
     GroupOverview,
     GroupStatus,
     History,
     MemberStatus,
+    MemoryStatus,
     NodeOverview,
     Overview,
 )
@@ -243,7 +245,12 @@ class FakeService:
             for g in status.groups
         )
         history = History(2.0, 150, (0.0, 201.0), (None, 0.2), (None, 1.5))
-        return Overview("demo", "n1", "0.1.0", tuple(nodes), tuple(groups), history)
+        usage = (
+            GroupMemory(g.id, "ok", g.bytes, 0, g.limit_bytes, "n1", g.evictions, 0, 0, 0)
+            for g in status.groups
+        )
+        memory = MemoryStatus(tuple(usage), fullest_group=status.groups[-1].id)
+        return Overview("demo", "n1", "0.1.0", tuple(nodes), tuple(groups), history, memory=memory)
 
     missing_replicas: str | None = None
 
