@@ -1,6 +1,6 @@
 """raftcache in Docker containers, based on ``docker/compose.yaml``.
 
-The containers are built, sandboxed and named as in the Compose file. Only their networks differ:
+The containers are built, sandboxed and named as in the Compose file, but their networks differ:
 each pair of nodes has its own network instead of one shared peer network. A link is cut with
 ``docker network disconnect``, so any partition can be created with ordinary Docker access. A link
 is always cut in both directions.
@@ -279,6 +279,8 @@ class DockerRaftcache(RaftcacheSystem):
                 f"  {node}:",
                 # An automatic restart would hide an unexpected exit.
                 '    restart: "no"',
+                # The harness polls /readyz itself, and each health check would start a process.
+                "    healthcheck: !override {disable: true}",
                 f"    environment: {json.dumps(self.settings(node))}",
                 f"    ports: !override {json.dumps(ports)}",
                 f"    networks: !override {json.dumps(networks)}",
@@ -352,8 +354,9 @@ class DockerRaftcache(RaftcacheSystem):
         async with self._locks[node]:
             if self.running(node):
                 return
-            await docker("start", self._container(node))
-            waiter = ["docker", "wait", self._container(node)]
+            await _docker_with_retries("start", self._container(node), unchanged=())
+            # The exit status that `docker wait` prints must not end up in the node's log.
+            waiter = ["sh", "-c", 'exec docker wait "$0" >/dev/null', self._container(node)]
             self._processes[node] = [self._spawn(node, waiter, os.environ)]
 
     async def kill(self, node: str) -> None:
