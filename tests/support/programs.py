@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+APT_TIMEOUT_S = 1200.0
+"""Time limit for apt-get. It is generous, because killing apt-get leaves packages unconfigured."""
 in_default_tier = False
 """Whether the running test is in the default tier, which must not need external programs."""
 
@@ -87,7 +89,7 @@ def install(*packages: str) -> bool:
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=300,
+            timeout=APT_TIMEOUT_S,
             check=False,
         )
         if result.returncode != 0 and arguments[0] == "install":

@@ -19,7 +19,7 @@ from tests.support.programs import apt_lock, install
 PROGRAMS: Final = ROOT / "tests/works_with"
 HOME: Final = ROOT / ".pytest_cache" / "works_with"
 """Directory that caches the libraries between runs. ``make clean`` removes it."""
-INSTALL_TIMEOUT_S: Final = 120.0
+INSTALL_TIMEOUT_S: Final = 600.0
 
 
 @cache
@@ -55,15 +55,12 @@ def node(*only: str) -> tuple[Path, Path]:
     if only:
         versions = json.loads(manifest)["dependencies"]
         manifest = json.dumps({"dependencies": {name: versions[name] for name in only}}).encode()
-    manifest_path = directory / "package.json"
-    if not manifest_path.exists() or manifest_path.read_bytes() != manifest:
-        manifest_path.write_bytes(manifest)
-        options = "--ignore-scripts", "--no-audit", "--no-fund"
-        try:
-            _run(program, npm, "install", *options, cwd=directory)
-        except BaseException:
-            manifest_path.unlink()
-            raise
+    installed = directory / "installed.json"
+    if not installed.exists() or installed.read_bytes() != manifest:
+        installed.unlink(missing_ok=True)
+        (directory / "package.json").write_bytes(manifest)
+        _run(program, npm, "install", "--ignore-scripts", "--no-audit", "--no-fund", cwd=directory)
+        installed.write_bytes(manifest)
     return Path(program), directory
 
 
