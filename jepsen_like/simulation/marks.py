@@ -28,6 +28,11 @@ ALWAYS_ENABLED: Final = {
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
     "wait queues dropped": 0.05,
+    "all keys invalidated during a command": 0.03,
+    "too many changes to report": 0.005,
+    "changes too large to send": 0.01,
+    "all near copies revoked": 0.2,
+    "script run again in a worker": 0.15,
     "entry applied in small steps": 0.5,
     "evaluation with log entries in flight": 0.5,
 }

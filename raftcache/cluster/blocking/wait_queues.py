@@ -441,6 +441,7 @@ class _Serving:
         op, client = queued.op, queued.client
         queues._remove(client)
         queues._evaluated[client] = queued
+        mark("command of a blocked client about to be evaluated")
         overlay, result = self._overlay, None
         deferred, overlay.deferred = overlay.deferred, None
         try:

@@ -29,7 +29,7 @@ from raftcache.cluster.pubsub.subscriptions import Subscriptions
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 
 RENEW_INTERVAL_S: Final = 0.2
 """Maximum interval between renewals of a node's change feed subscriptions.
@@ -382,7 +382,8 @@ class ChangeFeeds:
 
     def _send(self, replica: Replica, node: str, changes: Changes) -> None:
         encoded = payload(changes)
-        if node in self._congested or len(encoded.data) > MAX_CHANGES_BYTES:
+        too_large = len(encoded.data) > MAX_CHANGES_BYTES or buggify("changes too large to send")
+        if node in self._congested or too_large:
             del self._followers[replica][node]
         else:
             self._peers.send(node, encoded)

@@ -40,7 +40,7 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.pubsub.subscriptions import Subscriptions, size_of
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 SLOW_NODE_TIMEOUT_S: Final = 0.25
@@ -213,6 +213,8 @@ class Channels:
                     return
                 else:
                     nodes = [node for node in self._peers.connected_nodes if node not in full]
+                    if nodes and buggify("message not sent to a node"):  # as if it were silent
+                        del nodes[self._number % len(nodes)]
                     self._send(heapq.heappop(self._publishers), nodes)
         finally:
             self._sending = False

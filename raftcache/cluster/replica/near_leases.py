@@ -433,7 +433,7 @@ class NearLeases:
         """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
-        if ALL_KEYS in keys or size > MAX_REVOKED_BYTES:
+        if ALL_KEYS in keys or size > MAX_REVOKED_BYTES or buggify("all near copies revoked"):
             held, session.keys = frozenset(session.keys), set()
             self._charge(session, SESSION_BYTES - session.bytes)
             return held, frozenset((ALL_KEYS,))

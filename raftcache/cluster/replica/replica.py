@@ -446,7 +446,7 @@ class Replica:
     def _notify_listeners(self, index: int, cleared: bool) -> None:
         table = self.machine.cache.table
         keys, table.changed = table.changed, []
-        if keys is not None and len(keys) > MAX_REPORTED_KEYS:
+        if keys and (len(keys) > MAX_REPORTED_KEYS or buggify("too many changes to report")):
             keys = None
         if keys is None:
             mark("changes of a log entry not reported")

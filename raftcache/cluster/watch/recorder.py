@@ -442,6 +442,8 @@ class Recorder:
             reader.answered = True
             page = HistoryPage(recording.group, after, start, records, fresh_at)
             self._peers.send(node, payload(page))
+            if buggify("history request answered twice"):  # as when it was renewed meanwhile
+                self._peers.send(node, payload(page))
 
     # -- connections
 

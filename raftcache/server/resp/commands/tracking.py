@@ -46,6 +46,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.messages import Interest
 from raftcache.cluster.pubsub.prefixes import PrefixIndex
+from raftcache.runtime.buggify import buggify
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.commands.pubsub import FEEDS_UNAVAILABLE, INVALIDATIONS
 from raftcache.server.resp.plans import DeferredPlan, Plan, Steps
@@ -308,6 +309,8 @@ class Tracker:
             for each in queued if command.name == "exec" else [(command, args)]:
                 with suppress(RedisError):
                     self._register_keys(each[0], each[0].keys(each[1]), position)
+        if self._reading and buggify("all keys invalidated during a command"):
+            self._tracking.on_all_keys()
         self.caching = False
 
     def _register_keys(self, command: CommandSpec, names: Sequence[bytes], position: int) -> None:

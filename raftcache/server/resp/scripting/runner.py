@@ -22,6 +22,7 @@ from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.native import ENABLED, core
+from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeoutError
 from raftcache.server.resp.backend import Backend
@@ -196,7 +197,8 @@ class LuaRunner:
                 else:
                     if self._isolated:
                         self._isolated.pop(name, None)
-                    return reply
+                    if not buggify("script run again in a worker"):
+                        return reply
                 finally:
                     self._idle.append(interpreter)
                 host.restart()
