@@ -25,6 +25,7 @@ COUNTERS: Final = (
     "lossy forced recoveries",
     "backups restored",
     "requests permitted by an ACL",
+    "ACL decisions checked",
     "permissions revoked",
     "requests after a revocation",
     "restarts with changed settings",

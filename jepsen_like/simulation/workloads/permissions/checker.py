@@ -1,0 +1,172 @@
+"""Checker for the replication and the enforcement of the user table.
+
+It records when each node adopts each table. A node's decision on a request must agree with some
+table that the node had between the request and the reply. In addition:
+
+- A node never adopts an older table, and its lease ends within ``acl_lease`` of the next change.
+- A change is acknowledged before its timeout only if all connected nodes have adopted it.
+- A change to one user leaves the other users as they are.
+- A write that was denied has no effect.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from jepsen_like.reference import ReferenceModel
+from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.state_checker import StateChecker
+from jepsen_like.simulation.workloads.permissions.rules import MARKER, PREFIX, USER, Need, Rules
+from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
+from raftcache.cluster.metadata.users import ACK_TIMEOUT_S, GROUP, NO_USERS, UserTable
+from raftcache.server.acl.rules import unpack_all
+
+TOKEN: Final = re.compile(r"token\d+x")
+"""The unique value of a write."""
+
+
+class _Table(NamedTuple):
+    """A user table, and the simulated time at which a node or the log obtained it."""
+
+    since: float
+    version: int
+    rules: Rules
+    identity: int = 0
+
+
+class PermissionChecker:
+    """The history of the user table in the log and on each node."""
+
+    def __init__(self, cluster: Cluster, checker: StateChecker) -> None:
+        self._cluster, self._scheduler = cluster, cluster.scheduler
+        self.rules = [Rules()]
+        """All definitions of the user that were sent, by number."""
+        self.written_at: dict[tuple[bytes, int], float] = {}
+        """The simulated time of each write to the user's keys, by key and version."""
+        self._logged: list[_Table] = []
+        self._last = UserTable()
+        self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
+        self._stored_tokens: set[str] = set()
+        self._denied_tokens: set[str] = set()
+        checker.entry_listeners.append(self._on_entry)
+        checker.node_listeners.append(self._on_node)
+
+    def _describe(self, table: UserTable) -> _Table:
+        now, user = self._scheduler.now, unpack_all(table.value).get(USER.encode())
+        if user is None:
+            return _Table(now, table.version, Rules())
+        number = int(user.selectors[0].keys[0][0].removeprefix(MARKER.encode()))
+        return _Table(now, table.version, self.rules[number], user.identity)
+
+    # -- replication
+
+    def _on_entry(self, group: int, _index: int, model: ReferenceModel) -> None:
+        for key in model.changed:
+            if key.startswith(PREFIX.encode()) and (entry := model.entries.get(key)):
+                self.written_at.setdefault((key, entry.version), self._scheduler.now)
+                self._stored_tokens.update(TOKEN.findall(str(entry.value)))
+                self._check_tokens()
+        if group == GROUP and model.users[: len(self._last.digest) or None] != self._last.digest:
+            table = UserTable.decode(model.users)
+            before, after = unpack_all(self._last.value), unpack_all(table.value)
+            changed = [x for x in {**before, **after} if before.get(x) != after.get(x)]
+            if len(changed) > 1:
+                self._scheduler.violation("ACL change overwrote another", f"it changed {changed}")
+            self._last = table
+            self._logged.append(self._describe(table))
+
+    def _on_node(self, node: SimNode) -> None:
+        self._adopted[node.name].append(self._describe(node.users.table))
+        node.users._adopt = partial(self._adopt, node.name, node.users._adopt)  # type: ignore[method-assign]
+
+    def _adopt(self, node: str, adopt: Callable[[UserTable], None], table: UserTable) -> None:
+        history, new = self._adopted[node], self._describe(table)
+        if new.version < history[-1].version:
+            self._scheduler.violation("older user table adopted", f"{node}: {new}")
+        if history[-1].rules.number and new.identity != history[-1].identity:
+            history.append(new._replace(rules=Rules()))  # the user was deleted in between
+        if new.version != history[-1].version or new.rules != history[-1].rules:
+            history.append(new)
+        adopt(table)
+
+    def _usable_until(self, version: int) -> float:
+        """Return the simulated time at which the last lease on a table must have ended."""
+        replaced_at = next((x.since for x in self._logged if x.version > version), math.inf)
+        return replaced_at + LEASE_S * CLOCK_MARGIN
+
+    def check_leases(self) -> None:
+        """Check that no node trusts a replaced table for longer than ``acl_lease``."""
+        for name, node in self._cluster.nodes.items():
+            version, remaining_s = node.users.table.version, node.users._valid_until - node.now()
+            until = self._scheduler.now + remaining_s
+            if version > NO_USERS and remaining_s > 0 and until > self._usable_until(version):
+                details = f"{name} trusts the replaced version {version} until {until:.3f} s"
+                self._scheduler.violation("ACL lease too long", details)
+
+    def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
+        """Return a function to call once ``node`` has acknowledged the change to ``rules``."""
+        nodes, began, first = self._cluster.nodes, self._scheduler.now, len(self._logged)
+        if (server := nodes.get(node)) is None:
+            return lambda: None
+        connections = server._connections.copy()
+        peers = [nodes[x] for x in server.peers.connected_nodes if x in nodes]
+        peers = [x for x in peers if server.peers.connected(x.name) and x.peers.connected(node)]
+
+        def on_acknowledged() -> None:
+            version = next((x.version for x in self._logged[first:] if x.rules == rules), 0)
+            if self._scheduler.now - began > ACK_TIMEOUT_S / CLOCK_MARGIN:
+                return
+            for each in (server, *peers):
+                connected = server._connections[each.name] == connections[each.name]
+                if connected and each.users.table.version < version:
+                    details = f"{node} replied before {each.name} had the rules {rules.number}"
+                    self._scheduler.violation("ACL change acknowledged too early", details)
+
+        return on_acknowledged
+
+    # -- enforcement
+
+    def _tables(self, node: str, since: float) -> list[_Table]:
+        """Return the tables that ``node`` has had from the simulated time ``since`` until now."""
+        history = self._adopted[node]
+        return history[max(0, sum(each.since < since for each in history) - 1) :]
+
+    def check(
+        self, node: str, since: float, needs: Sequence[Need], permitted: bool, request: object
+    ) -> None:
+        """Check a decision that ``node`` has made on ``request`` since the time ``since``."""
+        tables = self._tables(node, since)
+        self._cluster.counts["ACL decisions checked"] += 1
+        if permitted:
+            usable = [x.rules for x in tables if since <= self._usable_until(x.version)]
+            valid = all(any(rules.grants(need) for rules in usable) for need in needs)
+        else:
+            valid = any(not x.rules.grants(need) for x in tables for need in needs)
+            self.on_denied(TOKEN.findall(str(request)))
+        if not valid:
+            self._scheduler.violation(
+                "forbidden request permitted" if permitted else "permitted request denied",
+                f"{request} on {node}, since {since:.6f} s, needs {needs}; the node had {tables}",
+            )
+
+    def check_connection(self, node: str, logged_in_at: float, sent_at: float) -> None:
+        """Check a connection that has served a request, which was sent at ``sent_at``."""
+        for each in self._tables(node, logged_in_at):
+            if logged_in_at < each.since < sent_at and not each.rules.number:
+                details = f"{node} deleted the user at {each.since:.6f} s"
+                self._scheduler.violation("connection outlived its user", details)
+
+    def on_denied(self, tokens: Iterable[str]) -> None:
+        """Record that the writes of ``tokens`` must have no effect."""
+        self._denied_tokens.update(tokens)
+        self._check_tokens()
+
+    def _check_tokens(self) -> None:
+        if applied := self._denied_tokens & self._stored_tokens:
+            self._denied_tokens -= applied
+            self._scheduler.violation("denied write applied", f"{sorted(applied)}")

@@ -1,0 +1,102 @@
+"""Random ACL rules, and a model of what they permit that shares no code with the server."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+USER: Final = "restricted"
+PREFIX: Final = "permitted:"
+AREAS: Final = tuple(f"{PREFIX}{letter}:" for letter in "abcd")
+"""The prefixes of the keys and channels. The rules treat each prefix differently."""
+NAME: Final = re.compile(rf"{PREFIX}[a-d]:\w+")
+KEYSPACE_PATTERN: Final = f"__keyspace@0__:{PREFIX}*"
+MARKER: Final = "rules"
+"""Prefix of a key pattern that matches no key, and contains the number of the rules."""
+
+
+class Need(NamedTuple):
+    """The permissions that one command needs. A single selector must grant all of them."""
+
+    command: str = ""
+    keys: Sequence[tuple[str, str]] = ()
+    """Pairs of an access mode and a key. The mode is ``R``, ``W``, ``RW``, or empty for any."""
+    databases: Sequence[int] = ()
+    channel: str = ""
+    password: str = ""
+    """If set, the only need is to log in with this password."""
+
+
+class ModelSelector(NamedTuple):
+    """One ACL selector."""
+
+    denied: Sequence[str]
+    modes: dict[str, str]
+    """The access modes of the key prefixes that have a pattern."""
+    channels: Sequence[str]
+    databases: Sequence[int]
+    wildcard: str
+    """The end of each key pattern. The C fast path supports only ``*``."""
+
+    @classmethod
+    def random(cls, rng: random.Random, commands: Sequence[str]) -> ModelSelector:
+        """Return a selector that denies some of ``commands``."""
+        modes = rng.sample(("RW", "RW", "RW", "R", "W", ""), len(AREAS))
+        return cls(
+            [name for name in commands if rng.random() < 0.15],
+            {area: mode for area, mode in zip(AREAS, modes, strict=True) if mode},
+            rng.sample(AREAS, 2),
+            rng.choice(((0, 1), (0, 1), (0,), (0,), (1,))),
+            rng.choice(("*", "*", "?*")),
+        )
+
+    def encode(self) -> list[str]:
+        """Return the selector as ACL rules."""
+        return [
+            *("+@all", "-@admin", *(f"-{name}" for name in self.denied)),
+            *(f"%{mode}~{area}{self.wildcard}" for area, mode in self.modes.items()),
+            *(f"&{area}*" for area in self.channels),
+            f"&{KEYSPACE_PATTERN}",
+            f"db={','.join(map(str, self.databases))}",
+        ]
+
+    def grants(self, need: Need) -> bool:
+        """Return whether this selector has all permissions in ``need``."""
+        modes = [(mode, self.modes.get(key[: len(AREAS[0])])) for mode, key in need.keys]
+        return (
+            need.command not in self.denied
+            and all(granted is not None and mode in granted for mode, granted in modes)
+            and all(database in self.databases for database in need.databases)
+            and (not need.channel or need.channel.startswith((*self.channels,)))
+        )
+
+
+class Rules(NamedTuple):
+    """One definition of ``USER``. The default instance stands for a user that does not exist."""
+
+    number: int = 0
+    enabled: bool = False
+    password: str = ""
+    selectors: Sequence[ModelSelector] = ()
+
+    def command(self) -> tuple[str, ...]:
+        """Return the command that establishes this definition."""
+        if not self.number:
+            return "ACL", "DELUSER", USER
+        root, *others = (selector.encode() for selector in self.selectors)
+        return (
+            *("ACL", "SETUSER", USER, "reset", "on" if self.enabled else "off"),
+            "#" + hashlib.sha256(self.password.encode()).hexdigest(),
+            f"~{MARKER}{self.number}",
+            *root,
+            *(f"({' '.join(rules)})" for rules in others),
+        )
+
+    def grants(self, need: Need) -> bool:
+        """Return whether the user has the permissions in ``need``."""
+        if need.password:
+            return self.enabled and need.password == self.password
+        return any(selector.grants(need) for selector in self.selectors)
