@@ -34,7 +34,7 @@ redis.call('SET', KEYS[1], ARGV[1])
 return 1
 """
 
-PUSH_KINDS: Final = (b"message", b"pmessage", b"invalidate")
+PUSH_KINDS: Final = (b"message", b"pmessage", b"smessage", b"invalidate")
 """The first elements of the push messages that do not reply to a command."""
 
 Command = tuple[str | int | float | bytes, ...]

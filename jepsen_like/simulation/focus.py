@@ -22,12 +22,14 @@ from jepsen_like.simulation.workloads import near, watch
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
 from jepsen_like.simulation.workloads.changes import ChangeWorkload
 from jepsen_like.simulation.workloads.notifications import NotificationWorkload
+from jepsen_like.simulation.workloads.permissions.clients import PermissionWorkload
+from jepsen_like.simulation.workloads.pubsub import SimPubSubWorkload
 from jepsen_like.simulation.workloads.queues import SimQueueWorkload
 from jepsen_like.simulation.workloads.tracking import SimTrackingWorkload
 from jepsen_like.simulation.workloads.ttl import SimTtlClient
 from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
+from jepsen_like.workloads.functions import FunctionClient
 from jepsen_like.workloads.ledgers import LedgerWorkload
-from jepsen_like.workloads.pubsub import PubSubWorkload
 from jepsen_like.workloads.self_checking import ScanClient
 from jepsen_like.workloads.users import LEASE_S, AclWorkload
 
@@ -117,23 +119,28 @@ TESTERS: Final[Mapping[str, Focus]] = {
         rate=0.0,
     ),
     "ledgers": Focus(
-        clients=lambda run: [LedgerWorkload(run.target)],
+        clients=lambda run: [
+            LedgerWorkload(run.target),
+            *(FunctionClient(run.target, name) for name in "ab"),
+        ],
         code=(*_SCRIPTS, "cache.engine"),
         faults=(*_FAILOVER, "slow"),
     ),
     "queues": Focus(
-        clients=lambda run: [SimQueueWorkload(run.cluster, run.target)],
+        clients=lambda run: [
+            SimQueueWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks)
+        ],
         code=("cluster.blocking", "cluster.routing.exactly_once"),
         faults=(*_FAILOVER, *_LINKS),
     ),
     "pubsub": Focus(
         clients=lambda run: [
-            PubSubWorkload(run.target, notifications=False),
+            SimPubSubWorkload(run.target, run.invariants.state_checker),
             NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
             ChangeWorkload(run.target, "notified"),
         ],
         code=("cluster.pubsub",),
-        faults=(*_LINKS, "pause", "snapshot", "leave"),
+        faults=(*_LINKS, "pause", "snapshot", "leave", "crash-kill", "crash-loop"),
     ),
     "tracking": Focus(
         clients=lambda run: [
@@ -156,17 +163,29 @@ TESTERS: Final[Mapping[str, Focus]] = {
         settings={"backup_timeout": (BACKUP_TIMEOUT_S,)},
     ),
     "users": Focus(
-        clients=lambda run: [AclWorkload(run.target)],
+        clients=lambda run: [
+            AclWorkload(run.target),
+            PermissionWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
+        ],
         code=("cluster.metadata.users", "server.acl"),
         faults=("partition-one", "partition-leader", "pause", "crash-kill"),
         fault_seconds=(1.5 * LEASE_S, 2 * LEASE_S),
-        settings={"acl_lease": (LEASE_S,)},
+        settings={
+            "acl_lease": (LEASE_S,),
+            "notify_keyspace_events": ("", "KA"),
+            "watch_retention": watch.SETTINGS["watch_retention"],
+        },
         min_seconds=2.5 * LEASE_S,
-        rate=10.0,
     ),
     "watch": Focus(
         clients=lambda run: [
-            watch.SimWatchWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks)
+            watch.SimWatchWorkload(
+                run.cluster,
+                run.target,
+                run.invariants.state_checker,
+                run.marks,
+                flushed=not run.options.clients,
+            )
         ],
         code=("cluster.watch",),
         faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
@@ -264,19 +283,27 @@ COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
 
 SPECIAL: Final[Mapping[str, Focus]] = {
     "single-node": Focus(options={"nodes": (1,)}),
-    "alone": Focus(options={"clients": (0,)}),
+    # A watch stream can replay a flush only from a history that retains it.
+    "alone": Focus(options={"clients": (0,)}, settings={"max_watch_history": (2**20,)}),
+    "partial-replication": Focus(
+        faults=("partition-one", "snapshot"), options={"nodes": (5,), "replication": (3,)}
+    ),
 }
-"""Runs with one node, and runs without workers.
+"""Runs with one node, without workers, or with nodes that lack a replica of some group.
 
-Without workers, the only testers are ``near`` and ``tracking`` if the run has ``near``, and
-otherwise ``redis``. They can then send commands that flush or count all keys.
+Without workers, the only testers are ``FLUSH_TESTERS`` if the run has ``near``, and otherwise
+``redis``. They can then send commands that flush or count all keys.
 """
+FLUSH_TESTERS: Final = ("near", "tracking", "watch")
+_FORWARDED: Final = frozenset(("pubsub", "tracking", "watch"))
+"""The testers of features that take another code path on a node without a replica."""
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
 """All declarations by name. If their ``options`` conflict, the earlier one takes precedence."""
 
+_FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
-    (*TESTERS, "alone redis", "single-node", "alone near tracking"),
+    (_FLUSHES, *TESTERS, "alone redis", "single-node"),
     (*reversed([*TESTERS]), "pipelines", "http", "contention", "watch", "near", "queues"),
     (*[*TESTERS][::2], "redis", *[*TESTERS][1::2], "pipelines"),
     (*TOPICS,),
@@ -294,7 +321,8 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
     ]
     if "alone" in items[0]:
         return {*items[0].split(), items[3]}
-    return {*items, "ttl" * (rng.random() < 0.3)} - {""}
+    partial = not _FORWARDED.isdisjoint(items) and rng.random() < 0.4
+    return {*items, "ttl" * (rng.random() < 0.3), "partial-replication" * partial} - {""}
 
 
 def code_of(names: Iterable[str]) -> tuple[str, ...]:

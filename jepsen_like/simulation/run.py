@@ -45,7 +45,14 @@ from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
 from jepsen_like.simulation.faults.injector import Injector
 from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S
-from jepsen_like.simulation.focus import COLLECTIONS, FOCUSES, TESTERS, code_of, focus_faults
+from jepsen_like.simulation.focus import (
+    COLLECTIONS,
+    FLUSH_TESTERS,
+    FOCUSES,
+    TESTERS,
+    code_of,
+    focus_faults,
+)
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
@@ -268,7 +275,7 @@ class SimRun:
         )
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         if not options.clients and "near" in options.testers:
-            testers = [TESTERS[name] for name in ("near", "tracking") if name in options.testers]
+            testers = [TESTERS[name] for name in FLUSH_TESTERS if name in options.testers]
             self.strict, self.participants = [], [x for each in testers for x in each.clients(self)]
             return
         if not options.clients:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from jepsen_like.clients.host import ClientHost
@@ -37,6 +37,11 @@ DELIVERY_TIMEOUT_S: Final = 6.0
 Messages that are still missing then are a violation, unless the subscriber was disconnected.
 """
 POLL_INTERVAL_S: Final = 0.1
+PUBLISH_SCRIPT: Final = b"""redis.call(ARGV[1], ARGV[2], KEYS[1] .. ' ' .. ARGV[3])
+redis.call('SET', KEYS[1], ARGV[3])
+if ARGV[4] == 'isolate' then newproxy() end  -- forces a rerun in a worker process
+if ARGV[4] == 'cross' then redis.call('EXISTS', 'a', 'b', 'c') end  -- one at the sequencer
+return 1"""
 
 
 class PushClient(SelfCheckingClient):
@@ -80,6 +85,8 @@ class Publication(NamedTuple):
     """Time, in seconds, at which the publisher sent its ``SET`` and ``PUBLISH``
     commands.
     """
+    published: bool
+    """Whether the message is known to be published. A script succeeds even if it is not."""
 
 
 @dataclass(slots=True)
@@ -118,6 +125,8 @@ class PubSubWorkload(PushClient):
         """
         self._received: dict[PushConnection, ReceivedMessages] = {}
         self._notifications_enabled = False
+        self._sharded: set[bytes] = set()
+        """The keys whose publishers use the shard channel of the same name."""
 
     def start(self) -> None:
         """Start the publishers and subscribers."""
@@ -131,27 +140,44 @@ class PubSubWorkload(PushClient):
         if self._notifications and not self._notifications_enabled and self._random.random() < 0.4:
             await connection.execute((b"config", b"set", b"notify-keyspace-events", b"K$"))
             self._notifications_enabled = True
-        for _ in range(self._random.randint(1, 30)):
+        for _ in range(self._random.randint(1, 12)):
             if self._stopped:
                 return
             first, sent_at = self._written[key] + 1, self._host.time_s
             numbers = range(first, first + self._random.choice((1, 1, 4)))
             self._written[key] += len(numbers)
-            await connection.execute(
-                *(each for number in numbers for each in self._commands(key, number))
-            )
-            self._sent += (Publication(key, number, sent_at) for number in numbers)
+            pipeline = {number: self._commands(key, number) for number in numbers}
+            await connection.execute(*chain.from_iterable(pipeline.values()))
+            for number, commands in pipeline.items():
+                scripted = any(PUBLISH_SCRIPT in command for command in commands)
+                published = self._was_published(b"%b %d" % (key, number), scripted)
+                self._sent.append(Publication(key, number, sent_at, published))
             self._check_reads()
             await self._pause()
 
+    def _was_published(self, data: bytes, scripted: bool) -> bool:
+        """Return whether the message ``data`` of an acknowledged command is known to be sent."""
+        del data
+        return not scripted
+
     def _commands(self, key: bytes, number: int) -> list[Args]:
         write, roll = (b"set", key, b"%d" % number), self._random.random()
-        publish = b"publish", self._channel, b"%b %d" % (key, number)
-        if roll < 0.5:
+        if number == 1 and self._random.random() < 0.25:
+            self._sharded.add(key)
+        verb = b"spublish" if key in self._sharded else b"publish"
+        publish = verb, self._channel, b"%b %d" % (key, number)
+        rerun = self._random.choice((b"", b"isolate", b"cross"))
+        call = b"eval", PUBLISH_SCRIPT, b"1", key, verb, self._channel
+        script = *call, b"%d" % number, rerun
+        if roll < 0.3:
             return [write, publish]
+        if roll < 0.55:
+            return [script]
         if roll < 0.8:
-            return [(b"multi",), publish, write, (b"exec",)]
-        aborted_publish = b"publish", self._channel, key + b" 0"
+            body = self._random.choice(([publish, write], [script]))
+            spans_groups = [(b"exists", b"a", b"b", b"c")] * (self._random.random() < 0.3)
+            return [(b"multi",), *body, *spans_groups, (b"exec",)]
+        aborted_publish = verb, self._channel, key + b" 0"
         if roll < 0.9:
             return [(b"watch", key), write, (b"multi",), aborted_publish, (b"exec",), publish]
         return [write, (b"multi",), aborted_publish, (b"discard",), publish]
@@ -168,6 +194,8 @@ class PubSubWorkload(PushClient):
             return
         key, text = data.split()
         numbers = received.numbers.setdefault(key, [])
+        if (push[0] == b"smessage") != (key in self._sharded):
+            self._host.violation("message delivered on the wrong channel", repr(push))
         if int(text) and numbers and int(text) <= numbers[-1]:
             self._host.violation(
                 "Pub/Sub message delivered out of order",
@@ -201,7 +229,7 @@ class PubSubWorkload(PushClient):
         self._check_reads()
 
     def _check_reads(self) -> None:
-        for key, number, _ in self._sent if self._stale_reads else ():
+        for key, number, *_ in self._sent if self._stale_reads else ():
             if (found := self._stale_reads.pop((key, number), None)) is not None:
                 problem = (
                     "from an aborted transaction" if found < 0 else "before its write was visible"
@@ -212,8 +240,12 @@ class PubSubWorkload(PushClient):
         received = self._received[connection] = ReceivedMessages()
         events = self._notifications_enabled and self._random.random() < 0.6
         namespace = self._host.namespace.encode()
-        subscriptions = (b"subscribe", self._channel), (b"psubscribe", b"num*" + namespace)
-        commands = [self._random.choice(subscriptions)]
+        subscriptions = [(b"", self._channel), (b"p", b"n?m*" + namespace)]
+        (kind, name), (other_kind, other) = self._random.sample(subscriptions, 2)
+        commands: list[Args] = [(b"hello", self._random.choice((b"2", b"3")))]
+        # A canceled or repeated subscription must not cause a second delivery.
+        commands += (other_kind + b"subscribe", other), (other_kind + b"unsubscribe", other)
+        commands += [(kind + b"subscribe", name)] * 2 + [(b"ssubscribe", self._channel)]
         await connection.execute(
             *commands, *[(b"psubscribe", b"__keyspace@0__:published%b*" % namespace)] * events
         )
@@ -232,16 +264,19 @@ class PubSubWorkload(PushClient):
                     "message or notification not delivered", f"{problem} on {connection.node}"
                 )
         finally:
-            for key, number, sent_at in self._sent:
+            for key, number, *_ in self._expected(since):
                 numbers = received.numbers.get(key)
-                if sent_at > since and numbers and number < numbers[-1] and number not in numbers:
+                if numbers and number < numbers[-1] and number not in numbers:
                     self._host.violation(
                         "subscriber missed a Pub/Sub message", f"{number} of {key!r}"
                     )
 
+    def _expected(self, since: float) -> list[Publication]:
+        return [each for each in self._sent if each.published and each.sent_at > since]
+
     def _missing(self, received: ReceivedMessages, since: float, events: bool) -> str:
-        expected = [each for each in self._sent if each.sent_at > since]
-        for key, number, _ in expected:
+        expected = self._expected(since)
+        for key, number, *_ in expected:
             if number not in received.numbers.get(key, ()):
                 return f"message {number} of {key!r}"
         undelivered = Counter(each.key for each in expected) - received.events

@@ -35,12 +35,14 @@ Many are close to the latency of a pop, so that the timeout races with the pop's
 """
 REPLY_MARGIN_S: Final = 4 * REQUEST_TIMEOUT_S
 """Time that a consumer waits for a reply beyond the command's own timeout."""
+EXTRA_WAKEUPS: Final = 3
+"""Number of further consumers without a timeout that are woken after each round."""
 PROBES: Final = 6
 PROBE_INTERVAL_S: Final = 0.15
 """Seconds between checks that a blocked consumer has been woken by a push to its queue.
 
-Each check is a write such as ``LPUSHX``, which succeeds only if the queue has an element afterward.
-The consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
+Each check writes another key of the same group, and finds that the consumer could proceed. The
+consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
 """
 COUNTERS: Final = {
     "list": "list elements pushed",
@@ -48,6 +50,13 @@ COUNTERS: Final = {
     "stream": "stream entries pushed",
 }
 """The types of queue, each with the name of its counter."""
+_TRANSFERS: Final = {
+    "list": ("RENAME {a} {b}", "COPY {a} {b} REPLACE", "SORT {a} ALPHA STORE {b}"),
+    "zset": ("RENAME {a} {b}", "COPY {a} {b} REPLACE", "ZUNIONSTORE {b} 1 {a}"),
+    "stream": ("RENAME {a} {b}", "COPY {a} {b} REPLACE"),
+}
+"""Commands that fill the queue ``b`` from the key ``a``. A stream loses its consumer group."""
+_SCRIPT: Final = "return redis.call(unpack(ARGV))"
 _GROUP: Final = ("XREADGROUP", "GROUP", "g", "c")
 
 
@@ -175,11 +184,36 @@ class QueueWorkload(SelfCheckingClient):
         self._scores = map(str, count())
         self._kind = "list"
         """The type of the queues in the current round."""
+        self._plain_readers: set[str] = set()
+        """The streams on which a client blocks without a timeout and without a consumer group."""
 
     async def _pause(self) -> None:
         await self._host.think(0.0)
 
     async def _step(self) -> None:
+        await self._run_round()
+        for _ in range(EXTRA_WAKEUPS):
+            with suppress(Rejected, OutcomeUnknown):
+                await self._block_and_wake()
+
+    async def _block_and_wake(self) -> None:
+        key, node = next(self._names), self._random.choice(self._host.nodes)
+        self._kind = self._random.choice(("stream", *COUNTERS))
+        if self._stopped:
+            return
+        if self._kind == "stream":
+            await self._create_group(key)
+        since, consumer = (
+            self._host.time_s,
+            asyncio.ensure_future(self._block_indefinitely(node, key)),
+        )
+        try:
+            await asyncio.sleep(self._random.choice((0, 10, 30)) * self._host.latency_s)
+            await self._check_wakeup(consumer, node, key, since)
+        finally:
+            consumer.cancel()
+
+    async def _run_round(self) -> None:
         first, second, arrivals, blocking_key = (next(self._names) for _ in range(4))
         keys, history, late_retries = (first, second), QueueRound(), self._late_retries()
         self._kind = kind = self._random.choice(("list", *COUNTERS))
@@ -359,13 +393,18 @@ class QueueWorkload(SelfCheckingClient):
         keys = [key, next(self._names)] if several else [key]
         if self._kind == "list":
             command = ["BRPOP", *keys, "0"]
-        elif self._kind == "stream" and self._random.random() < 0.5:
+        elif self._kind == "stream" and self._random.random() < 0.3:
             command = ["XREAD", "BLOCK", "0", "STREAMS", key, "0"]
+            self._plain_readers.add(key)
         else:
             command = self._pop(keys, 0)
         try:
             return await self._call(client, 3600.0, *command)
         except (Rejected, OutcomeUnknown):
+            return None
+        except ValueError as error:
+            if not str(error).startswith(("NOGROUP", "UNBLOCKED")):  # see ``_wake``
+                raise
             return None
         finally:
             await client.close()
@@ -387,29 +426,48 @@ class QueueWorkload(SelfCheckingClient):
             since: Time at which those clients sent their commands.
         """
 
+    async def _wake(self, key: str) -> None:
+        """Change ``key`` in one of the ways that must end the wait of two blocked clients."""
+        rng, roll = self._random, self._random.random()
+        commands: list[tuple[str, ...]]
+        if self._kind == "stream" and key not in self._plain_readers and roll < 0.5:
+            commands = [rng.choice((("XGROUP", "DESTROY", key, "g"),) * 2 + (("DEL", key),))]
+        elif roll < 0.75:
+            source = rng.choice((f"{{{key}}}source", next(self._names)))
+            transfer = rng.choice(_TRANSFERS[self._kind]).format(a=source, b=key)
+            commands = [self._push(source, "wake", "x"), (*transfer.split(),)]
+        else:
+            commands = [self._push(key, "wake", "x") for _ in range(1 + (self._kind == "stream"))]
+        for command in commands:
+            await self._execute(*("EVAL", _SCRIPT, "0") * (rng.random() < 0.25), *command)
+
     async def _check_wakeup(
         self, blocked_consumer: asyncio.Future[Any], node: str, key: str, since: float
     ) -> None:
         if blocked_consumer.done():
             return
-        await self._execute(*self._push(key, "wake", "x"))
+        late_retries = self._late_retries()
+        await self._wake(key)
         self._host.counts["wakeups checked"] += 1
         client = self._host.resp(node)
         try:
             for _ in range(PROBES):
                 await asyncio.wait((blocked_consumer,), timeout=PROBE_INTERVAL_S)
-                probe = {
-                    "list": ("LPUSHX", key, "x"),
-                    "zset": ("ZADD", key, "XX", "INCR", "1", "x"),
-                    "stream": self._push(key, "x"),
-                }[self._kind]
-                if blocked_consumer.done() or not await self._call(client, TIMEOUT_S, *probe):
+                if blocked_consumer.done():
+                    return
+                # A write to the queue itself would wake the consumer once more.
+                await self._call(client, TIMEOUT_S, "SET", f"{{{key}}}probe", "x")
+                if self._kind != "stream" and not await self._call(
+                    client, TIMEOUT_S, "EXISTS", key
+                ):
                     return
         finally:
             await client.close()
+        if self._late_retries() > late_retries:
+            return  # one consumer may have taken both entries of a stream
         if not blocked_consumer.done() and self._host.is_healthy(node, since):
             self._host.violation(
                 "blocked client not woken",
                 f"a client has been blocked on {key} on {node} since {since:.6f} s; expected it"
-                f" to be woken, because the {self._kind} is not empty",
+                f" to be woken, because the {self._kind} has changed",
             )

@@ -1,8 +1,9 @@
 """Workload for watch streams and blocking reads.
 
-Each stream moves from node to node with its last cursor. Cursors and the versions of a key never go
-back, and a stream that reports a write has reported the earlier writes to the same group. Only a
-``resync`` may skip changes, and it must not be the only way to reconnect.
+Each stream moves from node to node with its last cursor, or an earlier one. From there, cursors and
+the versions of a key never go back, and a stream that reports a write has reported the earlier
+writes to the same group. Only a ``resync`` may skip changes, and it must not be the only way to
+reconnect.
 
 A blocking read races with one write to its key. It must return the change, and must not report an
 unchanged key before its wait has ended.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import urlsafe_b64decode
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -29,8 +31,10 @@ from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
 from raftcache.cache.databases import database_of
 from raftcache.cluster.slots import SlotMap
 
-CONNECTED_S: Final = (0.1, 0.3, 0.3, 1.5, 4.0)
+CONNECTED_S: Final = (0.1, 0.1, 0.3, 0.3, 0.3, 1.5, 4.0)
 """Possible times for which a stream stays on one node."""
+EARLIER_CURSORS: Final = 20
+"""Number of past events from which a stream sometimes resumes, so that the node replays more."""
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
 """Number of attempts to resume from a cursor of at most ``RECENT_CURSOR_S`` of which one must
@@ -63,6 +67,7 @@ class WatchStream:
         self.groups = groups
         self._name, self._is_prefix = name, parameter == "prefix"
         self.cursor = ""
+        self.earlier_cursors: deque[str] = deque(maxlen=EARLIER_CURSORS)
         self.received_at = self.resynced_at = 0.0
         self.reported: dict[bytes, int] = {}
         """The latest version of each key that an event has listed since the last ``resync``."""
@@ -86,12 +91,17 @@ class WatchStream:
 class WatchWorkload(SelfCheckingClient):
     """A writer, two watch streams and a blocking reader. The streams may also watch the keys of all
     other clients.
+
+    Args:
+        flushed: Whether another client may flush all keys.
     """
 
     prefix = "watched"
 
-    def __init__(self, host: ClientHost) -> None:
+    def __init__(self, host: ClientHost, *, flushed: bool = False) -> None:
         super().__init__(host)
+        # A blocking read may miss a key that is created and then flushed.
+        self._actions = ["create"] * (0 if flushed else 2) + ["replace", "delete", "expire", "none"]
         self._slots = SlotMap(host.groups)
         self._keys = list(islice(self._names, 4))
         self._list = next(self._names)
@@ -183,8 +193,11 @@ class WatchWorkload(SelfCheckingClient):
                     connection.abort()
 
     async def _receive(self, stream: WatchStream, connection: PipelinedConnection) -> None:
-        if self._random.random() < 0.05:
+        if (roll := self._random.random()) < 0.05:
             stream.cursor = ""
+        elif roll < 0.4 and stream.earlier_cursors:
+            stream.cursor, stream.reported = self._random.choice(stream.earlier_cursors), {}
+            stream.received_at, stream.resynced_at = -RECENT_CURSOR_S, self._host.time_s
         committed = [*map(self._committed, stream.groups)]
         recent = stream.cursor and self._host.time_s - stream.received_at < RECENT_CURSOR_S
         header = f"Last-Event-ID: {stream.cursor}\r\n" if stream.cursor else ""
@@ -210,6 +223,7 @@ class WatchWorkload(SelfCheckingClient):
             details = f"{stream.target} on {node}: {event}: {problem}"
             self._host.violation("watch events differ from the log", details)
         stream.cursor, stream.received_at = event.cursor, self._host.time_s
+        stream.earlier_cursors.append(event.cursor)
         stream.reported |= event.changes
         if event.kind == "resync":
             stream.reported, stream.resynced_at = {}, stream.received_at
@@ -245,14 +259,15 @@ class WatchWorkload(SelfCheckingClient):
 
     async def _race(self, key: str, node: str) -> None:
         """Send a blocking read of the new ``key`` to ``node``, and usually change the key."""
-        action = self._random.choice(("create", "create", "replace", "delete", "expire", "none"))
+        action = self._random.choice(self._actions)
         path, headers = f"/v1/keys/{key}", b""
         if action not in ("create", "none"):
             ttl = "?ttl=100ms" * (action == "expire")
             created = await self._host.http(node, "PUT", path + ttl, b"old")
             if created.status != 201:
                 return
-            headers = b"If-None-Match: %b\r\n" % created.headers[b"etag"]
+            any_version = action != "replace" and self._random.random() < 0.5
+            headers = b"If-None-Match: %b\r\n" % (b"*" if any_version else created.headers[b"etag"])
         wait_s, began = SHORT_WAIT_S if action == "none" else 600, self._host.time_s
         kept_serving, target = self._track_node(node), f"{path}?wait={wait_s}s"
 

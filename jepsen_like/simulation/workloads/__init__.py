@@ -6,7 +6,8 @@
 - ``near``: near caches, whose holders drift, pause, fork and fail to acknowledge.
 - ``tracking``, ``notifications``: clients that observe the keys of all other clients.
 - ``changes``: changes keys of all types in many ways, for those observers and for backups.
+- ``permissions``: a user whose ACL rules keep changing.
 - ``backlog``: moves the demand for memory between groups.
-- ``backups``, ``pipelines``, ``queues``, ``ttl``, ``watch``: the feature workloads of
+- ``backups``, ``pipelines``, ``pubsub``, ``queues``, ``ttl``, ``watch``: the feature workloads of
   ``jepsen_like.workloads``, extended with what only the simulator can observe or inject.
 """

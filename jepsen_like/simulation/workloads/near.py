@@ -7,8 +7,8 @@ together with writes of every kind. In addition, these invariants are checked di
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
   faster clock could expire its key.
-- A leader knows every copy that it could renew, renews no lease during a revocation, and proposes
-  no write right after its election.
+- A leader knows every copy that it could renew, keeps a session while one of its copies is valid,
+  renews no lease during a revocation, and proposes no write right after its election.
 - No copy of a key is granted while a write to that key is waiting, or if the key is evictable.
 """
 
@@ -67,6 +67,15 @@ after which some read must have been served from memory.
 FIRST_PROCESS: Final = 10**7
 """The history's process ID of the first operation. Each operation has an ID of its own."""
 SET_UNDECLARED: Final = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end return 1"
+OTHER_WRITES: Final = (
+    *("SET {a} 1", "SET {a} 1", "MSETNX {a} 1 {b} 2", "INCR {a}", "APPEND {a} 1", "GETDEL {a}"),
+    *("SETRANGE {a} 0 2", "PEXPIRE {a} 300", "GETEX {a} PERSIST", "RENAME {a} {b}", "MOVE {a} 3"),
+    *("COPY {a} {b} REPLACE", "BITOP OR {a} {b}", "SORT {a}:none STORE {b}", "UNLINK {a} {b}"),
+    *("MULTI; GET {a}; INCR {b}; EXEC", "MULTI; DEL {a}; RPUSH {a} x; PEXPIRE {a} 50; EXEC"),
+    *("DELETE /v1/keys?prefix={a}", "POST /v1/keys/{a}/incr", "POST /v1/keys/{a}/expire?ttl=1s"),
+)
+"""Writes to two further keys that holders cache. Only the invariants check these keys."""
+OTHER_KEYS: Final = (f"{PREFIX}:a", f"{PREFIX}:b")
 
 
 class _Frames:
@@ -97,13 +106,14 @@ class _Holder:
         self.rate, self.deaf = rate, deaf
         self.frozen_until = self.suspended_s = 0.0
         self.alive = True
+        self.acknowledged = asyncio.Event()
         self.connection: PipelinedConnection | None = None
 
         def clock_gettime(clock: int) -> float:
             lost_s = 0.0 if clock == CLOCK_BOOTTIME else self.suspended_s
             return (cluster.scheduler.now - lost_s) * self.rate
 
-        self.cache = NearCache(cachetools.LRUCache(2 * KEYS), clock_gettime)
+        self.cache = NearCache(cachetools.LRUCache(2 * KEYS + len(OTHER_KEYS)), clock_gettime)
 
     def fork(self, cluster: Cluster) -> _Holder:
         """Return a child process that starts with a copy of this process's memory."""
@@ -148,8 +158,10 @@ class NearWorkload(SelfCheckingClient):
             _Holder(cluster, rng.choice(CLOCK_RATES), deaf=deaf)
             for deaf in (False, alone or rng.random() < 0.5)
         ]
-        self._late = rng.choice((0.05, 0.3))
+        self._late = rng.choice((0.1, 0.3))
         """Probability that a holder processes a response or a revocation late."""
+        self._grantors: dict[int, tuple[str, int]] = {}
+        """The node and the term of the leader that created each session, by session ID."""
         checker.entry_listeners.append(self._on_entry)
 
     def _replace_keys(self) -> None:
@@ -179,6 +191,8 @@ class NearWorkload(SelfCheckingClient):
 
     def _record(self, op: str, key: str, args: Any, result: Any, start: int, ok: bool) -> None:
         """Add an operation to the history. ``ok`` is False if its outcome is unknown."""
+        if key in OTHER_KEYS:
+            return
         end, process = self._target.now() if ok else None, next(self._processes)
         self._history.record(Operation(process, op, key, args, result, start, end, ok or None))
         self._operations += 1
@@ -194,7 +208,21 @@ class NearWorkload(SelfCheckingClient):
             self._configure(changed=True)
             self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
         writes = [self._write() for _ in range(rng.choice((1, 1, 2)))]
-        await asyncio.gather(*writes)
+        await asyncio.gather(*writes, self._write_other_keys())
+
+    async def _write_other_keys(self) -> None:
+        a, b = self._random.sample(OTHER_KEYS, 2)
+        text = self._random.choice(OTHER_WRITES).format(a=a, b=b)
+        node = self._random.choice(self._target.nodes)
+        client = self._target.resp(node)
+        with suppress(Rejected, OutcomeUnknown):
+            if "/v1/" in text:
+                method, path = text.split()
+                header = b"Idempotency-Key: near%d\r\n" % next(self._numbers)
+                await self._target.http(node, method, path, headers=header * (method == "POST"))
+            else:
+                await client.send([(*each.split(),) for each in text.split(";")], TIMEOUT_S)
+        await client.close()
 
     async def _write(self) -> None:
         rng, value = self._random, f"v{next(self._numbers)}"
@@ -298,6 +326,7 @@ class NearWorkload(SelfCheckingClient):
             self._check_copies(holder)
             if (reply := holder.cache.receive(event)) is not None:
                 send(events.TextMessage(reply))
+                holder.acknowledged.set()
                 if self._random.random() < 0.4:  # a further revocation may be waiting
                     await asyncio.sleep(0.3 * self._lease_s)
         release = events.TextMessage(holder.cache.release())
@@ -309,9 +338,9 @@ class NearWorkload(SelfCheckingClient):
         rng = self._random
         while not self._stopped and (steps := steps - 1) > 0:
             await self._target.think(rng.uniform(0.01, 0.06 if self._alone else 0.14))
-            if rng.random() < 0.04:
+            if rng.random() < 0.06:
                 await self._disturb(holder)
-            key = rng.choice(self._keys)
+            key = rng.choice((*self._keys, *OTHER_KEYS))
             try:
                 if await self._read(holder, key) and rng.random() < 0.3:
                     await self._read(holder, key)
@@ -320,7 +349,7 @@ class NearWorkload(SelfCheckingClient):
         holder.alive = False
 
     async def _disturb(self, holder: _Holder) -> None:
-        fault = self._random.choice(("pause", "suspend", "suspend", "reconnect", "fork"))
+        fault = self._random.choice(("pause", "suspend", "suspend", "fork", *3 * ["reconnect"]))
         if fault == "reconnect" and holder.connection is not None:
             holder.connection.transport.abort()
         elif fault == "fork" and sum(each.alive for each in self._holders) < 3:
@@ -338,6 +367,7 @@ class NearWorkload(SelfCheckingClient):
     async def _read(self, holder: _Holder, key: str) -> bool:
         """Read ``key`` as the client does, and return whether that took a request."""
         cache, start = holder.cache, self._target.now()
+        self._check_copies(holder)
         if (found := cache.get(key.encode())) is not None:
             self._hits += 1
             self._cluster.counts["near cache hits"] += 1
@@ -359,6 +389,8 @@ class NearWorkload(SelfCheckingClient):
             if grant is not None:
                 self._check_ttl(read, grant, int(response.headers.get(b"raftcache-ttl-ms", -1)))
                 self._check_waiting_writes()
+                if not holder.deaf and self._random.random() < 0.2:
+                    await self._await_revocation(holder)
             await self._run_when_awake(holder)
         finally:
             cache.end_read(read, grant)
@@ -366,6 +398,12 @@ class NearWorkload(SelfCheckingClient):
             self._check_lifetime(read, int(grant.split()[2]))
             self._check_copies(holder)
         return True
+
+    async def _await_revocation(self, holder: _Holder) -> None:
+        """Delay a response, so that the next revocation may overtake it."""
+        holder.acknowledged.clear()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(holder.acknowledged.wait(), 0.3)
 
     # -- invariants
 
@@ -392,10 +430,17 @@ class NearWorkload(SelfCheckingClient):
             if stored.version != version and cache.get(key) is not None:
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
                 self._scheduler.violation("stale near cache copy", details)
+            session_id = sessions.get(stored.lease, -1)
+            valid = cache.now() < min(stored.lease.until, stored.expires_at)
             for node, replica in self._cluster.replicas(self._slots.group_of(key)):
-                for session in replica.leases.sessions.values():
-                    if session.id == sessions.get(stored.lease):
-                        self._check_session(holder, stored, node, replica, session)
+                leader = node.name, replica.leases._term
+                known = {each.id: each for each in replica.leases.sessions.values()}
+                if session_id in known:
+                    self._grantors[session_id] = leader
+                    self._check_session(holder, stored, node, replica, known[session_id])
+                elif valid and self._grantors.get(session_id) == leader:
+                    details = f"{node.name} has dropped the session of a valid copy of {key!r}"
+                    self._scheduler.violation("near cache session dropped early", details)
 
     def _check_session(
         self, holder: _Holder, stored: Copy, node: SimNode, replica: Replica, session: Any
@@ -441,4 +486,4 @@ class NearWorkload(SelfCheckingClient):
 
 
 def _text(value: bytes | None) -> str | None:
-    return None if value is None else value.decode()
+    return None if value is None else value.decode(errors="replace")

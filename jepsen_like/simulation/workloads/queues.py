@@ -1,23 +1,64 @@
-"""The queue workload, with a check of the order in which blocked clients are served."""
+"""The queue workload, with checks of the order in which blocked clients are served, and that a
+leader pops nothing for the clients of a silent node.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
 
-from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.state_checker import StateChecker
+from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.queues import QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
+
+MAX_SILENCE_S: Final = 0.3
+"""The documented silence of a node after which a leader pops nothing for its clients."""
 
 
 class SimQueueWorkload(QueueWorkload):
     """A ``QueueWorkload`` that has access to the leaders' wait queues."""
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
+    def __init__(
+        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
+    ) -> None:
         super().__init__(target)
         self._cluster = cluster
+        self._silent = self._random.choice(("", *cluster.names))
+        """A node that the leaders' wait queues regard as silent for half of every second."""
+        checker.node_listeners.append(self._on_node)
+        marks.on_mark.append(self._on_mark)
+        self._evaluated: set[Any] = set()
+        """The blocked clients whose commands a leader has begun to evaluate."""
+
+    def _on_node(self, server: SimNode) -> None:
+        server.waits._is_alive = partial(self._is_alive, server.name, server.waits._is_alive)  # type: ignore[method-assign]
+
+    def _is_alive(self, leader: str, is_alive: Callable[[str], bool], node: str) -> bool:
+        return is_alive(node) and not self._seems_silent(leader, node)
+
+    def _seems_silent(self, leader: str, node: str) -> bool:
+        return leader != node == self._silent and self._host.time_s % 1 < 0.5
+
+    def _on_mark(self, name: str) -> None:
+        process = self._cluster.scheduler.current
+        if name != "command of a blocked client about to be evaluated" or process is None:
+            return
+        server = self._cluster.last_incarnation[process.name]
+        current = [
+            x for queues in server.waits._queues.values() for x in queues._evaluated.values()
+        ]
+        for queued in (each for each in current if each not in self._evaluated):
+            self._evaluated.add(queued)
+            node = queued.client[0]
+            silent = node != server.name and server.peers.silence_s(node) > MAX_SILENCE_S
+            if queued.delegated and (silent or self._seems_silent(server.name, node)):
+                details = f"{server.name} executed {queued.op} for {node}"
+                self._host.violation("element popped for a silent node", details)
 
     def _late_retries(self) -> int:
         return len(self._cluster.late_retries)

@@ -38,6 +38,7 @@ _READS: Final[dict[str, Args]] = {
     "hash": (b"HVALS",),
     "stream": (b"XRANGE", b"-", b"+"),
 }
+_READ_SCRIPT: Final = b"return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
 _PING: Final = (b"PING",)
 
 
@@ -59,8 +60,10 @@ class _Cache:
     receiver: PushConnection
     """The connection that receives the invalidations."""
     copies: dict[bytes, _Copy] = field(default_factory=dict)
-    requests: deque[tuple[Args, int] | None] = field(default_factory=deque)
-    """For each pending reply, the read to cache and the position at which it was sent."""
+    requests: deque[tuple[Args, int, bool] | None] = field(default_factory=deque)
+    """For each pending reply: the read to cache, the position at which it was sent, and whether its
+    reply is the last element of an array.
+    """
     overtaken: set[bytes | None] = field(default_factory=set)
     """The keys that were invalidated since the last request, with None for all keys."""
 
@@ -148,7 +151,9 @@ class SimTrackingWorkload(PushClient):
         request = cache.requests.popleft() if cache.requests else None
         if request is None or isinstance(reply, Error):
             return
-        command, first = request
+        command, first, nested = request
+        if isinstance(reply := reply[-1] if nested else reply, Error):
+            return
         # On a separate connection, an invalidation can overtake the reply that it refers to.
         if cache.receiver is cache.reader or cache.overtaken.isdisjoint((command[1], None)):
             cache.copies[command[1]] = _Copy(command, reply, first, self._timeline.position)
@@ -171,15 +176,26 @@ class SimTrackingWorkload(PushClient):
             name, *args = _READS[_kind(entry)]
             if name == b"GET" and entry is not None and len(entry.value) > PREFIX_BYTES:
                 name, args = b"GETRANGE", [b"0", b"%d" % (PREFIX_BYTES - 1)]
-            if b"OPTIN" in cache.mode:
-                commands.append((b"CLIENT", b"CACHING", b"YES"))
-                cache.requests.append(None)
-            commands.append((name, key, *args))
-            cache.requests.append((commands[-1], self._timeline.position))
+            read = name, key, *args
+            sent = [(b"CLIENT", b"CACHING", b"YES")] * (b"OPTIN" in cache.mode) + self._wrap(read)
+            nested = sent[-1] == (b"EXEC",)
+            cache.requests += [None] * (len(sent) - 1) + [(read, self._timeline.position, nested)]
+            commands += sent
         cache.overtaken.clear()
         cache.reader.send(*commands)
         for _ in commands:
             await cache.reader.reply()
+
+    def _wrap(self, read: Args) -> list[Args]:
+        """Return commands that execute ``read`` directly, in a script or in a transaction."""
+        (name, key, *args), roll = read, self._random.random()
+        if roll < 0.2:
+            return [(b"MULTI",), read, (b"EXEC",)]
+        if roll < 0.3:
+            return [
+                (self._random.choice((b"EVAL", b"EVAL_RO")), _READ_SCRIPT, b"1", key, name, *args)
+            ]
+        return [read]
 
     async def _write(self, cache: _Cache) -> None:
         key = self._own_key

@@ -1,21 +1,26 @@
 """The watch workload, checked against the log.
 
 The cursors reveal which log entries an event covers, so every event is compared with the changes
-that the reference model made in exactly those entries.
+that the reference model made in exactly those entries. So is every record that any node adds to a
+history, whether or not a stream is connected to that node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from jepsen_like.clients.event_stream import StreamEvent
 from jepsen_like.reference import ReferenceModel
-from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
+from raftcache.cluster.messages import ChangeRecord
+from raftcache.cluster.watch.history import decode_versions
 
 SETTINGS: Final = {
     "watch_retention": (1.0,),
@@ -23,6 +28,7 @@ SETTINGS: Final = {
     "max_watch_buffer": (1_024, 2**20),
 }
 """Possible values of the node settings for a run with this workload."""
+BOOSTED_POINTS: Final = {"history request answered twice": 0.2}
 
 
 class _EntryChanges(NamedTuple):
@@ -35,20 +41,36 @@ class _EntryChanges(NamedTuple):
     allowed: dict[bytes, int]
     """The keys in ``required``, and those that a new eviction policy has reclassified."""
     cleared: bool
+    applied_at: float
+    """Simulated time at which the first replica applied the entry."""
+
+
+def _is_reported(entry: _EntryChanges) -> bool:
+    return bool(entry.required) or entry.cleared
 
 
 class SimWatchWorkload(WatchWorkload):
     """A ``WatchWorkload`` that has access to the reference model and the nodes."""
 
     def __init__(
-        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
+        self,
+        cluster: Cluster,
+        target: SimTarget,
+        checker: StateChecker,
+        marks: Marks,
+        *,
+        flushed: bool,
     ) -> None:
-        super().__init__(target)
+        super().__init__(target, flushed=flushed)
         self._cluster, self._checker, self._marks = cluster, checker, marks
         self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(cluster.groups)]
         self._versions: dict[bytes, int] = {}
         self._cleared = [0] * cluster.groups
+        self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
+        """New records, each with its node, its group and the index at which the history ended."""
         checker.entry_listeners.append(self._on_entry)
+        checker.node_listeners.append(self._on_node)
+        marks.boosted |= BOOSTED_POINTS
 
     def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         entries = model.entries
@@ -57,7 +79,47 @@ class SimWatchWorkload(WatchWorkload):
         cleared, self._cleared[group] = model.cleared != self._cleared[group], model.cleared
         self._versions |= required
         if allowed or cleared:
-            self._log[group][index] = _EntryChanges(required, allowed, cleared)
+            self._log[group][index] = _EntryChanges(required, allowed, cleared, self._host.time_s)
+        self._check_records()
+
+    def _on_node(self, node: SimNode) -> None:
+        recorder = node.watches.recorder
+        recorder._append = partial(self._append, node.name, recorder._append)  # type: ignore[method-assign]
+        recorder._set_fresh = partial(self._set_fresh, node, recorder._set_fresh)  # type: ignore[method-assign]
+
+    def _append(
+        self, node: str, append: Any, recording: Any, record: ChangeRecord, *args: Any
+    ) -> None:
+        # The first replica records an entry before the reference model has applied it.
+        self._unchecked.append((node, recording.group, recording.history.end.index, record))
+        append(recording, record, *args)
+
+    def _check_records(self) -> None:
+        for node, group, after, record in self._unchecked:
+            log, index = self._log[group], record.index
+            entry = log.get(index, _EntryChanges({}, {}, False, 0.0))
+            found = (decode_versions(record.versions) if record.versions else {}).items()
+            skipped = [x for x in range(after + 1, index) if x in log and _is_reported(log[x])]
+            matches = entry.cleared or entry.required.items() <= found <= entry.allowed.items()
+            if index <= after or skipped or record.cleared != entry.cleared or not matches:
+                self._host.violation(
+                    "change history differs from the log",
+                    f"group {group} on {node}: {record} follows entry {after}; the log has {entry},"
+                    f" and other changes in the entries {skipped}",
+                )
+        self._unchecked.clear()
+
+    def _set_fresh(self, node: SimNode, set_fresh: Any, recording: Any, fresh_at: float) -> None:
+        """Check that a history has every change that was committed before ``fresh_at``."""
+        before = self._host.time_s - (node.now() - fresh_at) * (1 + DRIFT)
+        for index, entry in reversed(self._log[recording.group].items()):
+            if index <= recording.history.end.index:
+                break
+            if entry.applied_at < before and _is_reported(entry):
+                details = f"group {recording.group} on {node.name} lacks entry {index}: {entry}"
+                self._host.violation("stale change history confirmed", details)
+                break
+        set_fresh(recording, fresh_at)
 
     def _committed(self, group: int) -> int:
         return self._checker.groups[group].index
