@@ -74,7 +74,7 @@ class _Incoming:
         chunks: Data that has yet to be written to disk. Empty if the node has no data directory.
         arrived: Future that completes when there is another chunk or the transfer has ended.
         installing: Whether the transfer is complete and the snapshot is being decoded.
-        may_discard: Whether the leader has permitted this replica to discard its old state.
+        may_discard: Whether the latest chunk permits this replica to discard its old state.
     """
 
     __slots__ = (
@@ -384,7 +384,7 @@ class SnapshotTransfer:
             self._abort(incoming)
             return
         incoming.received += len(message.data)
-        incoming.may_discard |= message.may_discard
+        incoming.may_discard = message.may_discard
         try:
             incoming.reader.add(message.data)
         except Exception as error:
@@ -410,7 +410,7 @@ class SnapshotTransfer:
         The leader must have permitted this, unless the replica has stopped applying entries.
         """
         incoming, group = self._incoming, self._group
-        if incoming is None or self._is_redundant(incoming.first):
+        if incoming is None or self._is_outdated(incoming):
             return
         # A replica that has applied nothing has no state to free.
         if (
@@ -447,9 +447,13 @@ class SnapshotTransfer:
         incoming = self._incoming
         if incoming is None or incoming.installing:
             return
-        if incoming.first.term < self._log.term or self._is_redundant(incoming.first):
+        if self._is_outdated(incoming):
             mark("partial snapshot dropped")
             self._set_incoming(None)
+
+    def _is_outdated(self, incoming: _Incoming) -> bool:
+        """Return whether ``incoming`` will not be installed, even if the transfer completes."""
+        return incoming.first.term < self._log.term or self._is_redundant(incoming.first)
 
     def _expects(self, node: str, message: wire.SnapshotChunk) -> bool:
         """Return whether ``message`` is the next chunk of the transfer in progress."""

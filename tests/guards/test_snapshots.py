@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.raft import messages as wire
 from raftcache.raft.log_trimming import abandon_followers
+from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
@@ -161,3 +162,38 @@ def test_majority_never_discards_its_state(monkeypatch: pytest.MonkeyPatch) -> N
     offer_snapshot_without_memory("c", "a")
     monkeypatch.undo()
     assert lost_after_crash(c, "c", proposals) == []
+
+
+@pytest.mark.parametrize("event", ["nothing", "new term", "voter lost"])
+def test_permission_to_discard_state_expires(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A snapshot from an earlier term is never installed, and a crashed voter has no state."""
+    c = RaftCluster(options=RaftOptions(snapshot_window_bytes=64))
+    post, held = RaftCluster.post, list[wire.SnapshotChunk]()
+
+    def hold_chunks(self: RaftCluster, source: str, target: str, message: Any) -> bool:
+        if not isinstance(message, wire.SnapshotChunk):
+            return post(self, source, target, message)
+        if message.data:
+            held.append(message)
+        return True
+
+    monkeypatch.setattr(RaftCluster, "post", hold_chunks)
+    c.elect("a")
+    c.write("a", b"old" * 100)
+    c.converge()
+    c.isolate("b")
+    c.write("a", b"1", b"2", b"3")
+    abandon_followers(c["a"].group, 0)
+    c.reconnect("b")
+    c.until(lambda: bool(held))
+    follower = c["b"].group
+    if event == "voter lost":
+        c.crash("c")
+    for _ in range(2):
+        follower.snapshots.on_chunk("a", held.pop())
+        c.until(lambda: bool(held))
+    if event == "new term":
+        follower.replication.follow("c", follower.log.term + 1)
+    assert follower.snapshots.active and not follower.snapshots.installing
+    follower.snapshots.discard_old_state()
+    assert follower.fail_stop.discarded is (event == "nothing")
