@@ -417,8 +417,8 @@ class Introduction(msgspec.Struct, array_like=True):
     """The sender's ``colocate_prefixes`` setting, which affects the mapping of keys to groups."""
     fixed_members: tuple[str, ...] = ()
     """The sender's ``members`` if ``fixed_membership`` is set, otherwise empty."""
-    superseded: int = 0
-    """An earlier incarnation of the receiver that the receiver has yet to check, or 0."""
+    superseded: tuple[int, ...] = ()
+    """Earlier incarnations of the receiver that the receiver has yet to check."""
 
 
 MAGIC: Final = "raftcache-peer"

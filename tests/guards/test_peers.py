@@ -190,3 +190,22 @@ def test_restored_node_detects_loss_if_witness_learns_of_restart_indirectly() ->
     witness.merge_incarnations({"a": net.peers["a"].membership.incarnation}, "c")
     net.run(2.0)
     assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")
+
+
+def test_restored_node_detects_loss_if_witness_learns_of_two_restarts_indirectly() -> None:
+    """Node b was down during the lost run of a, and c reports that run and the next one to b."""
+    net = Net().start_all()
+    copy = net.peers["a"].membership.state
+    net.runtimes["b"].process.crash()
+    restart(net, "a", copy)
+    net.run(2.0)
+    lost = net.peers["a"].membership.incarnation
+    for name in "ac":
+        net.runtimes[name].process.crash()
+    restart(net, "b", net.peers["b"].membership.state)
+    net.start("a", copy)
+    for incarnation in (lost, net.peers["a"].membership.incarnation):
+        net.peers["b"].merge_incarnations({"a": incarnation}, "c")
+    net.run(2.0)
+    assert net.events["a"].lost_state == 1 and net.peers["a"].connected("b")
+    assert not net.peers["b"].membership.state.superseded

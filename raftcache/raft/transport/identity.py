@@ -16,7 +16,7 @@ incarnation. A restarted node sends no votes or acknowledgments until it is conn
 peers (see ``peers``).
 
 A peer can learn a new incarnation from a third node, or in a handshake that fails. It therefore
-also keeps the *superseded* incarnation until the restarted node has completed a handshake with it.
+also keeps all *superseded* incarnations until the restarted node has completed a handshake with it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Incarnations normally come from the wall clock, in units of about 1 µs. The ste
 the clock has moved backward, to keep the number above that of the previous start.
 """
 MAX_STORED_INCARNATIONS: Final = 100
-"""Maximum number of earlier incarnations (process start IDs) of this node to keep on disk."""
+"""Maximum number of earlier incarnations (process start IDs) of one node to keep on disk."""
 
 _logger = structlog.get_logger()
 
@@ -61,7 +61,7 @@ class MembershipState(msgspec.Struct):
     known: dict[str, int] = {}
     member_list: MemberList = MemberList()
     confirmed: bool = False
-    superseded: dict[str, int] = {}
+    superseded: dict[str, tuple[int, ...]] = {}
 
 
 class Membership:
@@ -111,8 +111,8 @@ class Membership:
         self.incarnations = {**state.known}
         """Latest known incarnation (process start ID) of every other node."""
         self.superseded = {**state.superseded}
-        """The incarnation that a node had before ``incarnations`` was updated, until that node has
-        checked that its data directory records it.
+        """The earlier values of ``incarnations`` for each node, oldest first, until that node has
+        checked that its data directory records them.
         """
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation
@@ -317,7 +317,8 @@ class Membership:
             tracked = node == sender or node in self.incarnations or node in self.other_members
             if tracked and self.incarnations.get(node, 0) < incarnation < MAX_INCARNATION:
                 if node in self.incarnations:
-                    self.superseded.setdefault(node, self.incarnations[node])
+                    earlier = *self.superseded.get(node, ()), self.incarnations[node]
+                    self.superseded[node] = earlier[-MAX_STORED_INCARNATIONS:]
                 self.incarnations[node] = incarnation
                 changed = True
         if changed:
@@ -330,8 +331,8 @@ class Membership:
         """
         if node not in self.superseded:
             return
-        if incarnation < self.incarnations[node]:
-            self.superseded[node] = incarnation  # the node has already restarted again
+        if unchecked := tuple(each for each in self.superseded[node] if each >= incarnation):
+            self.superseded[node] = unchecked  # the node has already restarted again
         else:
             del self.superseded[node]
         self._on_change(self.state)

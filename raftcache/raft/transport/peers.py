@@ -846,7 +846,7 @@ class Peers:
             cluster_version.releases_of(membership.member_list.cluster_version),
             options.colocate_prefixes,
             options.fixed_members,
-            membership.superseded.get(receiver, 0),
+            membership.superseded.get(receiver, ()),
         )
 
     def check_introduction(self, link: PeerLink, introduction: wire.Introduction) -> None:
@@ -988,7 +988,7 @@ class Peers:
                 incarnation and must reconnect.
         """
         membership = self.membership
-        for known in (introduction.superseded, introduction.incarnations.get(self.node, 0)):
+        for known in (*introduction.superseded, introduction.incarnations.get(self.node, 0)):
             if membership.has_lost_incarnation(known):
                 self._unrecorded_loss = max(self._unrecorded_loss, known)
         if not (latest := self._unrecorded_loss):
