@@ -33,8 +33,8 @@ DEFAULT_URL: Final = "http://127.0.0.1:8001"
 NODE_CONFIG_PATH: Final = Path("/etc/raftcache/node.toml")
 """Default path of the configuration file of a node on this host (see docs/operate/systemd.md)."""
 NO_CLUSTER_HINT: Final = (
-    "Is a cluster running? Start a local one with `raftcache demo`, or specify an existing one"
-    " with --url or RAFTCACHE_URLS."
+    "No other address was tried. Specify a running node with --url or RAFTCACHE_URLS, or start a"
+    " local cluster with `raftcache demo`."
 )
 _NODE_TLS_FILES_VAR: Final = "RAFTCACHE_TLS_NODE_FILES"
 """Name of the environment variable that lists the local node's certificate files.

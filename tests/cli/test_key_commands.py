@@ -208,7 +208,8 @@ def test_commands_suggest_demo_when_no_cluster_is_running(
     result = raftcache(*arguments, RAFTCACHE_URLS=dead_url)
     lines = result.stderr.decode().splitlines()
     assert result.returncode == 3
-    assert "Start a local one with `raftcache demo`" in lines[-1]
+    assert dead_url.partition("://")[2] in lines[0]
+    assert "Specify a running node with --" in lines[-1] and "`raftcache demo`" in lines[-1]
     assert all(line.startswith("raftcache") for line in lines)
 
 

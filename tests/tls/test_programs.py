@@ -262,7 +262,7 @@ def test_cli_reports_tls_failure_as_unavailable_with_reason(
     ):
         code, output = raftcache(environment, "set", "a", "b" * 1_000_000, "--url", *extra)
         assert code == http_client.EXIT_UNAVAILABLE and reason in output, output
-        assert "Is a cluster running" not in output
+        assert http_client.NO_CLUSTER_HINT not in output
     assert "use https://" in raftcache(environment, "status", "--url", url.replace("ps:", "p:"))[1]
 
 

@@ -182,8 +182,8 @@ async def _connect(
         except (OSError, TimeoutError) as error:
             run.stopped = True
             raise BenchError(
-                f"{describe_address_error(error, host, port)}\nIs a cluster running? Start a"
-                " local one with `raftcache demo`, or specify an existing one with --address."
+                f"{describe_address_error(error, host, port)}\nSpecify a running node with"
+                " --address, or start a local cluster with `raftcache demo`."
             ) from None
         connected.append(protocol)
     return connected
