@@ -325,7 +325,8 @@ class PermissionWorkload(SelfCheckingClient):
                     node, pinged_at[-2], [Need(channel=push[1].decode())], True, push
                 )
             else:
-                self._check_names(node, pinged_at[-2], Need("", [("", "")], [0]), push)
+                databases = [0] * (push[0] == b"pmessage")  # an invalidation names no database
+                self._check_names(node, pinged_at[-2], Need("", [("", "")], databases), push)
 
         connection, since = await self._log_in(node, opened, on_push), self._host.time_s
         request = self._command(0, ["SUBSCRIBE <C>c"])
