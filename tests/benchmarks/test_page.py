@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -9,6 +10,17 @@ import pytest
 from benchmarks.measuring import labels, page
 from benchmarks.measuring.stats import interleave
 from tests.support.docs.pages import read
+from tests.support.paths import ROOT
+
+
+def test_published_page_and_readme_match_the_saved_results() -> None:
+    """If this fails, run ``benchmarks/publish.py --render``."""
+    results = json.loads(read(page.RESULTS))
+    rendered = page.Page(results)
+    assert read(page.PAGE) == rendered.text
+    assert read(page.README) == page.render_readme(results, read(page.README))
+    assert {path.stem for path in (ROOT / page.IMAGES).iterdir()} == rendered.charts.keys()
+    assert len(read(page.README).splitlines()) <= 120
 
 
 def results_with_failover(**changes: Any) -> dict[str, Any]:
