@@ -258,7 +258,9 @@ class Page:
             self._chart("commands", title, _panels(runs, "ops_per_s")),
             _tabs(_throughput_tabs(runs, "request", *_REDIS_PAIRS) | _latency_tabs(runs)),
             _wrap("""With pipelining, the latency is that of the whole pipeline. The load generator
-                is one Python process, which can limit the highest rates."""),
+                is one Python process, which limits the highest rates. The throughput of Redis alone
+                is therefore a lower bound, and the ratios to it favor raftcache. For the difference
+                in cost, compare the server CPU time."""),
         ]
 
     def _queues(self, runs: Runs, parameters: Json) -> list[str]:
