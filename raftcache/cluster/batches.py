@@ -64,13 +64,18 @@ ENCODED_TOO_LARGE: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR the encoded request is larger than max_frame; nothing was changed",
 )
-"""Result of an operation that does not fit into a peer message."""
+"""Error result for an operation that is too large for a message between nodes."""
 
 DECLINED: Final = Result(Status.ABORTED, number=-1)
-"""Result of a ``Prepare`` that a busy leader has not logged. It counts as a no vote."""
+"""Result of a two-phase commit ``Prepare`` that a busy leader has rejected without logging it.
+
+It counts as a no vote.
+"""
 
 _MAX_PACKED_BYTES: Final = 1024 * 1024
-"""Maximum size that a ``Packed`` operation counts toward the limits on batches and queues."""
+"""Maximum number of bytes that a chunked transaction (``Packed``) counts toward the size limits of
+batches and queues, however large it is.
+"""
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -100,8 +105,9 @@ class RenewedResults(list[Result]):
 
 
 class PartialResults(RenewedResults):
-    """The results of some operations of a ``SharedRequest``, which are at ``indexes`` in the
-    request.
+    """The results of some of a ``SharedRequest``'s operations.
+
+    ``indexes`` are their positions in it.
     """
 
     def __init__(self, results: Sequence[Result], deadline: float, indexes: Sequence[int]) -> None:
@@ -273,9 +279,11 @@ class Batch:
         self.kind = kind
         self.deadline = deadline
         self.extensible_until = 0.0
-        """Monotonic time up to which ``extend`` may postpone the deadline, or 0."""
+        """Monotonic time up to which the deadline may be extended for a large command, or 0 if it
+        may not.
+        """
         self.working = False
-        """Whether this node is doing lengthy work for the batch, such as encoding a long reply."""
+        """Whether this node is doing slow work for the batch, such as encoding a large reply."""
         self.max_staleness_s = max_staleness_s
         self.target = target
         self._attempt_ended = attempt_ended
@@ -328,7 +336,7 @@ class Batch:
         return self.finished or 0 < self.deadline <= now
 
     def extend(self, deadline: float) -> None:
-        """Postpone the deadline of the batch and its requests, as far as they allow."""
+        """Extend the deadline of the batch and its requests, up to the limit that each allows."""
         deadline = min(deadline, self.extensible_until)
         if deadline > self.deadline:
             self.deadline = deadline
@@ -451,12 +459,12 @@ def split_pipelines(batch: Batch) -> list[Batch]:
 
 
 def can_be_declined(op: Op) -> bool:
-    """Return whether ``op`` is a ``Prepare`` that a leader may decline while it runs a large
+    """Return whether ``op`` is a ``Prepare`` that a leader may reject while it runs a large
     command.
 
-    The other groups of the transaction would keep its keys locked meanwhile, and an epoch would
-    delay transactions that do not involve the busy group. Effects are costly to compute again, and
-    therefore wait.
+    If the ``Prepare`` waited instead, the transaction's keys would stay locked in the other groups,
+    and unrelated transactions in the same epoch would be delayed. A ``Prepare`` that contains
+    effects always waits, because they are expensive to compute again.
     """
     return type(op) is Prepare and not op.waits and type(op.part) is Atomic
 

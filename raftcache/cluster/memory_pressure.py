@@ -29,7 +29,7 @@ _NEVER: Final = EventCount(0, 0)
 
 
 class _Window:
-    """The recent increase of a counter of each group."""
+    """A sliding window over one counter per group, which measures the counter's recent increase."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, Mapping[int, int]]] = deque()
@@ -41,7 +41,9 @@ class _Window:
             self._samples.popleft()
 
     def count(self, group: int, total: int) -> EventCount:
-        """Return ``total`` with its increase since the oldest sample that includes ``group``."""
+        """Return the counter value ``total`` of ``group``, together with its increase within the
+        window.
+        """
         before = next((totals[group] for _, totals in self._samples if group in totals), 0)
         return EventCount(total, max(0, total - before))
 
@@ -63,12 +65,16 @@ class MemoryPressure:
     ) -> None:
         self._now, self._replicas, self._metrics = now, replicas, metrics
         self.resident: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        """Returns the resident memory of the process and its bound in bytes, each 0 if unknown."""
+        """A function that returns the resident memory of the process and its upper bound, in bytes.
+
+        Each is 0 if unknown.
+        """
         self._evictions, self._rejections = _Window(), _Window()
         self._rejections.add(now(), dict.fromkeys(metrics, 0))
         self._peers: dict[str, MemoryStatistics] = {}
         self._reported_evictions: dict[int, EventCount] = {}
-        """The evictions of each group, as last reported by a leader on another node."""
+        """The number of evicted keys of each group, as last reported by a leader on another node.
+        """
 
     def measure(self) -> MemoryStatistics:
         """Sample this node's counters, and return its statistics for the other nodes."""
@@ -149,10 +155,11 @@ class MemoryPressure:
 
 
 def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
-    """Return whether non-evictable data leaves little memory for ``group``.
+    """Return whether non-evictable data uses most of the memory that ``group`` can get.
 
-    If such data is spread over all groups, each is far below its limit until the node is full. The
-    group that has the most of it is therefore judged by the total on its limiting node.
+    If such data is spread over all groups, each group stays far below its own limit until the node
+    is full. For the group that has the most of it, the total on the node that limits the group is
+    therefore used instead.
     """
     pinned, free = group.pinned_bytes, group.limit_bytes - group.pinned_bytes
     if not (pinned and group.limit_bytes):
@@ -164,13 +171,16 @@ def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
 
 
 def _fullness(group: GroupMemory) -> tuple[int, int, float]:
-    """Return a sort key by which groups with an alarm are fuller than all others."""
+    """Return a sort key that orders groups from emptiest to fullest.
+
+    Groups with an alarm sort last.
+    """
     severity = _SEVERITY.get(group.state, 0)
     return severity, group.bytes if severity else 0, group.bytes / max(1, group.limit_bytes)
 
 
 def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
-    """Return the problem of ``group``, and the remedy if it persists.
+    """Return the text of the memory alarm for ``group``, with a remedy if memory is still short.
 
     Args:
         others: The number of other groups that have an alarm.

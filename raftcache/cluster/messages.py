@@ -59,12 +59,14 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     applied after the deadline.
     """
     pipelines: tuple[int, ...] = ()
-    """See ``Batch.pipelines``."""
+    """The number of operations of each client in the batch (see ``Batch.pipelines``)."""
     extension_ms: int = 0
     """Milliseconds by which the deadline may be extended (see ``Batch.extensible_until``)."""
     fragments: int = 0
-    """Number of ``Fragment`` messages that hold ``ops`` if that is empty, and otherwise the chunks
-    of the last operation (see ``packing.detach``).
+    """Number of ``Fragment`` messages that were sent ahead of this message.
+
+    If ``ops`` is empty, they contain the operations. Otherwise, they contain the chunks of the last
+    operation (see ``packing.detach``).
     """
 
 
@@ -85,7 +87,7 @@ class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
     leader: str = ""
     no_leader_expected: bool = False
     fragments: int = 0
-    """Number of ``Fragment`` messages that hold the start of ``results``."""
+    """Number of ``Fragment`` messages that were sent ahead with the first part of ``results``."""
 
 
 class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
@@ -102,7 +104,9 @@ class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
 
 
 class InProgress(msgspec.Struct, array_like=True, gc=False, tag=17):
-    """Notice that the ``Forward`` messages with these ``ids`` are waiting for a large command."""
+    """Notice that the forwarded batches with these ``ids`` are waiting for a large command, so
+    their timeouts should restart.
+    """
 
     ids: list[int]
 
@@ -146,7 +150,9 @@ class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
 
 
 class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
-    """A request for the source of a script or function library that the receiver has called."""
+    """A leader's request for the source of a script or function library that a client of the
+    receiver has called.
+    """
 
     sha: bytes
 
@@ -177,7 +183,7 @@ class EventCount(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class MemoryStatistics(msgspec.Struct, array_like=True, gc=False):
-    """The sender's memory use, and the effects of a lack of memory.
+    """The sender's memory use, evictions and rejected writes.
 
     Attributes:
         resident_bytes: Resident memory of the process, or 0 if unknown.
@@ -294,7 +300,8 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         age_s: The time for which the keys that are evicted next have not been used; infinite if it
             is unknown.
         idle_s: Quantiles of the evictable keys' idle times, longest first.
-        exact: Whether a waiting write must not evict, so that any free memory is worth moving.
+        exact: Whether a waiting write would fail instead of evicting keys. Even small amounts of
+            free memory are then redistributed.
     """
 
     used: int = 0
@@ -321,7 +328,7 @@ class ReplicaBudget(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Keep(enum.IntEnum):
-    """The data that a group must keep when its memory budget shrinks."""
+    """Which data a group may keep when the controller reduces its memory budget."""
 
     EVERYTHING = 0
     PINNED = 1
@@ -396,7 +403,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     log.
     """
     budget_revision: int = 0
-    """The ``Grant.revision`` that the leader has applied."""
+    """The revision of the memory budget that the leader has applied (``Grant.revision``)."""
     demand: Demand = Demand()
 
 
@@ -440,7 +447,9 @@ class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
     replicas: tuple[ReplicaBudget, ...] = ()
     """The memory that each of the sender's replicas holds."""
     allocation_revision: int = 0
-    """The revision of the latest ``Allocation`` that the sender has received."""
+    """The revision of the latest division of memory among the groups (``Allocation``) that the
+    sender has received.
+    """
 
 
 class MoveOrder(msgspec.Struct, array_like=True, frozen=True):
@@ -724,10 +733,10 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
     """The reply to the ``HistoryRequest`` with the same ``after``.
 
     Attributes:
-        start: The position that ``records`` follow. It differs from ``after`` if that position is
-            not in the sender's history.
-        fresh_at: A ``HistoryRequest.sent`` such that the page reaches every entry that was
-            committed before that time, or negative infinity.
+        start: The log position that precedes ``records``. It differs from ``after`` if the sender's
+            history does not contain ``after``.
+        fresh_at: The time as of which the history is complete with this page, on the receiver's
+            clock (a ``HistoryRequest.sent``), or negative infinity if that is unknown.
     """
 
     group: int
@@ -975,7 +984,9 @@ class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
 
 
 class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
-    """Confirmation that ``holder`` has dropped the copies of the ``RevokeCopies`` with this ID."""
+    """Confirmation that the near cache client ``holder`` has dropped the keys of the
+    ``RevokeCopies`` with this ID.
+    """
 
     group: int
     id: int

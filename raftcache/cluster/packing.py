@@ -40,7 +40,9 @@ _MAX_COPIED_BYTES: Final = 4096
 """Maximum size of a result value that is copied into a chunk."""
 
 _Item = bytes | tuple[bytes, bytes]
-"""An argument of a command or script, or a key-value pair of a ``SetMany``."""
+"""One item of a large operation: an argument of a command or script, or a key-value pair of a
+``SetMany``.
+"""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_chunk: Final = msgspec.msgpack.Decoder(tuple[list[_Item], list[Simple]]).decode
@@ -59,7 +61,7 @@ class Packer:
 
     def __init__(self) -> None:
         self.count = self.size = 0
-        """Number of operations, and total size of their keys and values in bytes."""
+        """Number of operations added so far, and total size of their keys and values in bytes."""
         self._chunks: list[bytes] = []
         self._ops: list[Simple] = []
         self._flushed_size = 0
@@ -128,7 +130,9 @@ def read_operations(chunks: Iterable[bytes], ops: list[Simple]) -> Iterator[None
 
 
 def unpack(op: Packed) -> Atomic:
-    """Return the transaction that ``op`` stands for, with a ``checkpoint`` after each chunk."""
+    """Decode the chunks of ``op`` into the original transaction, letting the event loop run between
+    chunks.
+    """
     ops: list[Simple] = []
     for _ in read_operations(op.chunks, ops):
         checkpoint()
@@ -139,11 +143,11 @@ def unpack(op: Packed) -> Atomic:
 
 
 def pack_result(result: Result) -> Result:
-    """Convert the result of a transaction to that of a ``Packed``, with calls of ``checkpoint``.
+    """Encode the results of a large transaction in chunks, letting the event loop run in between.
 
-    Each of the new ``parts`` has either the encoding of consecutive results as its ``value``, or a
-    single result as its ``parts``. The latter is for long values and replies that are not encoded
-    yet.
+    Each item in the ``parts`` of the returned result is one chunk. A chunk normally has several
+    encoded results in its ``value``. A result with nested parts, a long value or a deferred reply
+    is not copied, and is instead the only item in the ``parts`` of its own chunk.
     """
     chunks: list[Result] = []
     run: list[Result] = []
@@ -167,7 +171,9 @@ def pack_result(result: Result) -> Result:
 
 
 def read_results(result: Result, parts: list[Result]) -> Iterator[None]:
-    """Append the results in the result of a ``Packed`` to ``parts``, and yield after each chunk."""
+    """Decode the chunks that ``pack_result`` has produced, append the results to ``parts``, and
+    yield after each chunk.
+    """
     for chunk in result.parts:
         parts += chunk.parts or _decode_results(chunk.value or b"")
         yield
@@ -184,7 +190,7 @@ def has_chunks(op: Any) -> bool:
 
 
 def detach(op: Any) -> tuple[Any, Iterator[bytes]]:
-    """Split an operation that ``has_chunks`` into a small operation and its chunks."""
+    """Split a large operation (see ``has_chunks``) into a small operation and its chunks."""
     if type(op) is Packed:
         return replace(op, chunks=()), iter(op.chunks)
     rest = staging.remainder(op.part, Stage(0, 0))

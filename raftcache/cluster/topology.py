@@ -193,9 +193,10 @@ class Topology:
         return (entry and entry.memory_bytes) or self.me.memory_bytes
 
     def share_bytes(self, nodes: Iterable[str]) -> int:
-        """Return the equal share of memory, in bytes, of a group whose replicas are on ``nodes``.
+        """Return a group's equal share of memory in bytes, if its replicas are on ``nodes``.
 
-        It is the smallest part that the group gets if each node divides its memory equally.
+        Each node divides its memory equally among its groups, and the smallest of these parts
+        applies.
         """
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)

@@ -135,7 +135,8 @@ class FailStop:
         return result
 
     def advance(self, index: int, payload: bytes | memoryview, decoded: Any) -> bool:
-        """Apply a part of an expensive command, and return whether ``apply`` can complete it.
+        """Apply the next step of an expensive log entry, and return whether ``apply`` can now
+        complete it.
 
         If the state machine raises an exception, ``stop`` is set.
         """
@@ -179,7 +180,9 @@ class FailStop:
 
     @property
     def discarded(self) -> bool:
-        """Whether the replica has discarded its state and is waiting for a snapshot."""
+        """Whether the replica has discarded its state to free memory, and is waiting for a
+        snapshot.
+        """
         return self.stop is not None and self.stop.cause is StopCause.DISCARDED
 
     def discard_state(self) -> None:

@@ -125,7 +125,10 @@ class RaftGroup:
         """
         self.proposals = Proposals()
         self._decoded: Any = None
-        """The decoded command of the entry being applied, if this node has proposed it."""
+        """The decoded command of the entry being applied.
+
+        It is available only if this node has proposed the entry.
+        """
         self.engine = Engine(self)
         self.followers = Followers(log, self.engine)
         self.fail_stop = FailStop(self)
@@ -557,7 +560,8 @@ class RaftGroup:
             self.schedule()
 
     def _advance(self, index: int, command: bytes) -> bool:
-        """Apply a part of an expensive command, and return whether only its completion remains.
+        """Apply the next step of an expensive log entry, and return whether it can now be
+        completed.
 
         Otherwise, the work continues in the next event-loop iteration. Elections and replication
         continue in the meantime.

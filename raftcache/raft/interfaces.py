@@ -118,14 +118,17 @@ class StateMachine(Protocol):
 
     @property
     def needs_steps(self) -> bool:
-        """Whether ``advance`` must be called for the next entry before ``apply``."""
+        """Whether the next log entry is so expensive that it must be applied in steps, with
+        ``advance``.
+        """
         ...
 
     @property
     def applying(self) -> bool:
-        """Whether ``advance`` has been called for an entry, and ``apply`` not yet.
+        """Whether a log entry is partly applied: ``advance`` has been called for it, but not
+        ``apply``.
 
-        The state is then between two entries, so no snapshot may be taken.
+        No snapshot may be taken in this state.
         """
         ...
 

@@ -45,7 +45,7 @@ class Log:
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
         self.trimmed_bytes = 0
-        """Memory that ``trim`` has released since the node last reset this counter.
+        """Bytes of log entries that were trimmed since the node last reset this counter.
 
         It measures the progress of lagging replicas, so it omits entries that were dropped although
         a connected follower lacks them.
@@ -99,7 +99,9 @@ class Log:
         return self.entries[position]
 
     def page_in(self, index: int) -> None:
-        """Replace the placeholder ``PAGED_OUT`` at ``index`` with the command from disk."""
+        """Load the command of the entry at ``index`` from disk, replacing the ``PAGED_OUT``
+        placeholder.
+        """
         raise NotImplementedError
 
     @property
@@ -206,7 +208,8 @@ class Log:
         return True
 
     def delete_unused_snapshot(self, index: int) -> None:
-        """Delete the stored snapshot at ``index``, unless the log has adopted it."""
+        """Delete the stored snapshot at ``index``, unless it has become the log's current snapshot.
+        """
 
     def compact(self, snapshot_index: int) -> None:
         """Compact the log after a snapshot has been stored.

@@ -418,7 +418,10 @@ class Introduction(msgspec.Struct, array_like=True):
     fixed_members: tuple[str, ...] = ()
     """The sender's ``members`` if ``fixed_membership`` is set, otherwise empty."""
     superseded: tuple[int, ...] = ()
-    """Earlier incarnations of the receiver that the receiver has yet to check."""
+    """Earlier incarnations (process start IDs) of the receiver.
+
+    The receiver must check that its data directory records them.
+    """
 
 
 MAGIC: Final = "raftcache-peer"

@@ -33,7 +33,10 @@ class RaftOptions(msgspec.Struct, frozen=True):
     that falls further behind receives a snapshot.
     """
     log_lag_bytes: int = 0
-    """Replaces ``log_retention_bytes`` for a connected follower. If 0, it is 4 times that size."""
+    """Bytes of log that the leader retains for a connected follower that lags.
+
+    If 0, it is 4 times ``log_retention_bytes``.
+    """
     log_recent_bytes: int = 256 * 1024
     """Target size of the in-memory log, in bytes, while all followers are up to date."""
     max_append_bytes: int = 1024 * 1024

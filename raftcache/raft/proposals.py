@@ -37,7 +37,9 @@ ProposalCallback = Callable[[ProposalOutcome, Any], None]
 
 @dataclass(slots=True)
 class Proposal:
-    """A proposal that is in the log but has not been applied yet. The engine calls it back.
+    """A proposal that is in the log but has not been applied yet.
+
+    PySyncObj calls it with the result.
 
     Attributes:
         decoded: The command before encoding, which is passed to the local state machine.

@@ -458,8 +458,8 @@ class Replication:
             self._engine.follow(node, term)
 
     def on_verified(self, node: str, term: int, index: int) -> None:
-        """Commit and acknowledge the log up to ``index``, which a snapshot shows to be committed
-        and to match the log of the leader ``node``.
+        """Commit and acknowledge the log up to ``index``, after a snapshot from the leader ``node``
+        has shown that those entries are committed.
         """
         self._engine.follow(node, term, index)
         self._acknowledge(node, self._log.term, index + 1)

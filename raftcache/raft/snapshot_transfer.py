@@ -127,11 +127,13 @@ class SnapshotTransfer:
         self.storing = 0
         """Number of snapshots of this replica's own state that are being written to disk."""
         self.progress_bytes = 0
-        """Bytes read from snapshots of this replica since the node last reset this counter."""
+        """Bytes that consumers have read from this replica's snapshots since the node last reset
+        this counter.
+        """
         self.peak_bytes = 0
-        """Largest size of the state machine since the last stored snapshot began.
+        """Peak size of the state machine, in bytes, since the last snapshot to disk began.
 
-        The node updates it.
+        ``cluster.replica.reserve`` updates it.
         """
 
     @property
@@ -235,13 +237,17 @@ class SnapshotTransfer:
                 self._runtime.call_soon(self._pump, node)
 
     def _may_discard(self, node: str, index: int) -> bool:
-        """Return whether a majority of the voters, not counting ``node``, has a usable state.
+        """Return whether the follower ``node`` may discard its state to receive the snapshot at
+        ``index``.
 
-        Without disks, each of them must have acknowledged ``index``. Such a voter can discard its
-        state only for a later snapshot, which again needs a majority, so one always remains.
+        This requires that a majority of the voters, not counting ``node``, has a usable state.
 
-        With disks, a restart rebuilds a discarded state. Only availability is then at stake, so an
-        unreachable voter counts unless it had stopped applying entries.
+        In in-memory mode, each of them must have acknowledged ``index``. Such a voter can discard
+        its state only for a later snapshot, which again needs a majority, so a majority always
+        remains.
+
+        With a data directory, a restart rebuilds a discarded state, so only availability is at
+        risk. An unreachable voter then counts unless it had stopped applying entries.
         """
         group, on_disk = self._group, self._log.on_disk
         with_state = sum(

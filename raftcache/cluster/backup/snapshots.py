@@ -138,7 +138,7 @@ class FrozenGroups:
         self.held: dict[str, BackupState] = {}
         """This node's state for each backup in progress, by backup ID."""
         self._aborted = ""
-        """ID of the last backup that ``abort_all`` has dropped."""
+        """ID of the most recent backup that was aborted for lack of memory (see ``abort_all``)."""
 
     def on_request(self, request: BackupRequest, respond: ReplyCallback) -> None:
         """Perform one step of the backup protocol.

@@ -51,11 +51,15 @@ class Waiter:
         may.
         """
         self.paused = False
-        """Whether the client was woken or interrupted, and must not be registered again yet."""
+        """Whether the client was woken or interrupted, and must not rejoin the wait queues until
+        ``resume`` is called.
+        """
         self.result: Result | None = None
         """The result of the client's command, once a leader has executed it."""
         self.in_doubt = False
-        """Whether a leader may have executed the client's pop, or may still execute it."""
+        """Whether the outcome of the client's pop is unknown: a leader may have executed it, or may
+        still do so.
+        """
 
 
 class _GroupWaits:
@@ -94,7 +98,9 @@ class BlockedClients:
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._recalled: dict[Waiter, float] = {}
-        """The send time of each pending request to cancel a pop at a leader, earliest first."""
+        """For each client whose pop is being canceled at a leader, when the request was sent,
+        earliest first.
+        """
         self._groups: dict[int, _GroupWaits] = {}
         self._queues: dict[int, WaitQueues] = {}
         topology.listen(self._on_leader)
@@ -155,7 +161,9 @@ class BlockedClients:
         self._schedule()
 
     def interrupt(self, waiter: Waiter) -> None:
-        """Wake a client as soon as no leader can execute its pop, or the pop is in doubt."""
+        """Wake a blocked client early, as soon as the leader has canceled its pop or the pop's
+        outcome is unknown.
+        """
         waiter.paused = True
         if waiter.delegate is None:
             waiter.wake()
@@ -269,7 +277,8 @@ class BlockedClients:
         self._wake(woken)
 
     def _take_back(self, node: str, wait_id: int) -> Waiter | None:
-        """Record that ``node`` will no longer execute a client's pop.
+        """Record that the leader on ``node`` will no longer pop an element for the blocked client
+        ``wait_id``.
 
         Returns:
             The client, or None if the report is obsolete.
@@ -287,8 +296,8 @@ class BlockedClients:
         for_each(waiters, lambda waiter: waiter.wake())
 
     def _doubt(self, waiters: Sequence[Waiter]) -> None:
-        """Treat the pops of ``waiters`` as having an unknown outcome, because their leaders have
-        not replied.
+        """Mark the pops of ``waiters`` as having an unknown outcome, because their leaders have not
+        replied.
         """
         for waiter in waiters:
             mark("leader of a blocked client did not reply")

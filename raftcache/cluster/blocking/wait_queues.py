@@ -50,12 +50,17 @@ MAX_SILENCE_S: Final = 0.3
 clients, because the elements would be lost if the node has failed.
 """
 MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
-"""Total size of the replies to blocked clients after which an evaluation serves no further client.
-The remaining clients are woken instead, as is a reader whose own reply exceeds this size.
+"""Total size of the replies to blocked clients after which the leader serves no further client in
+the same evaluation.
+
+The remaining clients are woken to retry their commands themselves, as is a reading client whose
+reply alone exceeds this size.
 """
 MAX_SERVED_ELEMENTS: Final = 4096
-"""Maximum number of elements that the leader pops for a client. A client that would receive more
-is woken instead, because only the reply to its own attempt can be sent in fragments.
+"""Maximum number of elements that the leader pops on behalf of a blocked client.
+
+A client that would receive more is woken to retry the command itself, because only then can the
+reply be sent in fragments.
 """
 MAX_KEYS_PER_TICK: Final = 256
 """Maximum number of keys whose queues are checked for clients to wake per event-loop tick."""
@@ -89,11 +94,17 @@ class _Queued:
         self.client: Client = node, wait.id
         self.wait = wait
         self.op = wait.op
-        """The operation that the leader executes for the client, or None if it only wakes it."""
+        """The operation that the leader executes for the client, or None if the leader only wakes
+        the client.
+        """
         self.delegated = type(wait.op) is Idempotent
-        """Whether the client's node must assume that this leader may execute the client's pop."""
+        """Whether the client's node has authorized this leader to pop for the client, and so must
+        be notified of the outcome.
+        """
         self.withdrawn = False
-        """Whether the client has stopped waiting since its operation was evaluated."""
+        """Whether the client has stopped waiting while the log entry with its operation is in
+        flight.
+        """
         self.bytes = memory_of(wait.awaited) + (0 if wait.op is None else size_of(wait.op))
 
 
@@ -119,19 +130,32 @@ class WaitQueues:
         self._queues: dict[bytes, dict[WaitCondition, list[tuple[float, Client]]]] = {}
         """Sorted lists of (wait start time, client), by key and by awaited condition."""
         self._evaluated: dict[Client, _Queued] = {}
-        """The clients that have left the queues, and whose results await a log entry."""
+        """The blocked clients whose commands have been evaluated, but whose log entry is not
+        applied yet.
+        """
         self._woken: dict[Client, float] = {}
         """The time at which each woken client was woken, earliest first."""
         self._ready: dict[bytes, None] = {}
-        """Keys that may have elements for a client. The next evaluation starts with these keys."""
+        """Keys that may have elements for a blocked client.
+
+        The next evaluation serves these keys first.
+        """
         self._changed: dict[bytes, None] = {}
-        """The keys in ``_ready`` that have yet to be checked against the applied state."""
+        """The keys in ``_ready`` whose stored values have not been checked for elements yet."""
         self._locked: dict[bytes, None] = {}
-        """The keys in ``_ready`` to check again after the next log entry, which may unlock them."""
+        """The keys in ``_ready`` that a transaction has locked.
+
+        They are checked again after the next log entry.
+        """
         self._requested = False
-        """Whether this object has requested an evaluation that has not ended yet."""
+        """Whether an evaluation that serves blocked clients has been requested and has not ended
+        yet.
+        """
         self._outbox: dict[str, Wakeup] = {}
-        """Unsent messages by node. Sending to this node may modify the queues, so it comes last."""
+        """Unsent ``Wakeup`` messages by node.
+
+        The one for this node is sent last, because handling it may modify the queues.
+        """
         self.bytes_by_node: Counter[str] = Counter()
         """Memory used for blocked clients, in bytes, by the node that the clients are connected
         to.
@@ -160,7 +184,9 @@ class WaitQueues:
         self._flush()
 
     def _message_to(self, client: Client) -> Wakeup:
-        """Return the next message to the node of ``client``."""
+        """Return the unsent ``Wakeup`` message for the node of ``client``, creating it if
+        necessary.
+        """
         if client[0] not in self._outbox:
             self._outbox[client[0]] = Wakeup(self._replica.id)
         return self._outbox[client[0]]
@@ -193,7 +219,10 @@ class WaitQueues:
             self._withdraw(client)
 
     def _withdraw(self, client: Client) -> None:
-        """Remove a client without serving it, unless its operation is already evaluated."""
+        """Remove a blocked client from the queues.
+
+        If its operation is already evaluated, only mark it as withdrawn.
+        """
         if client in self._evaluated:
             mark("blocked client withdrawn while its result awaits the log")
             self._evaluated[client].withdrawn = True
@@ -276,8 +305,8 @@ class WaitQueues:
             self._runtime.tick.schedule(DISPATCH, self._check_changed)
 
     def _check_changed(self) -> None:
-        """Wake the clients for which the applied state has elements, or request an evaluation that
-        serves them.
+        """Check the changed keys for elements, and wake their blocked clients or request an
+        evaluation that serves them.
         """
         replica, servable = self._replica, False
         for key in [*islice(self._changed, MAX_KEYS_PER_TICK)]:
@@ -317,7 +346,9 @@ class WaitQueues:
         return None if entry is None else entry.value
 
     def _first_clients(self, key: bytes) -> list[_Queued]:
-        """Return the clients that the applied value of ``key`` can serve."""
+        """Return the first blocked clients of ``key``, as many as its stored value has elements
+        for.
+        """
         value, queues = self._value(key), self._queues.get(key, {})
         return [x for each in queues for x in self._head(each, available(value, each))]
 
@@ -332,7 +363,9 @@ class WaitQueues:
             elements -= queued.wait.count
 
     def _is_claimed(self, key: bytes, value: object) -> bool:
-        """Return whether blocked clients are due to consume all available elements of ``value``."""
+        """Return whether the blocked clients of ``key`` will consume all available elements of
+        ``value``.
+        """
         for condition in self._queues.get(key, ()):
             elements = available(value, condition)
             if 0 < elements <= sum(x.wait.count for x in self._head(condition, elements)):
@@ -348,12 +381,12 @@ class WaitQueues:
     # -- evaluation (``evaluation.Waiters``)
 
     def is_reserved(self, key: bytes | str | None) -> bool:
-        """Return whether the applied value of ``key`` is reserved for blocked clients."""
+        """Return whether the stored value of ``key`` is reserved for blocked clients."""
         return isinstance(key, bytes) and self._is_claimed(key, self._value(key))
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` can be evaluated at the leader and use a key on which a client is
-        blocked.
+        """Return whether ``ops`` use a key that a blocked client waits for, and can be evaluated at
+        the leader.
         """
         used = False
         for op in ops:
@@ -373,7 +406,7 @@ class _Serving:
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
         self._queues, self._overlay = queues, overlay
         self._keys = deque(queues._ready)
-        """Keys that may be ready, in the order in which they changed."""
+        """Keys that may have elements for a blocked client, in the order in which they changed."""
         self._changed = overlay.changed = list[bytes]()
         self._reserved: set[bytes] = set()
         self._served: list[tuple[_Queued, Result]] = []
@@ -399,7 +432,7 @@ class _Serving:
                     raise KeyLockedError(key)
 
     def serve(self) -> None:
-        """Serve the first clients of the keys that have changed since the last call."""
+        """Serve the longest-waiting clients of the keys that have changed since the last call."""
         keys, awaited = self._keys, self._queues._queues
         while True:
             if self._changed:
@@ -423,7 +456,10 @@ class _Serving:
         return None if entry is None else entry.value
 
     def _serve_head(self, condition: WaitCondition) -> bool:
-        """Evaluate the operation of the first client that can be served, if there is one."""
+        """Evaluate the command of the first client that waits for ``condition`` and can be served.
+
+        Return False if there is no such client.
+        """
         queues = self._queues
         elements = available(self._value(condition.key), condition)
         for queued in queues._head(condition, elements):

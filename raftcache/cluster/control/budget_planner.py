@@ -27,12 +27,12 @@ UNITS_PER_SHARE: Final = 16
 """Number of *units* into which a group's equal share of memory is divided.
 
 Every group keeps at least one unit, and smaller amounts are not redistributed.
-
-Other groups always leave a group one unit, and less than a unit is not worth redistributing.
 """
 AGE_RATIO: Final = 1.6
-"""Factor by which a group's oldest keys must be older than those of another group to be evicted in
-their place. The margin keeps sampling errors from moving memory back and forth.
+"""Minimum ratio between the idle times of two groups' oldest keys for memory to move to the group
+with the more recently used keys.
+
+The margin keeps sampling errors from moving memory back and forth.
 """
 
 
@@ -66,24 +66,32 @@ class GroupView(NamedTuple):
         return (*self.nodes, self.incoming) if added else self.nodes
 
     def has_applied(self, grant: Grant) -> bool:
-        """Return whether the leader and all connected replicas have applied ``grant``."""
+        """Return whether the leader and all connected replicas have applied the memory budget
+        ``grant``.
+        """
         revisions = (self.revision, *(each.revision for each in self.replicas.values()))
         return 0 < grant.revision <= min(revisions)
 
     def is_lagging(self, grant: Grant) -> bool:
-        """Return whether the leader has applied ``grant``, but a connected replica has not."""
+        """Return whether the leader has applied the memory budget ``grant``, but a connected
+        replica has not.
+        """
         return 0 < grant.revision <= self.revision and not self.has_applied(grant)
 
 
 def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[int]:
-    """Return each group's budget if every node divides its capacity equally."""
+    """Return each group's memory budget if every node divides its capacity equally among its
+    groups.
+    """
     hosted = Counter(node for view in views for node in view.hosts)
     return [max(1, min(capacities[x] // hosted[x] for x in view.hosts)) for view in views]
 
 
 def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tuple[int, str]]:
-    """Return the largest budget that each group can reach if the others evict all evictable keys,
-    and the node that limits it.
+    """Return, for each group, the largest memory budget that it can reach and the node that limits
+    it.
+
+    That budget assumes that the other groups evict all their evictable keys.
     """
     kept, remaining = [], dict(capacities)
     for view, share in zip(views, equal_shares(capacities, views), strict=True):
@@ -99,10 +107,11 @@ def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tu
 
 
 def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
-    """Return the memory budget that a leader sets for ``grant``, given the group's current state.
+    """Return the memory budget that a leader sets after the controller has sent it ``grant``.
 
-    The controller used older reports, so the budget may have to stay above
-    ``grant.budget``. It then does not exceed the present ``budget``, which is still reserved.
+    The grant is based on older reports. If ``grant.keep`` protects data that no longer fits into
+    ``grant.budget``, the result is raised to that data's size, but never above the present
+    ``budget``, which is still reserved.
     """
     kept = {Keep.EVERYTHING: used, Keep.PINNED: pinned, Keep.NOTHING: 0}[grant.keep]
     return max(grant.budget, min(budget, kept))
@@ -118,7 +127,9 @@ def forecast(
 def next_allocation(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> Allocation:
-    """Return the allocation that follows ``allocation``, or the same object if nothing changes.
+    """Compute the next division of memory among the groups.
+
+    Return ``allocation`` itself if nothing changes.
 
     Args:
         allocation: The latest committed allocation. It has no grants in a new cluster.
@@ -161,8 +172,8 @@ def next_allocation(
 def _observe(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> list[Grant]:
-    """Return the memory grants, updated with the budgets that the groups have applied and the
-    memory that they have released.
+    """Return the controller's memory grants, updated with the budgets that the groups have applied
+    and the memory that they have released.
     """
     grants = allocation.grants
     if not grants:
@@ -189,8 +200,8 @@ def _observe(
 
 
 def _overflow(grants: Sequence[Grant], views: Sequence[GroupView], moved: int) -> int:
-    """Return by how many bytes non-evictable keys exceed the budgets on the target of a replica
-    move.
+    """Return the bytes by which non-evictable keys exceed their groups' budgets on the node that is
+    receiving a replica.
 
     This happens after ``maxmemory`` has been reduced. The excess must not block the move, because
     no eviction can free it.
@@ -232,10 +243,13 @@ class _Policy:
         self.overfull: set[int] = set()
         """The groups on nodes whose capacity is too small even for the non-evictable data."""
         self._frozen = {g: grants[g].reserved for g, view in enumerate(views) if view.frozen}
-        """The reserved bytes of each group that cannot release memory."""
+        """The bytes reserved for each group that cannot release memory, for example because it has
+        no leader.
+        """
         self._lagging = [g for g in self._frozen if views[g].is_lagging(grants[g])]
-        """The groups that cannot release memory but can still grow, because their leader applies
-        new budgets.
+        """The groups with a lagging replica.
+
+        They cannot release memory, but their budgets can still grow.
         """
         # Growth that waits for such a group is planned again, without that group's memory.
         for group, reserved in self._frozen.items():
@@ -262,7 +276,7 @@ class _Policy:
         return self.targets
 
     def target_for(self, group: int, demand: Demand) -> int:
-        """Return the target budget that ``group`` would get for ``demand``, without modifying the
+        """Return the memory budget that ``group`` would get for ``demand``, without modifying the
         plan.
         """
         targets, known = [*self.targets], self._demands[group]
@@ -282,8 +296,8 @@ class _Policy:
         return demand.required <= target, demand.needed <= target, demand.age_s
 
     def _release(self, group: int) -> None:
-        """Reduce a group's budget toward its equal share if most of the excess has long been
-        unused.
+        """Reduce a group's memory budget toward its equal share, if most of the budget above that
+        share has long been unused.
         """
         demand, share = self._demands[group], self._shares[group]
         peak = max(demand.peak, demand.needed)
@@ -344,8 +358,8 @@ class _Policy:
         return [x for x in self._groups[node] if x != group and x not in self._frozen]
 
     def _available(self, group: int, floors: Sequence[_Floor]) -> int:
-        """Return by how many bytes ``group`` can grow if the other groups shrink to their
-        ``_Floor``.
+        """Return by how many bytes the budget of ``group`` can grow if the other groups on its
+        nodes shrink to the lowest of their ``floors``.
         """
         donors = {node: self._donors(node, group) for node in self._hosts[group]}
         spare = {
@@ -366,10 +380,10 @@ class _Policy:
             self.targets[group] += gain
 
     def _shrink(self, groups: Sequence[int], amount: int, floors: Sequence[_Floor]) -> int:
-        """Take ``amount`` bytes from ``groups``, and return how many could not be taken.
+        """Take ``amount`` bytes from the target budgets of ``groups``, and return the shortfall.
 
-        The floors apply one after the other. Each group gives in proportion to what it has above
-        the floor.
+        Each of ``floors`` gives a minimum budget per group, and they are tried in order. Each group
+        contributes in proportion to its budget above that minimum.
         """
         for floor in floors:
             if amount <= 0:
@@ -392,10 +406,11 @@ class _Policy:
         return max(self._units[group], self._demands[group].needed)
 
     def _about_to_use(self, age_s: float, group: int) -> int:
-        """Return the bytes that ``group`` need not yield to a group that evicts keys unused for
-        ``age_s``.
+        """Return the minimum budget of ``group`` when a competing group evicts keys that were idle
+        for ``age_s``.
 
-        Memory that was freed for a group with young keys must not go back to one with older keys.
+        This is the memory that ``group`` needs, plus headroom if it evicts more recently used keys
+        than the competitor. The headroom keeps newly granted memory from being taken back at once.
         """
         younger = 0 < self._demands[group].age_s < age_s
         return self._needed(group) + younger * self._headroom(group)
@@ -413,7 +428,9 @@ class _Policy:
         return max(1, self._demands[group].pinned)
 
     def _recently_used(self, age_s: float, group: int) -> int:
-        """Return the memory that ``group`` needs without its keys that are older than ``age_s``."""
+        """Return the memory that ``group`` would need after evicting the keys that have been idle
+        for more than ``age_s`` seconds.
+        """
         demand = self._demands[group]
         idle_s = demand.idle_s
         if not idle_s or (idle_s[0] <= AGE_RATIO * age_s and idle_s[-1] <= age_s):

@@ -40,18 +40,24 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 SILENCE_S: Final = 1.4 * REPORT_INTERVAL_S
-"""Time without a status report after which a node no longer delays the reuse of memory."""
+"""Time without a status report from a node after which the controller redistributes memory without
+waiting for that node's replicas to shrink.
+"""
 APPLY_TIMEOUT_S: Final = SILENCE_S + 0.2
-"""Time after which a group that has not applied its new memory budget is no longer expected to."""
+"""Time after which a group that has not applied its new memory budget counts as unable to release
+memory.
+"""
 ELECTION_TIMEOUT_S: Final = 3.0
-"""Time for which a leader expects that a group without a leader will soon release memory."""
+"""Time after which a group without a leader counts as unable to release memory."""
 UPDATE_S_PER_GROUP: Final = 0.0002
-"""Minimum interval between two computations of the budgets, multiplied by the number of groups.
+"""Minimum interval between two computations of the memory budgets, in seconds per group.
 
 It bounds the CPU time in a large cluster.
 """
 RELAY_AFTER_S: Final = 0.5
-"""Age of a memory allocation after which any node sends it to a peer that reports an older one."""
+"""Time after which any node forwards the current memory allocation to a peer that still reports an
+older one.
+"""
 
 
 class Budgets:
@@ -80,18 +86,26 @@ class Budgets:
         """The latest committed division of memory among the groups that this node has received."""
         self._received_at = 0.0
         self._logged = b""
-        """The encoded allocation in the local state machine of group 0."""
+        """The latest division of memory among the groups, as encoded in the local replica of group
+        0.
+        """
         self._proposed = 0, b""
-        """The term in which this node last proposed an allocation, and that allocation."""
+        """The term in which this node last proposed a division of memory, and the encoded proposal.
+        """
         self._current_move = current_move
         self._planned_for: object = None
-        """The member list revision and the replica move at the last timer call."""
+        """The membership list revision and the replica move at the last timer call.
+
+        The budgets are recomputed when either changes.
+        """
         self._unapplied: dict[int, tuple[object, float]] = {}
-        """For each group that has no leader or has not applied its grant, the progress of its
-        slowest replica and the monotonic time at which that was first observed.
+        """For each group that has no leader or has not applied its new budget, the progress of its
+        slowest replica and the monotonic time since which it has not changed.
         """
         self._controller_at = runtime.now()
-        """The last monotonic time at which group 0 was known to have a leader."""
+        """Monotonic time at which the cluster was last known to have a controller (a leader of
+        group 0).
+        """
         self._views: list[GroupView] | None = None
         self._limits: list[tuple[int, str]] | None = None
         self._empty_limits: list[tuple[int, str]] | None = None
@@ -114,8 +128,10 @@ class Budgets:
         return self.allocation.grants[group] if self.allocation.grants else None
 
     def limit(self, group: int) -> tuple[int, str]:
-        """Return the largest budget in bytes that ``group`` can reach if the other groups evict all
-        evictable keys, and the node that limits it.
+        """Return the largest memory budget in bytes that ``group`` can reach, and the node that
+        limits it.
+
+        That budget assumes that the other groups evict all their evictable keys.
         """
         if self._limits is None:
             views = self._current_views()
@@ -123,11 +139,12 @@ class Budgets:
         return self._limits[group]
 
     def would_fit(self, group: int, size: int | None) -> bool:
-        """Return whether a write that exceeds the budget of ``group`` would fit on empty nodes.
+        """Return whether a write that exceeds the budget of ``group`` would fit if the other groups
+        were empty.
 
         Args:
-            size: The bytes that the write needs. If None, the write is assumed to fit if other
-                groups withhold more than 1/16 of the memory that ``group`` could otherwise get.
+            size: The bytes that the write needs. If None, the write is assumed to fit if the other
+                groups' data reduces the attainable budget by more than 1/16.
         """
         if self._empty_limits is None:
             views = self._current_views()
@@ -151,8 +168,7 @@ class Budgets:
         return self._forecast(group, demand)
 
     def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
-        """Return the memory budget that a leader sets for ``grant``, given the group's current
-        state.
+        """Return the memory budget that a leader sets after the controller has sent it ``grant``.
         """
         return budget_planner.granted_budget(grant, budget, used, pinned)
 
@@ -212,7 +228,7 @@ class Budgets:
     # -- events
 
     def report_soon(self) -> None:
-        """Send a status report without waiting for the timer."""
+        """Send this node's status report without waiting for the timer."""
         self._reports.send_soon()
 
     def _on_report(self, node: str, report: NodeReport) -> None:
@@ -247,8 +263,9 @@ class Budgets:
             self._schedule()
 
     def on_timer(self) -> None:
-        """Plan again if a node, a replica move or a timeout requires it. Called every half
-        heartbeat.
+        """Recompute the memory budgets if a node, a replica move or a timeout requires it.
+
+        Called every half heartbeat.
         """
         if self._reports.leader_report(0) is not None:
             self._controller_at = self._runtime.now()
@@ -304,7 +321,10 @@ class Budgets:
         return proposed if proposed and term == group_zero.raft.log.term else None
 
     def log_allocation(self, settings: Configure) -> bytes:
-        """Return the encoded allocation to write to the log of group 0, which has ``settings``."""
+        """Return the encoded division of memory for the next settings entry of group 0.
+
+        This is the pending allocation if there is one, and otherwise the one in ``settings``.
+        """
         group_zero = self._replicas.get(0)
         return (group_zero and self._pending(group_zero)) or settings.allocation
 

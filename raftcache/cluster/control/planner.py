@@ -163,7 +163,7 @@ class _Planner:
         self._hosted = hosted(self._placement)
         self._pinned = cluster.pinned or [0] * len(self._placement)
         self._stored, self._stored_pinned = Counter[str](), Counter[str]()
-        """The bytes on each node, and those among them that cannot be evicted."""
+        """The bytes stored on each node, and the non-evictable bytes on each node."""
         for group in range(len(self._placement)):
             self._count(group, 1)
         self._groups = [x for x in range(len(self._placement)) if x not in cluster.leaderless]

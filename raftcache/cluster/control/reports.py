@@ -107,9 +107,13 @@ class Reports:
         """
         self._lifecycle = Lifecycle.RUNNING
         self.allocation_revision = 0
-        """The revision of the latest memory allocation that this node has received."""
+        """The revision of the latest division of memory among the groups that this node has
+        received.
+        """
         self.listener: Callable[[str, NodeReport], None] = lambda node, report: None
-        """Called with each recorded status report and its sender, which may be this node."""
+        """A callback that receives each recorded status report and its sender, which may be this
+        node.
+        """
         self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
@@ -201,7 +205,7 @@ class Reports:
             self.on_timer()
 
     def close(self) -> None:
-        """Cancel the report that ``send_soon`` has requested, if any."""
+        """Cancel the status report that ``send_soon`` has scheduled, if any."""
         self._closed = True
 
     def on_timer(self) -> None:
@@ -327,7 +331,9 @@ class Reports:
 
 
 def _excess(replica: Replica) -> int:
-    """Return by how much a replica exceeds its budget, in steps of 1/16 of its equal share."""
+    """Return by how much a replica's memory usage exceeds its budget, in units of 1/16 of the
+    group's equal share of memory, rounded up.
+    """
     machine = replica.machine
     excess = max(0, machine.cache.table.used - machine.settings.budget_bytes)
     return -(-16 * excess // max(1, machine.settings.share_bytes))

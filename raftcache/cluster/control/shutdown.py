@@ -70,8 +70,10 @@ class GracefulStop:
         self.stopping = False
         """Whether the shutdown has begun."""
         self.has_transactions: Callable[[], bool] = lambda: False
-        """Returns whether this node is still executing cross-group transactions, although another
-        node has become the sequencer.
+        """A function that returns whether this node is still executing cross-group transactions
+        after another node has taken over as the sequencer.
+
+        Shutdown waits for them.
         """
         self._have_data: set[str] = set()
         """Peers that have confirmed since the shutdown began that their replicas are intact.

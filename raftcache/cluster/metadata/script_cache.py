@@ -50,11 +50,18 @@ class Source:
     def __init__(self, sha: bytes, code: bytes) -> None:
         self.sha, self.code = sha, code
         self.parsed: Any = None
-        """The code as prepared for the interpreter, or None before its first run on this node."""
+        """The script's code as prepared for the Lua interpreter, or None before its first run on
+        this node.
+        """
         self.declares_keys: bool | None = None
-        """Whether the code can use only declared keys, or None if that has not been checked."""
+        """Whether the script provably uses only its declared keys, or None if it has not been
+        analyzed yet.
+        """
         self.crossing: set[bytes] = set()
-        """The functions for which ``Eval.crosses_groups`` holds. A script has the empty name."""
+        """The names of the functions whose previous call used undeclared keys of other groups.
+
+        A plain script has the empty name. See ``Eval.crosses_groups``.
+        """
 
 
 class _SourceCache:
@@ -95,14 +102,19 @@ class ScriptStore:
         self._fetched = _SourceCache(MAX_FETCHED_BYTES)
         self._referenced: WeakValueDictionary[bytes, Source] = WeakValueDictionary()
         self._fetches: dict[tuple[str, bytes], tuple[Cancellable, list[FetchCallback]]] = {}
-        """The timer and the callbacks of each pending ``ScriptRequest``, by node and digest."""
+        """The script sources that are being fetched, by node and digest, each with its timer and
+        its callbacks.
+        """
         self.find: Callable[[bytes], Source | None] = self._loaded.find
-        """Returns the loaded script with a digest, or None, and marks it most recently used."""
+        """A function that returns the loaded script with a given SHA-1 digest, or None, and marks
+        the script as most recently used.
+        """
         if file is not None:
             self._merge(file.read())
 
     def source_of(self, code: bytes) -> Source:
-        """Return the ``Source`` for ``code``, without loading it into the cache."""
+        """Return the shared ``Source`` object for ``code``, without adding the script to the cache.
+        """
         sha = sha_of(code)
         return self._referenced.setdefault(sha, Source(sha, code))
 
@@ -174,7 +186,7 @@ class ScriptStore:
         self._peers.send(node, payload(reply))
 
     def on_reply(self, node: str, reply: ScriptReply) -> None:
-        """Complete the calls of ``fetch`` that wait for ``reply``."""
+        """Pass a fetched script source to the callers of ``fetch`` that are waiting for it."""
         source = None if reply.source is None else self.source_of(reply.source)
         if source is not None:
             self._fetched.add(source)

@@ -292,7 +292,12 @@ class ChangeFeeds:
             self._subscriptions.notify(_as_messages(changes.events, changes.flags))
 
     def _on_gap(self, group: int, source_flags: str = "") -> None:
-        """Handle missed changes. ``source_flags`` may be more recent than the group's report."""
+        """Handle missed key changes: invalidate client-side caches and disconnect the subscribers
+        to keyspace notifications.
+
+        Subscribers are disconnected only if notifications are enabled, either in the group's last
+        report or in ``source_flags``, which may be more recent.
+        """
         if self.key_listeners or self._subscriptions.keyspace_subscribers:
             mark("node missed key changes from a group")
         self._invalidate_all()
@@ -315,7 +320,8 @@ class ChangeFeeds:
         """Start or stop collecting the key changes of ``replica``, depending on whether any local
         client or remote node subscribes to them.
 
-        Collected notifications are kept, because the replica may be in the middle of a log entry.
+        Notifications that were already collected are kept, because the replica may have partly
+        applied a log entry.
         """
         interest = self._requested if self._is_source(replica) else _NO_INTEREST
         for follower in self._followers[replica].values():

@@ -24,19 +24,26 @@ from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.runtime.buggify import mark
 
 MAX_WAIT_S: Final = 2.0
-"""Maximum time for which writes wait while the group's memory budget does not grow."""
+"""Maximum time for which writes wait for a larger memory budget while the budget does not grow."""
 RETRY_AFTER_S: Final = 30.0
-"""Time after a failed wait for memory during which writes do not wait again, unless the controller
-becomes active.
+"""Time for which writes no longer wait for a larger memory budget after one such wait has timed
+out.
+
+The period ends early if the controller issues a new allocation.
 """
 PEAK_WINDOW_S: Final = 2.0
-"""Minimum time for which the highest demand is remembered. The maximum is twice as long."""
+"""Minimum time for which a group keeps reporting its peak memory demand.
+
+The maximum is twice as long.
+"""
 CHECKS_PER_BUDGET: Final = 32
-"""Number of times that the memory demand is checked per budget's worth of written bytes."""
+"""Number of times that the leader checks its memory demand while clients write as many bytes as the
+group's memory budget.
+"""
 
 
 class _Request(NamedTuple):
-    """The memory needs of the writes for one log entry (see ``DemandTracker.admit``)."""
+    """The memory that the writes of one log entry need (see ``DemandTracker.admit``)."""
 
     growth: int
     largest: int
@@ -79,13 +86,14 @@ def entry_overhead(work: int) -> int:
     """Estimate the memory in bytes that writes need in addition to their keys and values.
 
     Args:
-        work: Their estimated cost (see ``cache.engine.cost``), which counts the changed entries.
+        work: The estimated CPU cost of the writes (see ``cache.engine.cost``), from which the
+            number of changed entries is derived.
     """
     return work // ENTRY_WORK * ENTRY_BYTES
 
 
 class DemandTracker:
-    """The memory demand of one group, while the local replica is its leader.
+    """A leader's tracker of its group's memory demand. It delays writes until the budget has grown.
 
     Args:
         machine: Returns the replica's current state machine.
@@ -103,35 +111,41 @@ class DemandTracker:
         self._group, self._now, self._budgets = group, now, budgets
         self._machine, self._resume = machine, resume
         self.credit = 0
-        """Bytes that may be written before the demand is checked again."""
+        """Number of bytes that may be written before the memory demand is checked again."""
         self.holding = False
-        """Whether writes are waiting for a larger budget."""
+        """Whether writes are waiting for a larger memory budget."""
         self.report_below = 0
-        """Memory usage below which the last status report overstates the demand."""
+        """Memory usage in bytes below which the last status report is outdated and a new one is
+        due.
+        """
         self._admitted = 0
-        """Estimated growth in bytes of the log entry that is being assembled."""
+        """Estimated bytes by which the next log entry, so far, will increase memory usage."""
         self._in_flight: deque[int] = deque()
-        """Estimated growth in bytes of each log entry in flight."""
+        """Estimated bytes by which each log entry in flight will increase memory usage."""
         self._request: _Request | None = None
-        """The most recent writes that had to wait for a larger memory budget that was attainable.
+        """The memory needs of the most recent writes that had to wait for a larger memory budget.
         """
         self._requested_at = 0.0
         self._deadline, self._held_budget = 0.0, 0
-        """The end of the current wait, or 0, and the budget when the wait began."""
+        """Monotonic time at which writes stop waiting for memory (0 if none are waiting), and the
+        memory budget when the wait began.
+        """
         self._gave_up = -1, 0.0
-        """The allocation revision at the last timeout, and when writes may wait again."""
+        """The revision of the memory allocation when a wait for memory last timed out, and the
+        monotonic time from which writes may wait again.
+        """
         self._peaks, self._peak_at = [0, 0], 0.0
         self._reported = 0
         self._idle_times: IdleTimes | None = None
 
     def reset(self) -> None:
-        """Discard all state, because the replica is not the leader."""
+        """Discard all state, because the replica is no longer the leader."""
         self.credit = self.report_below = self._admitted = 0
         self.holding, self._deadline, self._request, self._idle_times = False, 0.0, None, None
 
     @property
     def limit(self) -> int:
-        """The largest budget in bytes that the group can reach."""
+        """The largest memory budget that the group can be granted, in bytes."""
         return self._budgets.limit(self._group)[0]
 
     def _sample(self) -> IdleTimes:
@@ -144,14 +158,15 @@ class DemandTracker:
     def admit(
         self, growth: int, largest: int = 0, min_budget: int = 0, *, exact: bool = False
     ) -> bool:
-        """Return whether writes may be proposed now. If not, ``resume`` is called later.
+        """Return whether writes may be proposed now, or must wait for a larger memory budget.
 
-        No other group has to evict keys for a write that could not be stored in any case.
+        If they must wait, ``resume`` is called later. A write that exceeds every attainable budget
+        does not make other groups evict keys.
 
         Args:
             growth: An estimate of the bytes by which the writes increase memory usage.
             largest: The part of ``growth`` that a single write needs.
-            min_budget: The budget that a write needs which the present budget rejects, or 0.
+            min_budget: The budget needed by a write that the present budget rejects, or 0.
             exact: Whether a write fails instead of evicting keys.
         """
         if growth <= self.credit and not min_budget:
@@ -163,7 +178,7 @@ class DemandTracker:
         return True
 
     def on_propose(self, touched: Sequence[bytes]) -> None:
-        """Record a new log entry with the admitted writes and with reads of ``touched``."""
+        """Record that a log entry was proposed. ``touched`` lists the recently read keys in it."""
         self._in_flight.append(self._admitted)
         self._admitted = 0
         if touched:
@@ -174,7 +189,7 @@ class DemandTracker:
         self._in_flight.popleft()
 
     def _must_wait(self, request: _Request) -> bool:
-        """Return whether the writes of ``request`` have to wait, and report their demand."""
+        """Return whether writes must wait for a larger memory budget, and report their demand."""
         now, machine, budgets = self._now(), self._machine(), self._budgets
         budget, (used, pinned) = machine.settings.budget_bytes, usage(machine)
         pending = request.growth + sum(self._in_flight)
@@ -211,7 +226,8 @@ class DemandTracker:
         return now < self._deadline
 
     def recheck(self) -> None:
-        """Handle a change of the budget or of the other groups' demand."""
+        """Check the waiting writes after this group's budget or another group's demand has changed.
+        """
         self.credit = 0
         if self.holding and self._request is not None and not self._must_wait(self._request):
             self._resume()
@@ -231,7 +247,7 @@ class DemandTracker:
             self._budgets.report_soon()
 
     def _note_peak(self, needed: int, now: float) -> int:
-        """Record a demand of ``needed`` bytes, and return the highest recent demand."""
+        """Record a memory demand of ``needed`` bytes, and return the highest recent demand."""
         if (elapsed := now - self._peak_at) > PEAK_WINDOW_S:
             self._peaks = [self._peaks[1] if elapsed < 2 * PEAK_WINDOW_S else 0, 0]
             self._peak_at = now
@@ -254,7 +270,7 @@ class DemandTracker:
         return Demand(used, pinned, needed, required, peak, age_s, exact=exact)
 
     def report(self) -> Demand:
-        """Return the demand for a status report."""
+        """Return the group's memory demand, for the node's status report."""
         now, settings = self._now(), self._machine().settings
         if not self.holding and now - self._requested_at > MAX_WAIT_S:
             self._request = None

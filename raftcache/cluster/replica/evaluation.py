@@ -62,25 +62,31 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
 
 BUSY_S: Final = 0.25
-"""Time after which an evaluation or a log entry counts as a large command. Timeouts are extended
-while it continues.
+"""Time after which the leader counts as busy with a large command, if it is still evaluating the
+command or applying its log entry.
+
+Request timeouts are extended while the leader is busy.
 """
 MAX_EVALUATION_S: Final = 0.02
 MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
 MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
 MAX_EVALUATION_OPERATIONS: Final = 2048
-"""Number of operations after which an evaluation starts no further time slice.
+"""Number of operations after which the leader stops evaluating commands for one log entry.
 
-The same applies after ``MAX_EVALUATION_S`` seconds, after ``MAX_EVALUATION_BYTES`` of effects, and
-after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying one byte. An
-operation that has started always completes.
+It also stops after ``MAX_EVALUATION_S`` seconds, after ``MAX_EVALUATION_BYTES`` of effects, and
+after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying one byte. The limits
+are checked between time slices, and an operation that has started always completes.
 """
 SLICES_PER_EVALUATION: Final = 16
-"""The time slice of a pipeline is this fraction of each limit on an evaluation."""
+"""Number of time slices into which the limits of one evaluation are divided.
+
+Clients take turns, so that one client's pipeline cannot use up a whole log entry.
+"""
 MAX_HOLD_S: Final = 0.1
 """Maximum time for which the leader keeps the results of an unfinished pipeline.
 
-Results show the client's node that the request makes progress, which restarts its timeout.
+Returning them shows the client's node that the request is making progress, which restarts its
+timeout.
 """
 MAX_HELD_BYTES: Final = 1024 * 1024
 """Maximum size of the results that the leader keeps for an unfinished batch."""
@@ -108,11 +114,14 @@ class Leader(Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether the replica has been working on one large command for a while."""
+        """Whether the replica has been working on one large command for longer than ``BUSY_S``."""
         ...
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
-        """Propose a log entry with a part of large effects, and report whether it was stored."""
+        """Propose a log entry that holds one chunk of a large command's effects.
+
+        ``finish`` is called with whether the group has stored the chunk.
+        """
         ...
 
     def build_replies(
@@ -123,22 +132,25 @@ class Leader(Protocol):
 
 
 class Serving(Protocol):
-    """An object that serves blocked clients during one evaluation."""
+    """An object that serves the clients of blocking commands such as ``BLPOP`` during one
+    evaluation.
+    """
 
     def __len__(self) -> int:
         """Return the number of clients served so far."""
         ...
 
     def admit(self, op: object) -> None:
-        """Raise ``KeyLockedError`` if ``op`` needs elements that are reserved for a client."""
+        """Raise ``KeyLockedError`` if ``op`` needs elements that are reserved for a blocked client.
+        """
         ...
 
     def serve(self) -> None:
-        """Evaluate the commands of the clients whose keys have become ready."""
+        """Evaluate the commands of the blocked clients whose keys now have data for them."""
         ...
 
     def end(self, outcome: ProposalOutcome) -> None:
-        """Handle the outcome of the evaluation's effects."""
+        """Handle the outcome of the log entry that contains the served clients' commands."""
         ...
 
 
@@ -146,22 +158,23 @@ class Waiters(Protocol):
     """The clients that are blocked on a group's keys (see ``cluster.blocking.wait_queues``)."""
 
     def attach(self, overlay: Overlay) -> Serving:
-        """Return the object that serves the clients during the evaluation on ``overlay``."""
+        """Return the object that serves the blocked clients during the evaluation on ``overlay``.
+        """
         ...
 
     def is_reserved(self, key: Lockable | None) -> bool:
-        """Return whether the applied value of ``key`` is reserved for blocked clients."""
+        """Return whether the stored value of ``key`` is reserved for blocked clients."""
         ...
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` can be evaluated at the leader and use a key on which a client is
-        blocked.
+        """Return whether ``ops`` use a key that a blocked client waits for, and can be evaluated at
+        the leader.
         """
         ...
 
 
 class _Submission:
-    """One attempt to execute a batch, and its results so far."""
+    """One attempt to execute a batch of commands at the leader, and its results so far."""
 
     __slots__ = (
         "batch",
@@ -184,14 +197,20 @@ class _Submission:
         self.unfinished = len(batch.pipelines)
         """Number of client pipelines in the batch that still have operations to apply."""
         self.pending = 0
-        """Number of pipelines whose latest results await a log entry or the encoding of replies."""
+        """Number of pipelines whose latest results are not final, because their log entry is in
+        flight or their replies are being encoded.
+        """
         self.progress = False
-        """Whether any result is final."""
+        """Whether at least one operation of the batch has a final result."""
         self.since = now
-        """Monotonic time of the first final result, or of the batch's arrival if there is none."""
+        """Monotonic time at which the batch got its first final result, or at which it arrived if
+        it has none.
+        """
         self.held_bytes = 0
         self.due = False
-        """Whether the attempt must end as soon as no results are ``pending``."""
+        """Whether the results so far must be returned to the router once no pipeline is
+        ``pending``.
+        """
         self.ended = False
 
 
@@ -203,19 +222,19 @@ class _Pipeline:
     def __init__(self, submission: _Submission, start: int, stop: int) -> None:
         self.submission, self.stop = submission, stop
         self.applied = self.evaluated = start
-        """Indexes of the first operation that has not been applied, and of the first that has not
-        been evaluated.
+        """Indexes of the pipeline's first operation that has not been applied (``applied``), and of
+        the first that has not been evaluated (``evaluated``).
         """
         self.lock: Lockable | None = None
-        """The lock that the operation at ``evaluated`` needs, if it had to stop."""
+        """The locked key or idempotency session for which the next operation is waiting, if any."""
         self.crosses = False
-        """Whether the operation at ``evaluated`` needs a key of another group."""
+        """Whether the next operation to evaluate needs a key of another group."""
         self.long_replies: Sequence[Iterator[bytes]] = ()
-        """The replies to the evaluated operations that remain to be encoded."""
+        """The large replies of evaluated operations that have yet to be encoded."""
 
 
 class _Evaluation:
-    """The work that goes into one log entry."""
+    """One round of command evaluation at the leader, whose effects become one log entry."""
 
     __slots__ = (
         "bytes",
@@ -237,20 +256,25 @@ class _Evaluation:
         self.started = started
         self.operations = self.bytes = 0
         self.staged = False
-        """Whether log entries with a part of the effects have been proposed."""
+        """Whether chunks of the effects have been proposed in advance, as ``Stage`` log entries."""
         self.needs_memory = False
         """Whether the operations must be evaluated again once the memory budget has grown."""
         self.stage_proposed: float | None = None
-        """Monotonic time since which the evaluation has been waiting for a stage to be stored."""
+        """Monotonic time at which the ``Stage`` log entry in flight was proposed, or None."""
         self.pipelines: dict[_Pipeline, None] = {}
         self.effects: Effects | None = None
-        """The effects of ``pipelines``; None if there are no operations or an error occurred."""
+        """The changes that result from the evaluated commands.
+
+        None if there are no operations or an error occurred.
+        """
         self.prepared: dict[Batch, list[Op]] = {}
-        """Batches of ``Prepare`` operations, each with the operations to log in its place."""
+        """For each batch of two-phase commit ``Prepare`` operations, the evaluated operations to
+        log.
+        """
         self.serving: Serving | None = None
 
     def end_serving(self, outcome: ProposalOutcome) -> None:
-        """Report the outcome of the effects to the blocked clients that were served, if any."""
+        """Report the outcome of the log entry to the blocked clients that it serves, if any."""
         if self.serving is not None:
             self.serving.end(outcome)
 
@@ -270,32 +294,36 @@ class Evaluator:
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
         self.blocked: list[_Pipeline] = []
-        """The pipelines that wait for a lock."""
+        """The client pipelines that are waiting for a locked key."""
         self.prepares: deque[Batch] = deque()
-        """Batches of ``Prepare`` operations that contain commands.
+        """Batches of two-phase commit ``Prepare`` operations that must be evaluated or logged in
+        chunks.
 
-        Each ``Prepare`` has effects of its own, which the effects of pipelines could invalidate.
-        The two kinds of evaluations therefore alternate.
+        They are never evaluated together with ordinary commands, whose effects could invalidate
+        theirs. Evaluations of the two kinds alternate.
         """
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
-        """The memory budget at the first evaluation of the waiting operations.
+        """The memory budget when the operations that now wait for memory were first evaluated.
 
-        The key is whether they are ``Prepare`` operations.
+        The dictionary key is True for ``Prepare`` operations, and False for ordinary commands.
         """
         self._evaluation: _Evaluation | None = None
         self._isolated = 0
-        """Number of upcoming evaluations that take a single command, in order to find the one whose
-        effects cannot be logged.
+        """Number of upcoming evaluations that are limited to one command each.
+
+        This identifies the responsible command after the combined effects of several commands could
+        not be logged.
         """
         self.waiters: Waiters | None = None
         """The clients that are blocked on the group's keys, or None if there are none."""
         self.active = False
-        """Whether operations are ready for evaluation, or an evaluation has not been proposed."""
+        """Whether there is work: operations to evaluate, or effects that have yet to be proposed.
+        """
 
     @property
     def started(self) -> bool:
-        """Whether ``start`` has been called more recently than ``finish``."""
+        """Whether an evaluation has been started, and ``finish`` has not been called for it yet."""
         return self._evaluation is not None
 
     @property
@@ -312,7 +340,10 @@ class Evaluator:
 
     @property
     def suspended(self) -> bool:
-        """Whether an evaluation is incomplete. ``schedule`` is called when it completes."""
+        """Whether an evaluation is paused before completion.
+
+        The ``schedule`` callback is called when it completes.
+        """
         return self._evaluation is not None and self._evaluation.fiber.suspended
 
     @property
@@ -321,7 +352,7 @@ class Evaluator:
         return sum(len(each.ops) for each in self._submissions) + len(self.prepares)
 
     def submit(self, batch: Batch) -> None:
-        """Queue a batch of the kind ``EVALUATE``."""
+        """Queue a batch of commands that the leader must evaluate (``BatchKind.EVALUATE``)."""
         if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
             self.prepares.append(batch)
         else:
@@ -334,7 +365,7 @@ class Evaluator:
         self._update()
 
     def stage(self, batch: Batch) -> None:
-        """Queue a write batch for which ``has_large_effects`` holds."""
+        """Queue a batch of ``Prepare`` operations whose effects are too large for one log entry."""
         self.prepares.append(batch)
         self._update()
 
@@ -424,10 +455,11 @@ class Evaluator:
         return False
 
     def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
-        """If ``effects`` is large, log most of it in advance. Return what remains to be logged.
+        """Log large ``effects`` in advance, as several ``Stage`` entries, and return the final
+        part.
 
-        The returned effects must start the next log entry. If a stage is not stored, they fail
-        validation.
+        Small effects are returned unchanged. The returned effects must start the next log entry. If
+        the group has not stored every stage, they fail validation.
         """
         if not staging.is_large(effects):
             return effects
@@ -450,8 +482,8 @@ class Evaluator:
     def _run_slice(self, evaluation: _Evaluation, pipeline: _Pipeline, overlay: Overlay) -> bool:
         """Evaluate the next operations of ``pipeline`` for one time slice.
 
-        A command such as ``MGET`` consists of several ``LIGHT`` operations. Consecutive operations
-        of those types therefore always go into the same log entry.
+        A command such as ``MGET`` consists of several simple operations (the types in ``LIGHT``).
+        To keep it atomic, consecutive operations of those types always go into the same log entry.
 
         Returns:
             Whether this evaluation can take further operations of the pipeline.
@@ -545,7 +577,7 @@ class Evaluator:
                     checkpoint()
 
     def _postpone_rest(self, evaluation: _Evaluation, batch: Batch) -> None:
-        """Leave the ``Prepare`` operations of ``batch`` that have no effects yet for later."""
+        """Postpone the ``Prepare`` operations of ``batch`` that have not been evaluated yet."""
         prepared = evaluation.prepared.pop(batch)
         evaluation.operations -= len(batch.ops) - len(prepared)
         if prepared:
@@ -554,7 +586,9 @@ class Evaluator:
             self.prepares.appendleft(batch)
 
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
-        """Return the operation to log for ``op``. If the evaluation fails, it is a no vote.
+        """Evaluate the commands in a two-phase commit ``Prepare``, and return the operation to log.
+
+        If the evaluation fails, that operation is a no vote.
 
         The vote is logged even then, because the group may already have voted on this transaction.
         """
@@ -579,7 +613,7 @@ class Evaluator:
 
         Returns:
             The batches with which the next log entry must start, and the number of client
-            operations that they stand for.
+            operations whose effects they contain.
         """
         evaluation, self._evaluation = self._evaluation, None
         assert evaluation is not None
@@ -672,7 +706,9 @@ class Evaluator:
             self._discard(pipelines, outcome)
 
     def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
-        """Make the results of the evaluated operations of ``pipelines`` final."""
+        """Make the results of the evaluated operations of ``pipelines`` final, now that their
+        effects are applied.
+        """
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
             replies, pipeline.long_replies = pipeline.long_replies, ()
@@ -721,10 +757,11 @@ class Evaluator:
         self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
 
     def _isolate(self, pipelines: Sequence[_Pipeline], failure: Result) -> None:
-        """Handle effects that cannot be logged.
+        """Handle an evaluation whose effects cannot be logged, by finding the command that is
+        responsible.
 
-        If they come from one command, its result is ``failure``. Otherwise, each command gets a log
-        entry of its own.
+        If there is only one command, its result is ``failure``. Otherwise, each command is
+        evaluated again for a log entry of its own.
         """
         used = [each for each in pipelines if each.evaluated > each.applied]
         ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
@@ -740,7 +777,9 @@ class Evaluator:
     def _settle(
         self, pipelines: Sequence[_Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
     ) -> None:
-        """Record that ``pipelines`` are no longer pending, and end the batches that are due."""
+        """Record that ``pipelines`` no longer await results, and complete the batches that are
+        ready.
+        """
         for pipeline in pipelines:
             pipeline.submission.pending -= 1
         submissions = {each.submission: None for each in pipelines}
@@ -750,7 +789,10 @@ class Evaluator:
             self._update()
 
     def _end_if_due(self, submission: _Submission, now: float, outcome: ProposalOutcome) -> None:
-        """End the attempt to execute a batch, unless the batch can wait or has pending results.
+        """Return a batch's results so far to the router, if they are final and due.
+
+        They are due once a client's pipeline is complete, the batch is abandoned or has waited too
+        long, or the results are too large.
 
         Args:
             outcome: The outcome to report if no operation was applied. ``UNKNOWN`` is reported
@@ -848,14 +890,15 @@ class Evaluator:
 
 
 def is_evaluated(op: object) -> bool:
-    """Return whether ``op`` is the outcome of an evaluation."""
+    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
     return type(op.part if type(op) is Prepare else op) is Effects
 
 
 def _end_serving(
     serving: Serving, ended: AttemptEnded, batch: Batch, outcome: ProposalOutcome, results: Results
 ) -> None:
-    """Report the outcome of a log entry to the blocked clients it serves, then to ``ended``."""
+    """Report the outcome of a log entry to the blocked clients that it serves, and call ``ended``.
+    """
     invalid = outcome is _APPLIED and results[0].status is not Status.OK
     try:
         serving.end(_NOT_APPLIED if invalid else outcome)
@@ -869,7 +912,7 @@ def _growth_of(op: Op) -> int:
 
 
 def has_large_effects(batch: Batch) -> bool:
-    """Return whether ``batch`` has a ``Prepare`` whose effects should be logged in stages."""
+    """Return whether ``batch`` has a ``Prepare`` whose effects are too large for one log entry."""
     return bool(batch.ops.heavy) and any(map(staging.has_large_part, batch.ops))
 
 

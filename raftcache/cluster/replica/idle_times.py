@@ -14,12 +14,12 @@ from typing import Final
 from raftcache.cache.keyspace.store import Cache
 
 SAMPLES_PER_TURNOVER: Final = 256
-"""Number of keys to sample in the time that the group takes to replace all its keys."""
+"""Number of keys to sample during the time in which all of the group's keys are replaced."""
 MAX_SAMPLES: Final = 192
 MIN_SAMPLES: Final = 48
 """Sample size below which each call of ``IdleTimes.quantiles`` adds keys."""
 MAX_DRAWS: Final = 32
-"""Maximum number of keys that are sampled at a time."""
+"""Maximum number of keys that one update adds to the sample of idle times."""
 QUANTILES: Final = 16
 _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
 
@@ -32,7 +32,10 @@ class IdleTimes:
         self._keys: dict[bytes, tuple[float, int]] = {}
         """The monotonic time of each key's last use and the key's version, oldest first."""
         self._inherited = cache.table.version
-        """The highest version that was written before the sampling began."""
+        """The group's version counter when sampling began.
+
+        Keys with a version up to this one were written earlier, so their idle time is unknown.
+        """
         self._started_at = now
         self._version, self._creations = cache.table.version, cache.table.creations
         self._active_at = now
@@ -40,13 +43,14 @@ class IdleTimes:
         self._draw = 0
 
     def on_read(self, keys: Sequence[bytes], now: float) -> None:
-        """Record that the log reports a read of ``keys``."""
+        """Reset the idle time of the sampled keys among ``keys``, which clients have read."""
         self._active_at = now
         for key in filter(self._keys.__contains__, keys):
             self._keys[key] = now, self._keys.pop(key)[1]
 
     def update(self, now: float) -> None:
-        """Sample further keys, in proportion to the keys that were created since the last call."""
+        """Add keys to the sample, in proportion to the number of keys created since the last call.
+        """
         table = self._cache.table
         if table.version != self._version:
             self._version, self._active_at = table.version, now
@@ -88,7 +92,8 @@ class IdleTimes:
             self._is_unused(key)
 
     def oldest_s(self, now: float) -> float:
-        """Return the longest idle time in seconds, or infinity if it is unknown."""
+        """Return the longest idle time of a sampled key in seconds, or infinity if it is unknown.
+        """
         self.update(now)
         while self._keys:
             key = next(iter(self._keys))
@@ -99,9 +104,10 @@ class IdleTimes:
         return math.inf
 
     def quantiles(self, now: float) -> tuple[float, ...]:
-        """Return ``QUANTILES`` idle times in seconds, longest first, or none without a sample.
+        """Return ``QUANTILES`` evenly spaced quantiles of the keys' idle times, longest first.
 
-        At least ``(i + 1) / QUANTILES`` of the keys have been idle for the time at index ``i``.
+        At least ``(i + 1) / QUANTILES`` of the keys have been idle for the number of seconds at
+        index ``i``. The result is empty if no key has been sampled.
         """
         self.update(now)
         self._check_all()

@@ -64,10 +64,10 @@ class ReplyBuilder:
     ) -> None:
         """Encode ``replies`` incrementally, and call ``finish`` with one result for each.
 
-        A reply larger than ``max_bytes`` is replaced with an error, unless it is a
-        ``CollectionReply`` of a size that its collections explain. A ``ReservedReply`` is exempt,
-        because its transaction has already committed and its size was accounted for before the
-        commit.
+        A reply larger than ``max_bytes`` is replaced with an error. A ``CollectionReply`` may
+        exceed that limit, up to ``ENCODING_FACTOR`` times the stored size of the collections that
+        it reads. A ``ReservedReply`` has no limit, because its transaction has already committed
+        and its size was accounted for before the commit.
         """
         results: list[Result] = []
         steps = _steps(replies, max_bytes, results)
@@ -107,7 +107,7 @@ class ReplyBuilder:
 
 
 def _split(chunk: bytes) -> Sequence[bytes | memoryview]:
-    """Return ``chunk`` in parts that are quick to copy."""
+    """Split ``chunk`` into parts of at most ``SMALL_BYTES``, without copying it."""
     if len(chunk) <= SMALL_BYTES:
         return (chunk,)
     view = memoryview(chunk)

@@ -32,7 +32,8 @@ The batch then ends as ``NOT_APPLIED``, and the node that submitted it retries u
 deadline.
 """
 LARGE_BATCH_OPERATIONS: Final = 64
-"""Minimum size of a batch that waits as a whole if only some of its keys are locked.
+"""Minimum number of operations in a batch that waits as a whole, instead of being split, when only
+some of its keys are locked.
 
 Locks are normally released within two rounds of replication. If they are still held at the next
 timer call, the batch is split like a smaller one.
@@ -55,13 +56,13 @@ class LockTable:
         self._machine = machine
         self._resubmit = resubmit
         self.proposed: dict[bytes, dict[Lockable, bytes]] = {}
-        """For each cross-group transaction whose ``Prepare`` is proposed but not yet applied, the
-        locks that it will take, in the form of ``Participant.locks``.
+        """The locks that each cross-group transaction will take once its proposed ``Prepare`` is
+        applied, in the format of ``Participant.locks``.
         """
         self.waiting: list[tuple[Batch, set[bytes]]] = []
         """The batches that wait for keys, each with the IDs of the transactions that block it."""
         self._unsplit: set[Batch] = set()
-        """The batches in ``waiting`` that also have operations on keys that are not locked."""
+        """The waiting batches that were not split, although only some of their keys are locked."""
 
     def _holders(self) -> set[bytes]:
         """Return all transactions that have locked keys or are about to."""
@@ -192,11 +193,11 @@ class LockTable:
 
 
 def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:
-    """Add to ``blocked`` the indexes of the operations that must wait with a blocked one.
+    """Add to ``blocked`` the indexes of the operations that must wait together with a blocked one.
 
-    These are the later operations of its pipeline, which keeps their order. If the blocked
-    operation is a ``Get``, so are the ``Get`` operations directly before it, because they may
-    belong to one command such as ``MGET``.
+    The later operations of the same pipeline wait, to preserve their order. A blocked ``Get`` also
+    blocks the ``Get`` operations directly before it, because they may belong to one command such as
+    ``MGET``.
     """
     bounds = [0, *accumulate(batch.pipeline_lengths())]
     stop = 0

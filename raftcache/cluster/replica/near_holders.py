@@ -27,12 +27,14 @@ if TYPE_CHECKING:
     from raftcache.cluster.replica.replica import Replica
 
 MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
-"""Size of a holder's unacknowledged revocations above which its connection is closed."""
+"""Size of a near cache client's unacknowledged revocations above which it is disconnected."""
 REVOCATION_BYTES: Final = 200
-"""Estimated memory of a revocation, excluding its keys."""
+"""Estimated memory of one queued near cache revocation, excluding its keys."""
 
 Revocation = tuple[int, list[bytes] | None]
-"""The number with which a holder acknowledges a revocation, and its keys, or None for all keys."""
+"""A request to a near cache client to drop keys: the number with which the client acknowledges it,
+and the keys (None for all keys).
+"""
 
 
 class TooManyHoldersError(Exception):
@@ -45,14 +47,18 @@ class Holder:
     def __init__(self, owner: NearHolders, holder_id: str) -> None:
         self._owner = owner
         self.id = holder_id
-        """A random string, followed by a period and the ID of this node."""
+        """The client's ID: a random string, a period, and the ID of this node."""
         self._unsent: list[Revocation] = []
         self._waiter: asyncio.Future[None] | None = None
         self._number = 0
         self._unacknowledged: dict[int, tuple[str, RevocationAck, int]] = {}
-        """For each revocation by number: the leader's node, the reply to it, and the size."""
+        """The unacknowledged revocations by number.
+
+        Each has the node of the leader that sent it, the acknowledgment to send to that node, and
+        its size in bytes.
+        """
         self.bytes = 0
-        """Estimated memory of the unacknowledged revocations."""
+        """Estimated memory of this client's unacknowledged revocations, in bytes."""
 
     @property
     def overflowed(self) -> bool:
@@ -60,7 +66,9 @@ class Holder:
         return self.bytes > MAX_UNACKNOWLEDGED_BYTES
 
     def revoke(self, leader: str, message: RevokeCopies) -> None:
-        """Queue a revocation from the node ``leader``."""
+        """Queue a request from the leader on the node ``leader`` that the client drop keys from its
+        near cache.
+        """
         if self.overflowed:
             return
         size = REVOCATION_BYTES + sum(map(len, message.keys or ()))
@@ -81,7 +89,10 @@ class Holder:
         return unsent
 
     def acknowledge(self, number: int) -> bool:
-        """Pass on the client's acknowledgment. Return False if no such revocation is pending."""
+        """Forward the client's acknowledgment of a revocation to the leader that sent it.
+
+        Return False if no such revocation is pending.
+        """
         if number not in self._unacknowledged or (self._unsent and number >= self._unsent[0][0]):
             return False
         leader, ack, size = self._unacknowledged.pop(number)
@@ -90,7 +101,7 @@ class Holder:
         return True
 
     def release(self) -> None:
-        """Notify all leaders that the client has stopped using its copies."""
+        """Notify all leaders that the client has stopped using its near cache."""
         self._owner.release(self.id)
 
     def close(self) -> None:
@@ -156,7 +167,7 @@ class NearHolders:
             self._peers.send(node, payload(message))
 
     def release(self, holder: str) -> None:
-        """End the sessions of ``holder`` on all nodes."""
+        """Notify all nodes that the client ``holder`` has given up its near cache leases."""
         broadcast(self._peers, ReleaseLeases(holder))
         self.on_message(self._node, ReleaseLeases(holder))
 

@@ -42,28 +42,41 @@ if TYPE_CHECKING:
     from raftcache.cluster.replica.replica import Replica
 
 IDLE_LEASES: Final = 120
-"""Number of lease durations after the end of its lease at which a session is dropped."""
+"""Time after its lease has expired at which the leader discards its record of a near cache client,
+as a multiple of the lease duration.
+"""
 ACK_LEASES: Final = 2
-"""Number of lease durations after which a session with an unacknowledged revocation is dropped."""
+"""Time within which a near cache client must acknowledge a revocation, as a multiple of the lease
+duration.
+
+After that, the leader discards its record of the client.
+"""
 MAX_WAIT_S: Final = 0.25
-"""Time after which a waiting batch ends as ``LOCKED``, so that the router resubmits it.
+"""Maximum time for which a batch waits for near cache leases before it ends as ``LOCKED`` and the
+router resubmits it.
 
 Without a reply, the node that forwarded the batch would consider the leader unresponsive.
 """
 RESERVED_S: Final = 2.0
-"""Time for which clients may not cache the keys of a delayed write that has not been retried yet.
+"""Time for which a delayed write keeps its keys out of near caches while the leader waits for the
+write to be retried.
 """
 MAX_COOLDOWN_S: Final = 0.1
-"""Maximum time for which clients may not cache the keys of a delayed write after it has been
+"""Maximum time for which keys stay out of near caches after a delayed write to them has been
 proposed.
 
 Other writes that waited for the same keys proceed in that time.
 """
 MAX_REVOKED_BYTES: Final = 64 * 1024
-"""Size of the keys in one revocation above which all of the session's copies are revoked."""
+"""Total size of the keys in one revocation above which the client must drop all keys of the group
+from its near cache instead.
+"""
 COPY_BYTES: Final = 100
 SESSION_BYTES: Final = 1000
-"""Estimated memory of an empty session. Each copy adds ``COPY_BYTES`` and the length of its key."""
+"""Estimated memory of the leader's record of one near cache client.
+
+Each cached key adds ``COPY_BYTES`` and its length.
+"""
 
 _CACHEABLE: Final = (Status.OK, Status.NOT_FOUND)
 _LOCKED: Final = Result(Status.LOCKED)
@@ -92,21 +105,27 @@ class _LeaseSession:
     def __init__(self, session_id: int, op: AcquireLease) -> None:
         self.id, self.holder, self.node, self.user = session_id, op.holder, op.node, op.user
         self.until = 0.0
-        """Monotonic time at which the lease expires."""
+        """Monotonic time at which the client's near cache lease expires."""
         self.keys: set[bytes | None] = set()
         """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
-        """The keys of all unacknowledged revocations."""
+        """The keys that the client must drop, and whose revocation it has not acknowledged."""
         self.revocations: dict[int, tuple[Keys, float]] = {}
-        """The keys and the time of each unacknowledged revocation by its ID, oldest first."""
+        """The unacknowledged revocations by ID, oldest first, each with its keys and the time at
+        which it was sent.
+        """
         self.bytes = 0
         self.retired = False
-        """Whether no further keys are added to the session, so that its memory can be freed."""
+        """Whether the client may cache no further keys, so that this record can be freed once its
+        lease has expired.
+        """
         self.delays_write = False
-        """Whether a write has had to wait for one of ``revocations``."""
+        """Whether a write has had to wait for this client to acknowledge a revocation."""
 
     def blocks(self, keys: Keys, now: float) -> bool:
-        """Return whether the holder may still use a revoked copy of one of ``keys``."""
+        """Return whether the client may still read a revoked key among ``keys`` from its near
+        cache.
+        """
         if now >= self.until:
             return False
         return bool(self.revoked) if ALL_KEYS in keys else not self.revoked.isdisjoint(keys)
@@ -123,19 +142,19 @@ class _DelayedWrite:
     def __init__(self, name: str, keys: Keys, now: float) -> None:
         self.name, self.keys, self.since = name, keys, now
         self.sessions: Sequence[_LeaseSession] = ()
-        """The sessions for which the writes are waiting."""
+        """The near cache clients whose acknowledgments the writes are waiting for."""
         self.unwritten: set[bytes | None] = set()
-        """The keys for which no write has been proposed since the wait."""
+        """The keys whose delayed writes have not been proposed yet."""
         self.expires_at = now
         """Monotonic time from which clients may cache the keys again."""
 
 
 class NearLeases:
-    """The leases of one group. The table is empty unless this replica is the leader.
+    """The near cache leases of one group. Only the leader has any.
 
     Args:
         resubmit: Called with a batch that no longer has to wait.
-        max_drift: Maximum fraction by which a holder's clock may be slower than a node's.
+        max_drift: Maximum fraction by which a client's clock may be slower than a node's.
     """
 
     def __init__(
@@ -152,22 +171,26 @@ class NearLeases:
             max_drift,
         )
         self._term = -1
-        """The term in which this replica is the leader, or -1."""
+        """The term in which this replica is the leader, or -1 if it is not the leader."""
         self._elected_at = 0.0
         self._settings = replica.machine.settings
         self._prefixes: tuple[bytes, ...] = ()
         self._lease_s = 0.0
         self.sessions: dict[str, _LeaseSession] = {}
-        """The sessions by holder ID."""
+        """The leader's record of each near cache client, by client ID."""
         self.bytes = 0
         """Estimated memory of ``sessions``."""
         self._delayed: dict[Keys, _DelayedWrite] = {}
         self._delayed_by_name: dict[object, _DelayedWrite] = {}
         self._delayed_by_key: dict[bytes | None, dict[_DelayedWrite, None]] = {}
         self._waiting: list[tuple[Batch, float, list[_DelayedWrite]]] = []
-        """The batches in which every pipeline is delayed, each with the start of its wait."""
+        """The batches that wait for near cache leases as a whole, each with the time at which it
+        began to wait and its delayed writes.
+        """
         self._in_flight: deque[tuple[int, Keys]] = deque()
-        """The log index and the cacheable keys of each write that is proposed but not applied."""
+        """The log index and the near-cacheable keys of each write that is proposed but not yet
+        applied.
+        """
         self._next_sweep_at = 0.0
 
     def update(self) -> None:
@@ -253,7 +276,11 @@ class NearLeases:
             in_flight.popleft()
 
     def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
-        """Return the holder's session with the key added, or None if that is not possible."""
+        """Record that the client of ``op`` may cache its key, and return the client's lease
+        session.
+
+        Return None if the key cannot be granted, for example because a limit has been reached.
+        """
         session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
         if not self._holders.is_reachable(op.node):
             return None
@@ -322,7 +349,9 @@ class NearLeases:
         return None
 
     def _written(self, ops: CommandBatch) -> dict[int, list[bytes | None]]:
-        """Return the cacheable keys that each operation may change, by the operation's index."""
+        """Return the keys with a near cache prefix that each operation may change, by the
+        operation's index.
+        """
         prefixes, staged, written = self._prefixes, self._replica.machine.cache.staged, {}
         for index in find_prefixed_writes(ops, prefixes):
             op = ops[index]
@@ -335,8 +364,9 @@ class NearLeases:
         return written
 
     def on_propose(self, batches: Iterable[CommandBatch]) -> None:
-        """Record the writes of the next log entry. No copies of their keys are granted until it has
-        been applied.
+        """Record the keys that the next log entry writes.
+
+        Clients may not cache them until the entry has been applied.
         """
         self.update()
         keys = frozenset(key for ops in batches for x in self._written(ops).values() for key in x)
@@ -353,11 +383,11 @@ class NearLeases:
                     write.expires_at = now + min(now - write.since, MAX_COOLDOWN_S)
 
     def evaluator(self, overlay: Overlay) -> Callable[[Any], Result]:
-        """Return a replacement for ``overlay.evaluate`` that respects the leases.
+        """Return a wrapper for ``overlay.evaluate`` that delays writes to keys in near caches.
 
-        If an operation changes a key of which a copy may be in use, the function rolls it back and
-        raises ``KeyLockedError``. The operation must be evaluated again once ``blocks`` is false
-        for the error's ``key``.
+        If an operation changes a key that a client may still have cached, the wrapper rolls the
+        operation back and raises ``KeyLockedError``. The caller must evaluate the operation again
+        once ``blocks`` returns False for the error's ``key``.
         """
         if not self._replica.machine.settings.near_cache_prefixes:
             return overlay.evaluate
@@ -377,8 +407,10 @@ class NearLeases:
             raise KeyLockedError(write.name)
 
     def blocks(self, lock: object) -> bool:
-        """Return whether ``lock``, the key of a ``KeyLockedError`` from ``evaluator``, is still
-        leased.
+        """Return whether a write must still wait for near cache leases.
+
+        ``lock`` is the ``key`` of the ``KeyLockedError`` that the wrapper from ``evaluator`` raised
+        for the write.
         """
         write = self._delayed_by_name.get(lock)
         return write is not None and self._blocks(write, self._runtime.now())
@@ -387,17 +419,21 @@ class NearLeases:
         return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
 
     def _is_new_leader(self, now: float) -> bool:
-        """Return whether a lease from an earlier leader may still be valid.
+        """Return whether a near cache lease from an earlier leader may still be valid.
 
-        That leader confirmed its leadership after the holder had sent its request, from which the
-        holder counts the lease. The lease therefore began before this replica was elected.
+        A client counts its lease from the time at which it sent the request, and the earlier leader
+        confirmed its leadership after that time. Every such lease therefore began before this
+        replica was elected.
         """
         return now < self._elected_at + self._lease_s
 
     # -- revocations
 
     def _revoke(self, keys: Keys, now: float) -> _DelayedWrite | None:
-        """Revoke all copies of ``keys``. Return None if a write to them may be proposed now."""
+        """Revoke ``keys`` from all near caches, and return the record of the write that must wait.
+
+        Return None if a write to the keys may be proposed immediately.
+        """
         everything, blocking = ALL_KEYS in keys, []
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
@@ -426,10 +462,11 @@ class NearLeases:
         return write
 
     def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys]:
-        """Remove ``keys`` from a session. Return the revoked keys, and the keys for the message.
+        """Remove ``keys`` from the record of what a client has cached.
 
-        The revoked keys are always listed, so that a holder cannot delay writes to keys that it was
-        never granted.
+        Return the removed keys, and the keys to name in the revocation message, which can be
+        ``ALL_KEYS``. The removed keys are always listed individually, so that a client cannot delay
+        writes to keys that it was never granted.
         """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
@@ -457,7 +494,7 @@ class NearLeases:
         return write
 
     def on_ack(self, ack: RevocationAck) -> None:
-        """Record that a holder has dropped the copies of one revocation."""
+        """Record that a near cache client has acknowledged a revocation."""
         mark("near cache revocation acknowledged")
         session = self.sessions.get(ack.holder)
         if session is not None and ack.id in session.revocations:
@@ -467,7 +504,7 @@ class NearLeases:
             self._runtime.tick.schedule(DISPATCH, self._resume)
 
     def on_release(self, holder: str) -> None:
-        """Drop the session of a holder that has stopped using all of its copies."""
+        """Discard the leases of a client that has stopped using its near cache."""
         if (session := self.sessions.get(holder)) is not None:
             session.until, session.delays_write = 0.0, False
             self._drop(session)
@@ -479,7 +516,7 @@ class NearLeases:
         session.delays_write = False
 
     def _resume(self) -> None:
-        """Resume the batches and the evaluated commands that no longer have to wait."""
+        """Resume the writes that no longer have to wait for near cache leases."""
         now, waiting, self._waiting = self._runtime.now(), self._waiting, []
         ready, overdue = list[Batch](), list[Batch]()
         for batch, since, writes in waiting:
@@ -500,8 +537,9 @@ class NearLeases:
     # -- maintenance
 
     def on_timer(self) -> None:
-        """Resume the writes whose leases have expired, and free memory. Called every half
-        heartbeat.
+        """Resume the writes whose near cache leases have expired, and discard unused sessions.
+
+        Called every half heartbeat.
         """
         self.update()
         self._forget_applied()
@@ -527,9 +565,10 @@ class NearLeases:
                         del self._delayed_by_key[key]
 
     def _sweep(self, now: float) -> None:
-        """Drop the sessions that are idle, retired or unresponsive, once their leases have expired.
+        """Discard the expired lease sessions of clients that are idle, retired or unresponsive.
 
-        At a limit, drop every expired session. If that frees too little memory, retire the largest.
+        If the limit on memory or on clients has been reached, discard sessions after a much shorter
+        idle time. If memory is still short, retire the largest session, so that it is not renewed.
         """
         limits, lease_s = self._holders.limits, self._lease_s
         full = (

@@ -99,15 +99,16 @@ in the log (``Cache.epoch_ms``) instead.
 MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
 MIXED_ENTRY_FACTOR: Final = 16
-"""Maximum size of a log entry for which small writes wait behind large ones, as a multiple of
-``ReplicaOptions.large_bytes``. The default of 1 MB takes a few milliseconds to replicate.
+"""Size limit for a log entry while small writes are waiting, as a multiple of
+``ReplicaOptions.large_bytes``.
+
+It bounds the time for which large writes delay small ones. The default of 1 MB takes a few
+milliseconds to replicate.
 """
 PAUSE_POLL_S: Final = 0.01
-"""Interval at which a leader that is logging large effects checks whether a backup still pauses
-proposals.
-"""
+"""Interval at which the leader retries a ``Stage`` log entry while a backup pauses proposals."""
 APPLY_STEP_S: Final = 0.005
-"""Time per event-loop iteration for an entry that is applied in steps."""
+"""Time per event-loop iteration that is spent on applying a large log entry."""
 MAX_REPORTED_KEYS: Final = 32_768
 """Maximum number of changed keys that one log entry reports to listeners individually.
 
@@ -302,9 +303,9 @@ class Replica:
         cost of copying one byte.
         """
         self._configuring: Batch | None = None
-        """The batch of the ``Configure`` operation that has been issued and has not ended."""
+        """The batch with the settings change (``Configure``) that is in progress, if any."""
         self._configure_next = False
-        """Whether the next log entry is reserved for a ``Configure`` operation."""
+        """Whether the next log entry is reserved for a settings change (``Configure``)."""
         self.demand = DemandTracker(
             group, runtime.now, host.budgets, lambda: self.machine, self._schedule
         )
@@ -313,8 +314,11 @@ class Replica:
         self._transfers: list[Batch] = []
         self.clock = GroupClock(runtime.now, options.raft.max_clock_drift)
         self._evaluation_epoch_ms = 0
-        """The value of ``_epoch_ms`` when the latest evaluation started. Its log entry carries the
-        same value, so that the Unix time of the state does not fall behind the evaluation's.
+        """The offset between the group clock and Unix time (``_epoch_ms``) when the latest
+        evaluation started.
+
+        The evaluation's log entry carries this offset, so that the state machine's Unix time is
+        never earlier than the time that the commands saw.
         """
         self._epoch_ms = 0
         """Unix time in milliseconds at which the group clock read 0, or 0 if unknown.
@@ -333,12 +337,16 @@ class Replica:
         self._leader_since = 0.0
         """Monotonic time at which this node last became the leader."""
         self.applying = False
-        """Whether a log entry is partly applied. The state must not be read in the meantime."""
+        """Whether a large log entry is partly applied. The state must not be read in the meantime.
+        """
         self._steps: Generator[None, None, None] | None = None
         self._steps_since = 0.0
-        """Monotonic time at which ``advance`` began the current entry."""
+        """Monotonic time at which this replica began to apply the current large log entry."""
         self._advanced: tuple[AnyTable, list[Results]] | None = None
-        """Once ``advance`` has finished, the key table before the entry, and the results."""
+        """The key table from before a large log entry, and the entry's results.
+
+        ``advance`` sets this when it has finished, and ``apply`` uses it.
+        """
         self._held_reads: list[Callable[[], None]] = []
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
@@ -348,7 +356,7 @@ class Replica:
         )
         self.evaluator = Evaluator(runtime, self, self._schedule)
         self._plain_next = False
-        """Whether the next log entry is reserved for the write batches that need no evaluation."""
+        """Whether the next log entry is reserved for writes that the leader need not evaluate."""
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
 
@@ -396,7 +404,8 @@ class Replica:
         return self.applying or self.machine.needs_steps
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
-        """Apply a part of the next log entry, and return whether ``apply`` can complete it.
+        """Apply the next step of an expensive log entry, and return whether ``apply`` can now
+        complete it.
 
         Reads wait until then, because the state is between two entries.
         """
@@ -423,7 +432,7 @@ class Replica:
         self._advanced = table, results
 
     def _end_steps(self) -> None:
-        """Finish or abandon the entry that ``advance`` began, and resume the waiting reads."""
+        """End the incremental application of a large log entry, and resume the waiting reads."""
         steps, self._steps, self._advanced, self.applying = self._steps, None, None, False
         if steps is not None:
             steps.close()
@@ -532,7 +541,8 @@ class Replica:
             self._read(batch)
 
     def _on_unlocked(self, batch: Batch) -> None:
-        """Resume a batch that has waited for locked keys, ahead of the next transaction on them."""
+        """Resume a batch whose locked keys were released, before another transaction can lock them.
+        """
         if batch.kind not in MUTATING_KINDS:
             # The read was confirmed before it began to wait, so any later state is recent enough.
             self._serve_read(batch, self.clock.now_ms())
@@ -588,8 +598,9 @@ class Replica:
                 self._propose(batches)
 
     def _admit_next(self, evaluated: int = 0) -> list[Batch]:
-        """Dequeue the batches for the next log entry, except for those that wait for memory and for
-        operations on locked keys.
+        """Dequeue and return the batches for the next log entry.
+
+        Batches that need a larger memory budget and operations on locked keys are left to wait.
 
         Args:
             evaluated: Number of leading batches whose memory an evaluation has already checked.
@@ -602,7 +613,9 @@ class Replica:
         return self._admit(batches)
 
     def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
-        """Return whether ``batches``, which need ``growth`` bytes, need not wait for memory."""
+        """Return whether ``batches``, which add ``growth`` bytes, can be proposed without waiting
+        for a larger memory budget.
+        """
         demand = self.demand
         if growth <= demand.credit:
             return not demand.holding and demand.admit(growth)
@@ -662,7 +675,10 @@ class Replica:
         return overlay
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
-        """Propose a log entry with a part of large effects, and report whether it was stored."""
+        """Propose a log entry that holds one chunk of a large command's effects.
+
+        ``finish`` is called with whether the group has stored the chunk.
+        """
         if self._pauses or self.raft.throttled:
             self._runtime.call_later(
                 PAUSE_POLL_S, self._retry_stage, self.raft.log.term, stage, finish
@@ -684,7 +700,7 @@ class Replica:
 
     @property
     def busy(self) -> bool:
-        """Whether this replica has been evaluating or applying one large command for a while."""
+        """Whether this replica has spent more than ``BUSY_S`` on one large command."""
         if self.applying:
             return self._runtime.now() - self._steps_since > BUSY_S
         return self.evaluator.busy
@@ -1219,7 +1235,9 @@ class Replica:
             self._recency.clear()
 
     def _decline_votes(self) -> None:
-        """Reject the queued ``Prepare`` batches that should not wait for a large command."""
+        """Reject the queued two-phase commit ``Prepare`` batches as ``BUSY``, so that their
+        transactions do not wait for a large command.
+        """
         for queue in (self._small, self._large, self.evaluator.prepares):
             for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
                 mark("busy leader declines a vote")
@@ -1258,12 +1276,13 @@ class Replica:
 
     @property
     def _may_lead(self) -> bool:
-        """Whether this replica may propose log entries of its own."""
+        """Whether this replica is a leader that can currently propose log entries."""
         raft = self.raft
         return not raft.closed and raft.leader_ready and raft.accepts_proposals and not self._pauses
 
     def _continue_eviction(self) -> None:
-        """Propose an empty log entry if the group still exceeds its budget.
+        """Propose an empty log entry, which evicts more keys, if the group exceeds its memory
+        budget.
 
         Each entry evicts a bounded number of keys, and another group may be waiting for the memory.
         """
@@ -1272,14 +1291,18 @@ class Replica:
             self._propose(())
 
     def _is_reserved(self) -> bool:
-        """Return whether memory is reserved on the node that ``target_voters`` adds, if any."""
+        """Return whether the node that is about to receive a new replica has reserved memory for
+        it.
+
+        The result is also true if ``target_voters`` adds no node.
+        """
         grant, settings = self._host.budgets.grant(self.id), self.machine.settings
         current = grant is not None and grant.revision == settings.budget_revision
         incoming = grant.incoming if grant is not None and current else ""
         return all(x in self.raft.voters or x == incoming for x in self.target_voters or ())
 
     def on_budgets(self) -> None:
-        """Handle a new allocation of memory, or new status reports."""
+        """Handle a change of the groups' memory budgets or of their reported demand."""
         if self.raft.leader_ready:
             grant = self._host.budgets.grant(self.id)
             if grant is not None and grant.revision > self.machine.settings.budget_revision:
@@ -1287,7 +1310,10 @@ class Replica:
             self.demand.recheck()
 
     def update_settings(self) -> bool:
-        """Return whether the group's settings are outdated. If so, the leader logs the new ones."""
+        """On the leader, schedule a log entry with new settings if the group's are outdated.
+
+        Return whether they were outdated.
+        """
         if not self._may_lead:
             return False
         settings = self.machine.settings

@@ -28,23 +28,30 @@ from raftcache.runtime.effects import Runtime
 
 LOW: Final = 3 / 8
 HIGH: Final = 7 / 8
-"""Fractions of the memory reserve between which its usage may grow only as fast as snapshots
-progress.
+"""Low and high watermarks of the memory reserve, as fractions of its size.
+
+Between the two, writes are throttled so that usage grows only as fast as snapshots progress.
 """
 LARGE_LOG: Final = 1 / 16
-"""Fraction of the memory reserve above which a Raft log is assumed to be waiting for a lagging
-replica.
+"""Size of a Raft log, as a fraction of the memory reserve, above which it is assumed to be
+retaining entries for a lagging replica.
 """
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
-"""Minimum rate of a snapshot, backup or lagging replica for which writes are throttled."""
+"""Minimum progress of snapshots, backups and lagging replicas, in bytes per second.
+
+Below this rate they count as stalled, and writes are not throttled to let them finish.
+"""
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
 BACKOFF_S: Final = 10.0
-"""Time for which writes are not delayed, after delays have failed to keep usage within the memory
+"""Time for which write throttling is suspended after it has failed to keep memory usage within the
 reserve.
 """
 MAX_FREE_STEPS: Final = 32
-"""Maximum number of times per timer call that ``FREED_PER_TIMER`` deleted entries are freed."""
+"""Maximum number of steps per timer call that free deleted data.
+
+Each step frees ``FREED_PER_TIMER`` entries.
+"""
 
 
 class MemoryReserve:
@@ -73,9 +80,11 @@ class MemoryReserve:
         """
         self.abort_backups: Callable[[], None] = lambda: None
         self._overhead = 0
-        """Allocated minus charged bytes, as of the last time that no memory was retained."""
+        """Bytes that were allocated beyond the groups' accounted memory usage, when last measured
+        without snapshots or deleted data in memory.
+        """
         self._allowed = 0.0
-        """Usage above which writes are delayed."""
+        """Usage of the memory reserve, in bytes, above which writes are delayed."""
         self._rate = 0.0
         """Rate at which snapshots, backups and lagging replicas progress, in bytes per second,
         averaged over about 1 second.
@@ -83,7 +92,10 @@ class MemoryReserve:
         self._checked_at = self._released_at = self._resume_at = runtime.now()
 
     def on_timer(self) -> None:
-        """Keep usage within the limit. Call every half heartbeat interval."""
+        """Keep the usage of the memory reserve within its limit.
+
+        Call every half heartbeat interval.
+        """
         replicas, now = [*self._replicas.values()], self._runtime.now()
         retained = self._free_deleted(replicas)
         if buggify("retained memory overestimated") and any(map(_retains, replicas)):
@@ -129,7 +141,8 @@ class MemoryReserve:
 
     @staticmethod
     def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> int:
-        """Call ``trim`` on the largest logs until all use ``target`` bytes, and return their size.
+        """Trim the largest Raft logs until all logs together use ``target`` bytes, and return their
+        total size.
 
         Trimming few logs a lot causes fewer snapshots than trimming all of them a little.
         """
@@ -145,7 +158,9 @@ class MemoryReserve:
         return total
 
     def _throttle(self, replicas: list[Replica], used: int, now: float) -> None:
-        """Decide which logs may grow until the next call, given that ``used`` bytes are in use."""
+        """Decide which groups must delay writes, given that ``used`` bytes of the reserve are in
+        use.
+        """
         low, large = LOW * self.limit, LARGE_LOG * self.limit
         streamed = trimmed = 0
         for replica in replicas:
@@ -195,7 +210,7 @@ class MemoryReserve:
 
 
 def _retains(replica: Replica) -> bool:
-    """Return whether ``replica`` may hold stored data that is not part of its current state."""
+    """Return whether ``replica`` may hold extra memory for a snapshot or for deleted data."""
     cache = replica.machine.cache
     return bool(cache.table.held_for_snapshots or cache.discarded) or replica.raft.snapshots.active
 

@@ -31,9 +31,12 @@ MAX_TOUCHES_PER_ENTRY: Final = 512
 Replicas block while they look up the keys, which takes 2 us per key in a cache of 1 million keys.
 """
 MAX_MESSAGE_BYTES: Final = 256 * 1024
-"""Maximum bytes of keys in one message to the leader or in one log entry."""
+"""Maximum total size of the recently read keys in one message to the leader or in one log entry."""
 BYTES_PER_TOKEN: Final = 256
-"""Average key length above which the rate limit counts bytes instead of keys."""
+"""Key length in bytes that costs one token of the rate limit on reporting read keys.
+
+Shorter keys also cost one token each.
+"""
 GENERATION_INTERVALS: Final = 5
 """Length of a *generation*, the period used to deduplicate LRU/LFU access updates, in multiples of
 ``touch_interval``.

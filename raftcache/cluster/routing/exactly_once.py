@@ -24,7 +24,7 @@ retries.
 """
 RETRY_INTERVAL_S: Final = 0.05
 MAX_RETRY_INTERVAL_S: Final = 0.4
-"""Limit of the delay between retries, which starts at ``RETRY_INTERVAL_S`` and then doubles."""
+"""Maximum delay between retries. The delay starts at ``RETRY_INTERVAL_S`` and doubles each time."""
 MAX_IDLE_SESSIONS: Final = 1024
 
 

@@ -61,11 +61,12 @@ Larger results are sent in several messages, but a single value is never split.
 FRAGMENT_BYTES: Final = 1024 * 1024
 """Size of the fragments of a large message."""
 _MIN_FRAGMENTS: Final = 10
-"""Number of fragments below which a message is sent in one piece. Any single string value of the
-default maximum size stays below it.
+"""Size above which a message is sent in fragments, as a multiple of ``FRAGMENT_BYTES``.
+
+Any single string value of the default maximum size stays below it.
 """
 NOTICE_INTERVAL_S: Final = REPLY_TIMEOUT_S / 4
-"""Interval between ``InProgress`` notices."""
+"""Interval between the ``InProgress`` notices that keep forwarded batches from timing out."""
 
 _TOO_LARGE: Final = Result(Status.RESPONSE_TOO_LARGE)
 _SLOW_KINDS: Final = frozenset(
@@ -113,9 +114,9 @@ class Forwarder:
         """
         self._noticed_at = 0.0
         self._fragments: dict[str, list[bytes]] = {}
-        """The received fragments of each node's next large message."""
+        """The fragments received so far of each node's next large message."""
         self.to_sequencer: Callable[[Batch], None] = lambda batch: None
-        """Passes a batch of cross-group transactions to this node's sequencer."""
+        """A callback that passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._last_id = 0
@@ -224,7 +225,8 @@ class Forwarder:
         return sum(len(each) for fragments in self._fragments.values() for each in fragments)
 
     def on_in_progress(self, node: str, message: InProgress) -> None:
-        """Restart the timeouts of batches on which ``node`` is still working."""
+        """Restart the timeouts of the forwarded batches that ``node`` reports as still in progress.
+        """
         now = self._runtime.now()
         for batch in map(self._sent.get, message.ids):
             if batch is not None and batch.sent_to == node:
@@ -408,10 +410,12 @@ class Forwarder:
             replica.raft.confirm_read(partial(self._sequence_if_leader, batch), lease=True)
 
     def _sequence_if_leader(self, batch: Batch, is_leader: bool) -> None:
-        """Pass another node's transactions to the sequencer, unless this node has been deposed.
+        """Pass another node's transactions to the sequencer, or reject them if this node no longer
+        leads group 0.
 
-        The sender reports an unknown outcome once group 0 has a new leader. A node that resumes
-        after a pause would otherwise overwrite whatever the clients have written since.
+        Once group 0 has a new leader, the sender reports an unknown outcome to its clients. Without
+        this check, a former leader that resumes after a pause would overwrite what those clients
+        have written since.
         """
         if is_leader:
             self.to_sequencer(batch)

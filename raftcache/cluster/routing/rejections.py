@@ -1,11 +1,11 @@
 """Attribution and counting of the writes that groups reject for lack of memory.
 
 A rejection can pass through several routers, and a transaction can be rejected by several groups or
-in several attempts. Only a client's final result is counted, and its ``number`` is then set to 1.
-Each rejected command or transaction is therefore counted by exactly one node.
+in several attempts. Only a client's final result is counted. Its ``number`` is then set to 1, which
+marks it as counted. Each rejected command or transaction is therefore counted by exactly one node.
 
 A state machine returns ``TOO_LARGE`` for a write that exceeds the group's present budget. If the
-write would fit on empty nodes, the client receives ``OUT_OF_MEMORY`` instead.
+write would fit once the other groups are empty, the client receives ``OUT_OF_MEMORY`` instead.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ def _needed_bytes(op: Op | None) -> int | None:
 
 
 class MemoryRejections:
-    """The recorder of a node's ``GroupMetrics.rejected_writes``.
+    """A node's counter of the writes that are rejected for lack of memory
+    (``GroupMetrics.rejected_writes``).
 
     Args:
         metrics: The counters of every group, by group.
@@ -43,10 +44,13 @@ class MemoryRejections:
     def __init__(self, metrics: Mapping[int, GroupMetrics]) -> None:
         self._metrics = metrics
         self.would_fit: Callable[[int, int | None], bool] = lambda _group, _size: False
-        """Returns whether a group could store a write on empty nodes (``Budgets.would_fit``)."""
+        """A function that returns whether a group could store a write if the other groups were
+        empty (``Budgets.would_fit``).
+        """
 
     def record_batch(self, batch: Batch, results: Sequence[Result]) -> list[Result]:
-        """Return the ``results`` of ``batch`` with its memory errors attributed and counted.
+        """Count the out-of-memory errors in the ``results`` of ``batch``, and return the results
+        with the group recorded in each error.
 
         The votes of a two-phase commit are not counted, because they are not final.
         """
@@ -56,8 +60,8 @@ class MemoryRejections:
         return [self.record(x, group, op) for x, op in zip(results, batch.ops, strict=True)]
 
     def record(self, result: Result, group: int | None = None, op: Op | None = None) -> Result:
-        """Count a client's final ``result`` if it is a new memory error, and return the result to
-        deliver.
+        """Count ``result`` if it is an out-of-memory error that no node has counted yet, and return
+        the result to send to the client.
 
         Args:
             group: The group that produced the result, unless the result already names it.

@@ -155,8 +155,9 @@ class Router:
         """Batches not yet dispatched, which further requests in this event-loop iteration may join.
 
         The dictionary key is (group, kind, idempotent, staleness bound, class of step). The last
-        element is set only for two-phase commit steps. A step that releases locks must not share a
-        batch with a step that waits for locks, and a leader declines only whole batches.
+        element separates the steps of two-phase commit for two reasons. A step that releases locks
+        must not share a batch with a step that waits for locks. A busy leader can reject only whole
+        batches.
         """
         self.outstanding: dict[Batch, None] = {}
         """All batches whose requests are awaiting results."""
@@ -515,8 +516,10 @@ class Router:
                     results[index] = _UNKNOWN if batch.maybe_applied else PIPELINE_FULL
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
-        """Send the first operation of ``batch`` in ``span`` to the sequencer, and then submit the
-        other operations in ``span``.
+        """Retry an operation that needs keys of another group at the sequencer, and then resubmit
+        the rest of its pipeline.
+
+        ``span`` is the range of these operations in ``batch``.
         """
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
@@ -660,8 +663,8 @@ class Router:
         self.forwarder.on_down(node)
 
     def awaited_groups(self, min_age_s: float = 0.0) -> set[int]:
-        """Return the groups that have left a two-phase commit step of this node unanswered for at
-        least ``min_age_s`` seconds.
+        """Return the groups that have not replied to a two-phase commit request from this node for
+        at least ``min_age_s`` seconds.
         """
         latest = self._runtime.now() - min_age_s
         return {batch.group for batch, created in self._steps.items() if created <= latest}
@@ -713,7 +716,8 @@ class Router:
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:
-    """Return the ranges of operations in ``batch`` that ended as ``CROSS_GROUP``.
+    """Return the ranges of operations in ``batch`` that were not applied because a key of another
+    group was needed (``CROSS_GROUP``).
 
     Each range extends to the end of its pipeline.
     """

@@ -89,12 +89,15 @@ A transaction with many keys is split into several parts per group. Every part b
 first adds this time.
 """
 STAGED_BYTES_PER_S: Final = 1024 * 1024
-"""Number of bytes in one group's part of a transaction that extend its timeout by 1 second."""
+"""Rate at which a group is assumed to log a large transaction, for extending its timeout."""
 KEYS_PER_S: Final = 4096
-"""Number of keys that extend the timeout of a transaction by 1 second."""
+"""Rate at which the keys of a large transaction are assumed to be processed, for extending its
+timeout.
+"""
 MAX_EXTRA_LIFETIMES: Final = 10.5
-"""Maximum extra time of a large transaction, as a multiple of ``LIFETIME_MS``. The total must stay
-below ``participant.MAX_AHEAD_MS``.
+"""Maximum extension of a large transaction's timeout, as a multiple of ``LIFETIME_MS``.
+
+The total must stay below ``participant.MAX_AHEAD_MS``.
 """
 TXN_BYTES: Final = 16
 
@@ -140,7 +143,9 @@ class Transactions:
         its clock for the next attempt.
         """
         self.declined_at: dict[int, float] = {}
-        """The monotonic time at which each group last declined to vote because it was busy."""
+        """The monotonic time at which each group last rejected a two-phase commit vote because it
+        was busy with a large command.
+        """
         self._versions: dict[int, int] = {}
         """The latest value of each group's key version counter, as reported in a reply. See
         ``note_version``.
@@ -192,10 +197,10 @@ class Transactions:
         return max(local, time_ms + int((now - at) * 1000))
 
     def note_votes(self, voters: TransactionVoters, votes: Sequence[Result]) -> None:
-        """Record what the no votes among ``votes`` reveal about their groups.
+        """Record the groups that declined to vote, and the clock readings of those that voted no.
 
-        A logged no vote has a reading of the group clock, from which the voting deadlines of later
-        two-phase commits are computed.
+        The voting deadlines of later transactions are computed from these readings of the group
+        clocks.
         """
         for (group, _), vote in zip(voters, votes, strict=False):
             if vote.status is not Status.ABORTED:
@@ -352,7 +357,8 @@ class Coordinator:
     """
 
     hold_ms = 0
-    """See ``Prepare.hold_ms``."""
+    """Extra time in milliseconds before a leader may recover the transaction (``Prepare.hold_ms``).
+    """
 
     def __init__(
         self,
@@ -367,8 +373,9 @@ class Coordinator:
         self._deadline = deadline
         self._deliver, self._on_end = finish, on_end
         self._pending = 1
-        """Number of events that must precede ``on_end``: the delivery of the result, and the end of
-        each decision that has been sent.
+        """Number of outstanding steps before ``on_end`` is called.
+
+        Delivering the result is one step, and so is each commit or abort decision in flight.
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
@@ -473,7 +480,10 @@ class Coordinator:
         )
 
     def _on_sequenced(self, results: Sequence[Result]) -> None:
-        """Deliver the result of a read that the sequencer executed. A read is safe to retry."""
+        """Deliver the result of a read-only transaction that the sequencer executed.
+
+        An unknown outcome is reported as ``UNAVAILABLE``, because a read is safe to retry.
+        """
         unknown = results[0].status is Status.UNKNOWN
         self._finish((Result(Status.UNAVAILABLE),) if unknown else results)
 
@@ -544,7 +554,9 @@ class Coordinator:
         self._conclude(votes, commit, sequential)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
-        """Deliver the result of an attempt whose outcome is known, or start the next attempt."""
+        """Deliver the transaction's result once the votes have decided an attempt, or start another
+        attempt.
+        """
         owner, statuses = self._owner, {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
@@ -583,7 +595,9 @@ class Coordinator:
         return tuple(results)
 
     def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
-        """Deliver the ``results`` of a large transaction once ``steps`` has produced them."""
+        """Run ``steps`` over several event-loop iterations, and deliver the ``results`` that it
+        fills in.
+        """
         tick = self._owner.runtime.tick
         for _ in steps:
             if tick.exhausted:

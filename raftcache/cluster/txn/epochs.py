@@ -44,7 +44,8 @@ from raftcache.runtime.buggify import buggify, mark
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
 _TRANSIENT: Final = frozenset((Status.OK, Status.ABORTED, Status.UNAVAILABLE, Status.UNKNOWN))
-"""Vote statuses with a transient cause, after which a retry of the same transactions may succeed.
+"""The vote statuses that indicate a temporary problem, after which a retry of the same transactions
+may succeed.
 """
 
 
@@ -52,8 +53,7 @@ class Member:
     """A transaction that is waiting for the sequencer, or is being executed by it.
 
     Args:
-        op: The transaction. An operation other than ``Atomic`` or ``Idempotent`` is a transaction
-            of its own.
+        op: The transaction: an ``Atomic``, an ``Idempotent``, or any other single operation.
         sole: Whether the transaction is the only one of its pipeline.
     """
 
@@ -62,19 +62,24 @@ class Member:
     def __init__(self, op: Any, slots: SlotMap, sole: bool = False) -> None:
         self.op = op
         self.conflicts = 0
-        """Number of epochs with this transaction that were aborted for a transient reason."""
+        """Number of times that this transaction was part of an epoch that aborted for a transient
+        reason.
+        """
         self.parts: Sequence[Simple] | None
-        """The operations that represent the transaction in an epoch, each on keys of one group.
+        """The transaction's operations, split so that each uses keys of only one group.
 
-        This is None if the transaction must run alone.
+        This is None if the transaction cannot share an epoch (a two-phase commit) with others.
         """
         self.keys: Sequence[Any]
-        """The locks that the transaction needs. Without an idempotency session, all are keys."""
+        """The keys that the transaction locks, and its idempotency session if it has one."""
         self.evaluated = False
-        """Whether the transaction must be evaluated over all groups (see ``evaluation``)."""
+        """Whether the sequencer must evaluate the transaction itself, because its effects in one
+        group can depend on keys in another (see ``evaluation``).
+        """
         self.may_wait = False
-        """Whether the transaction writes a key that clients may have in their near caches. It then
-        runs alone, so that no other transaction waits for their leases.
+        """Whether the transaction may have to wait for near cache leases on a key that it writes.
+
+        Such a transaction runs alone, so that it does not delay others.
         """
         kind = type(op)
         if kind is SetMany and not op.only_new:
@@ -92,7 +97,8 @@ class Member:
 
     @property
     def shares_evaluation(self) -> bool:
-        """Whether the transaction is evaluated, and may be evaluated together with others."""
+        """Whether the sequencer evaluates the transaction and may commit it together with others.
+        """
         return self.evaluated and type(self.op) is not Idempotent and not self.may_wait
 
     def result(self, parts: tuple[Result, ...]) -> Result:
@@ -110,7 +116,10 @@ class Member:
 
 
 def _parts_of(op: Any, slots: SlotMap) -> list[Simple] | None:
-    """Return the operations that represent ``op`` in an epoch, or None if it must run alone."""
+    """Split the transaction ``op`` into single-group operations.
+
+    Return None if it cannot share an epoch (a two-phase commit) with other transactions.
+    """
     if type(op) is Atomic and (op.watched or not (op.independent or all(map(_succeeds, op.ops)))):
         return None
     parts: list[Simple] = []
@@ -128,7 +137,7 @@ def _parts_of(op: Any, slots: SlotMap) -> list[Simple] | None:
 
 
 def _succeeds(op: Simple) -> bool:
-    """Return whether ``op`` succeeds in every state, unless it exceeds a limit or the budget."""
+    """Return whether ``op`` cannot fail, except by exceeding a size limit or the memory budget."""
     if type(op) is Set:
         plain = op.condition is None and not (op.get or op.keep_ttl or op.at_ms)
         return plain and 0 <= op.ttl_ms <= MAX_TTL_MS and 0 <= op.flags <= MAX_FLAGS

@@ -66,35 +66,41 @@ from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
-"""Time after which a cross-group evaluation starts no further operation.
+"""Time after which a cross-group evaluation of several operations starts no further operation.
 
 The remaining operations are committed separately.
 """
 HOLD_FACTOR: Final = 2
-"""Time for which a retry may keep its keys locked, as a multiple of the duration of the previous
-evaluation. It is in addition to ``coordinator.RECOVER_MS``.
+"""Extra time for which a retried cross-group evaluation may keep its keys locked, as a multiple of
+the previous attempt's duration.
+
+It is added to ``coordinator.RECOVER_MS``.
 """
 
 RENEWALS_PER_TIMEOUT: Final = 8
-"""Number of times per ``default_timeout`` that a long evaluation restarts its timeout."""
+"""Number of times that a long cross-group evaluation restarts its timeout within one
+``default_timeout``.
+"""
 
 Renew = Callable[[float], float]
-"""A function that restarts the timeout of the operations if their clients allow it, adds a number
-of seconds, and returns the new deadline.
+"""A function that extends the timeout of running operations and returns the new deadline.
+
+If the clients allow it, the timeout restarts and grows by the given number of seconds.
 """
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
-"""Vote statuses with a transient cause, after which the operations are retried."""
+"""The vote statuses that indicate a temporary problem, after which the operations are retried."""
 
 _log: Any = structlog.get_logger("raftcache.cluster")
 
 
 def needs_all_groups(op: Any, slots: SlotMap) -> bool:
-    """Return whether the groups cannot each execute their share of ``op``.
+    """Return whether ``op`` must be evaluated on a view of all groups, instead of being split by
+    group.
 
-    This is the case if ``op`` has a script, or a command whose own keys span groups or are found
+    This is the case if ``op`` has a script, or a command whose keys span groups or are only known
     at run time.
     """
     op = op.op if type(op) is Idempotent else op
@@ -126,7 +132,7 @@ class EvaluationHost(Protocol):
 
 
 class CrossGroupEvaluator:
-    """A node's evaluations over several groups.
+    """The evaluator of commands and scripts whose keys span groups. Each node has one.
 
     Args:
         replicas: The local replicas, by group.
@@ -152,7 +158,9 @@ class CrossGroupEvaluator:
         on_end: Callable[[], None],
         renew: Renew = lambda extra_s: 0.0,
     ) -> None:
-        """Evaluate and commit leading operations of ``ops``, each atomically and all in order.
+        """Evaluate and commit one or more operations from the start of ``ops``, in order.
+
+        Each operation is atomic.
 
         Args:
             ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
@@ -188,7 +196,9 @@ class CrossGroupEvaluator:
             fiber.cancel()
 
     def overlay(self, reader: KeyReader) -> ClusterOverlay:
-        """Return an overlay at the current time that reads from ``reader``."""
+        """Return a new overlay of all groups at the current time, which reads keys through
+        ``reader``.
+        """
         settings = Cache(Table)
         settings.limits = self.transactions.router.limits.work
         caches = [replica.machine.cache for replica in self.replicas.values()]
@@ -199,7 +209,8 @@ class CrossGroupEvaluator:
 
 
 class _Evaluation:
-    """The attempts to evaluate and commit operations. All methods but ``end`` run in a fiber."""
+    """One cross-group evaluation, including its retries. All methods except ``end`` run in a fiber.
+    """
 
     def __init__(
         self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
@@ -211,20 +222,28 @@ class _Evaluation:
         self._idempotent = first if type(first) is Idempotent else None
         self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
         self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
-        """Prefixes of the keys that a shared evaluation must not write, because it could wait."""
+        """The near cache prefixes, if several operations are evaluated together.
+
+        They must not write keys with these prefixes, because all of them would then wait for the
+        leases.
+        """
         self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
-        """The declared keys, and those that earlier attempts have used."""
+        """The keys that the operations declare, and any others that earlier attempts have used."""
         self._lock: _LockingRead | None = None
         self._evaluation_s = 0.0
-        """Duration of the last attempt's evaluation."""
+        """Duration of the previous attempt's evaluation, in seconds."""
         self._pending = 1
-        """Number of events that must precede ``on_end``: the delivery of the results, and the end
-        of each decision that has been sent.
+        """Number of outstanding steps before ``on_end`` is called.
+
+        Delivering the results is one step, and so is each commit or abort decision in flight.
         """
         self._on_end: Callable[[], None] = lambda: None
 
     def run(self) -> Sequence[Result]:
-        """Return the results of leading operations, after as many attempts as necessary."""
+        """Evaluate and commit operations from the start of the list, and return their results.
+
+        Conflicts are retried until the deadline.
+        """
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
@@ -242,7 +261,7 @@ class _Evaluation:
         return [_UNAVAILABLE]
 
     def _unpack(self, op: Packed) -> Atomic:
-        """Decode a large transaction, and add its keys to the known keys."""
+        """Decode a large transaction, and add its keys to ``_keys``."""
         with self._renewing():
             atomic = packing.unpack(op)
             self._keys.update(dict.fromkeys(all_keys(op.empty)))
@@ -254,7 +273,7 @@ class _Evaluation:
     def end(
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
     ) -> None:
-        """Release any locks and deliver ``results``."""
+        """Release any key locks, and pass ``results`` to the caller."""
         self._on_end = on_end
         self._unlock()
         for op in self._ops:
@@ -272,7 +291,9 @@ class _Evaluation:
 
     @contextmanager
     def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
-        """Keep restarting the timeout during long work, unless a read of ``reader`` is stalled."""
+        """Restart the timeout periodically while the block runs, unless a read by ``reader`` is
+        stalled.
+        """
         interval_s = self._transactions.router.limits.default_timeout / RENEWALS_PER_TIMEOUT
         self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
         try:
@@ -293,7 +314,10 @@ class _Evaluation:
     # -- locks
 
     def _read_locked(self, reader: KeyReader) -> None:
-        """Lock the known keys and add them to ``reader``. If that fails, continue without locks."""
+        """Lock the keys in ``_keys`` and pass their values to ``reader``.
+
+        If that fails, continue without locks.
+        """
         ops = tuple(
             Inspect(key) if reader.has_replica(key) else Export(key)
             for key in checkpointed(self._keys)
@@ -327,7 +351,7 @@ class _Evaluation:
     # -- one attempt
 
     def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
-        """Evaluate and commit once. Return None if another attempt is needed."""
+        """Evaluate and commit the operations once. Return their results, or None to retry."""
         home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         with self._renewing(reader):
             reader.prefetch(self._keys)
@@ -345,7 +369,8 @@ class _Evaluation:
         return self._commit(parts, results, home)
 
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
-        """Evaluate leading operations on a new overlay, and drop the other operations.
+        """Evaluate operations from the start of the list on a new overlay, and drop those not
+        reached.
 
         Raises:
             ReadFailedError: The first operation needs a key that cannot be read.
@@ -381,7 +406,7 @@ class _Evaluation:
         return op.key or b""
 
     def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:
-        """Return whether the keys that ``parts`` have read are unchanged, without logging."""
+        """Return whether the keys that the evaluation has read are unchanged. Nothing is logged."""
         read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
         begin = partial(self._transactions.begin, read, self._deadline, on_end=lambda: None)
         results: Sequence[Result] = wait(begin)
@@ -463,7 +488,9 @@ class _LockingRead(Coordinator):
     """
 
     held: tuple[bytes, TransactionVoters] | None = None
-    """The ID and the voters of the transaction, once it has locked its keys."""
+    """The ID of the read-only transaction and its participating groups, once it has locked its
+    keys.
+    """
 
     @property
     def keys(self) -> set[bytes]:
@@ -482,5 +509,7 @@ class _LockingRead(Coordinator):
 
 
 def _without_versions(result: Result) -> Result:
-    """Remove the provisional key versions and fencing tokens from the result of an evaluation."""
+    """Return ``result`` without key versions and fencing tokens, which are provisional in a
+    cross-group evaluation.
+    """
     return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))

@@ -30,14 +30,17 @@ from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify
 
 UNCOMMITTED: Final = 2**55
-"""The versions of an evaluation over several groups start above this value, which no stored entry
-reaches. Each group replaces them with its own.
+"""Base of the provisional key versions in a cross-group evaluation.
+
+No stored key reaches this version. Each group replaces the provisional versions with its own.
 """
 READ_KEYS: Final = 1024
-"""Maximum number of keys that one request reads in advance."""
+"""Maximum number of keys that one request prefetches for a cross-group evaluation."""
 CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
-"""Delays between the checks whether the local replica has applied the version of a key that its
-leader reported. After the last check, the value is transferred instead.
+"""Delays between checks of whether the local replica has caught up to the key version that the
+leader reported.
+
+After the last check, the value is fetched from the leader instead.
 """
 
 _FOUND: Final = (Status.OK, Status.WRONG_TYPE)
@@ -52,7 +55,9 @@ class ReadFailedError(Exception):
 
 
 class KeyReader:
-    """The keys that one evaluation has read. Its methods must be called in a fiber.
+    """A reader that fetches and caches keys of any group for one evaluation.
+
+    Its methods must be called in a fiber.
 
     Args:
         replicas: The local replicas, by group.
@@ -74,7 +79,8 @@ class KeyReader:
         The value is None if the key is missing.
         """
         self.waiting_since = math.inf
-        """Monotonic time at which the pending read was submitted, or infinity if there is none."""
+        """Monotonic time at which the read in flight was submitted, or infinity if there is none.
+        """
 
     def has_replica(self, key: bytes) -> bool:
         """Return whether this node has an up-to-date replica of the group of ``key``."""
@@ -82,7 +88,8 @@ class KeyReader:
         return replica is not None and (replica.raft.is_leader or replica.raft.nearly_caught_up)
 
     def prefetch(self, keys: Collection[bytes]) -> None:
-        """Read those ``keys`` in parallel that are not available locally. Failures are ignored."""
+        """Read in parallel those of ``keys`` that are not available locally. Failures are ignored.
+        """
         remote = [
             key
             for key in checkpointed(keys)
@@ -95,7 +102,7 @@ class KeyReader:
                 checkpoint()
 
     def get(self, key: bytes) -> tuple[Result, Value | None]:
-        """Return the item of ``found`` for ``key``, reading the key if necessary.
+        """Return the ``Get`` result and the value of ``key``, reading the key if it is not cached.
 
         Raises:
             ReadFailedError: The key's group is unavailable, or the value is too large to transfer.
@@ -117,9 +124,8 @@ class KeyReader:
         return self.found[key]
 
     def add(self, op: Any, result: Result) -> bool:
-        """Record the result of a ``Get``, ``Inspect`` or ``Export``.
-
-        Return False if another read is needed.
+        """Cache the result of a ``Get``, ``Inspect`` or ``Export``, and return whether the key's
+        value is now known.
         """
         key, is_string = op.key, result.status is Status.OK
         if result.status is Status.NOT_FOUND:
@@ -153,7 +159,9 @@ class KeyReader:
         return None if key in replica.machine.participant.locks else _copy(replica, key)
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:
-        """Read ``key`` from the local replica once that has at least ``version``."""
+        """Wait briefly for the local replica to have ``version`` of ``key`` or a later one, and
+        read the key.
+        """
         for delay_s in CATCH_UP_DELAYS_S:
             if delay_s:
                 sleep(self._runtime, delay_s)
@@ -172,8 +180,10 @@ def sleep(runtime: Any, seconds: float) -> None:
 
 
 def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
-    """Read ``key`` from ``replica``. Return None if its expiration is due but not committed, or if
-    the replica is in the middle of a log entry.
+    """Read ``key`` from ``replica``.
+
+    Return None if the key has expired but its removal is not committed, or if the replica has
+    partly applied a log entry.
     """
     if replica.applying:
         return None
@@ -236,12 +246,10 @@ class ClusterOverlay(Overlay):
         return change if not new.date or new.date in self._dates else replace(change, ttl_ms=0)
 
     def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
-        """Return the effects as (group, part) pairs in group order. See ``Overlay.effects``.
+        """Split the effects by group, and return them as (group, effects) pairs in group order.
 
-        Large effects have several parts per group, each of which gets its own vote.
-
-        Args:
-            groups: Groups that must have a part even if none of their keys was used.
+        Large effects are split into several parts per group, each of which gets its own vote. Each
+        group in ``groups`` gets a part even if none of its keys was used.
         """
         whole, group_of = self.effects(list_reads=True), self._reader.group_of
         parts: dict[int, list[_Part]] = {group: [_Part()] for group in groups}
@@ -287,7 +295,7 @@ class ClusterOverlay(Overlay):
 
 
 class _Part:
-    """The contents of an ``Effects`` that is being built, and their size."""
+    """One group's part of the effects of a cross-group evaluation, while it is being assembled."""
 
     def __init__(self) -> None:
         self.fields: dict[str, list[Any]] = defaultdict(list)

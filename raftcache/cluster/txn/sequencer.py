@@ -33,16 +33,20 @@ from raftcache.runtime.tick import DISPATCH
 
 EPOCH_KEYS: Final = 2048
 EPOCH_BYTES: Final = 1024 * 1024
-"""Size at which an epoch takes no further transactions, in bytes of keys and values.
+"""Size of keys and values, in bytes, at which an epoch (a batch of transactions that commit
+together) is full.
 
 An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait for the next epoch.
 """
 EPOCH_TIMEOUT_S: Final = 0.05
-"""Time after which the next epoch starts even if a group has not acknowledged the previous one."""
+"""Time after which the sequencer starts the next epoch even if a group has not acknowledged the
+previous one.
+"""
 SMALL_EPOCH_KEYS: Final = 128
-"""Maximum number of keys in an epoch that the next one may overlap (see ``_may_start_epoch``).
+"""Maximum number of keys in an epoch for the next epoch to start before it has ended.
 
-After a larger epoch, waiting is faster, because its clients can then share the next epoch.
+After a larger epoch, it is faster to wait, because that epoch's clients can then join the next one
+(see ``_may_start_epoch``).
 """
 STALL_S: Final = 0.25
 """Time after which a group that has not answered a step of a two-phase commit counts as stalled.
@@ -50,20 +54,25 @@ STALL_S: Final = 0.25
 A group that has declined to vote counts as stalled for this time in any case.
 """
 MAX_CONFLICTS: Final = 3
-"""Number of aborted epochs after which a transaction runs alone, and so can wait for locks."""
+"""Number of aborted epochs after which a transaction gets a two-phase commit of its own, in which
+it can wait for locks.
+"""
 MAX_QUEUE_S: Final = 1.0
-"""Time after which a transaction whose keys are still in use runs alone.
+"""Time after which the sequencer starts a transaction on its own, although its keys are still in
+use.
 
 It then waits for the locks at the groups' leaders, where later transactions cannot overtake it.
 """
 MAX_SHARED_WAIT_S: Final = 0.25
-"""Time for which a pipeline waits for locked keys while other clients wait for its batch.
+"""Maximum time for which a pipeline waits for locked keys while it delays other clients in the same
+batch.
 
 The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
 happens at once if the pipeline must run alone or wait for a group.
 """
 MAX_DEADLINE_SPREAD_S: Final = 0.5
-"""Maximum difference between the deadline of a transaction and that of the first in its commit.
+"""Maximum difference between the deadlines of a transaction and of the first transaction in the
+same two-phase commit.
 
 A commit may start until the latest of its deadlines. This limit keeps a transaction from being
 applied long after its client has timed out.
@@ -81,7 +90,9 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
 def suits_sequencer(op: Atomic) -> bool:
-    """Return whether a cross-group transaction is a write that is small enough for an epoch."""
+    """Return whether a cross-group transaction should go to the sequencer, which takes only small
+    transactions that write.
+    """
     return (
         not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
@@ -99,12 +110,15 @@ class _Submission:
         self.batch, self.remaining = batch, len(batch.ops)
         self.results, self.reply_bytes = [_UNAVAILABLE] * self.remaining, 0
         self.shared = len(batch.pipelines) > 1
-        """Whether the batch has pipelines of several clients, which get their results together."""
+        """Whether the batch contains the pipelines of several clients.
+
+        They all get their results at the same time.
+        """
         self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
 
     @property
     def extensible(self) -> bool:
-        """Whether the client allows a large command to postpone the deadline."""
+        """Whether the client allows its deadline to be extended while a large command runs."""
         return self.batch.extensible_until > 0
 
     def extend(self, deadline: float) -> None:
@@ -124,11 +138,11 @@ class _Pipeline:
     ) -> None:
         self.submission, self.members = submission, members
         self.index = index
-        """Position in the batch of the first of ``members``, the transactions without a result."""
+        """Index in the batch of the pipeline's first transaction that has no result yet."""
         self.running = 0
-        """Number of leading ``members`` that are being executed."""
+        """Number of transactions at the start of ``members`` that are being executed."""
         self.since = now
-        """Monotonic time at which the first of ``members`` began to wait."""
+        """Monotonic time at which the pipeline's next transaction began to wait."""
 
 
 class _Commit:
@@ -140,15 +154,18 @@ class _Commit:
         self.pipelines: list[_Pipeline] = []
         self.members: list[Member] = []
         self.keys: list[Lockable] = []
-        """The keys of ``members`` that may be locked, with repetitions."""
+        """The keys that this commit may still have locked. A key can occur more than once."""
         self.size = 0
-        """Approximate bytes of keys and values."""
+        """Approximate size of the transactions' keys and values, in bytes."""
         self.decided_at: float | None = None
-        """Monotonic time at which the outcome became known."""
+        """Monotonic time at which the outcome of the two-phase commit became known."""
 
     @property
     def deadline(self) -> float:
-        """The latest deadline. A client with an earlier one gets ``UNKNOWN`` from its own node."""
+        """The latest deadline of the commit's transactions.
+
+        If an earlier deadline passes, that client's node reports an unknown outcome.
+        """
         return max(each.submission.expires_at for each in self.pipelines)
 
 
@@ -164,9 +181,11 @@ class Sequencer:
         """The pipelines that have transactions without a result, in order of arrival."""
         self._running: dict[_Commit, None] = {}
         self._locked: dict[Lockable, _Commit] = {}
-        """For each key, the most recent commit in progress that may have locked it."""
+        """For each key, the most recent two-phase commit in progress that may have locked it."""
         self._epoch: tuple[_Commit, Cancellable] | None = None
-        """The epoch for which the next epoch waits, if any, and its timeout."""
+        """The epoch in progress that delays the next one, and the timer that ends the delay, or
+        None.
+        """
 
     @property
     def busy(self) -> bool:
@@ -176,8 +195,9 @@ class Sequencer:
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
         """Apply ``op`` atomically. See ``Service.atomically``.
 
-        This node coordinates the transaction itself if it involves one group, or if
-        ``suits_sequencer`` is false for it, unless it must be evaluated over all groups.
+        A transaction that must be evaluated over all groups always goes to the sequencer. This node
+        coordinates any other transaction itself if it involves only one group, is large, or only
+        reads.
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
@@ -262,7 +282,7 @@ class Sequencer:
         )
 
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
-        """Start the leading transactions of the ``waiting`` pipelines, if their keys are free."""
+        """Start the next transactions of the ``waiting`` pipelines whose keys are not in use."""
         router = self._router
         groups, stalled = range(self._slots.groups), router.awaited_groups(STALL_S)
         failed = {group for group in groups if router.leaders.no_leader_expected(group)}
@@ -311,7 +331,8 @@ class Sequencer:
                 self._run_alone(commit)
 
     def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
-        """Add as many leading transactions of ``pipeline`` to ``commit`` as can share it."""
+        """Add the next transactions of ``pipeline`` to ``commit``, until one cannot be part of it.
+        """
         evaluated, submission = pipeline.members[0].evaluated, pipeline.submission
         if commit.pipelines:
             first = commit.pipelines[0].submission
@@ -331,7 +352,9 @@ class Sequencer:
             self._add(commit, pipeline)
 
     def _is_free(self, member: Member, *ignored: _Commit) -> bool:
-        """Return whether no commit except for the ``ignored`` ones uses a key of ``member``."""
+        """Return whether the keys of the transaction ``member`` are unused by commits in progress,
+        apart from the ``ignored`` commits.
+        """
         return {None, *ignored}.issuperset(map(self._locked.get, member.keys))
 
     def _add(self, commit: _Commit, pipeline: _Pipeline) -> None:
@@ -350,7 +373,8 @@ class Sequencer:
         return {*self._slots.groups_of([key for key in member.keys if type(key) is bytes])}
 
     def _release(self, commit: _Commit, except_groups: set[int]) -> None:
-        """Let other commits use the keys of ``commit``, except for those in some groups."""
+        """Let other commits use the keys of ``commit``, except for the keys in ``except_groups``.
+        """
         keys, commit.keys, locked = commit.keys, [], self._locked
         for key in keys:
             if except_groups and type(key) is bytes and self._slots.group_of(key) in except_groups:
@@ -359,7 +383,7 @@ class Sequencer:
                 del locked[key]
 
     def _on_unlocked(self, commit: _Commit) -> None:
-        """Handle the end of a commit.
+        """Release the keys of a commit that has ended, and schedule the waiting transactions.
 
         The groups' leaders have already resumed the commands that waited for its keys, so those
         commands precede the next epoch.
@@ -407,7 +431,7 @@ class Sequencer:
             self._on_results(commit, ())
 
     def _evaluate(self, commit: _Commit) -> None:
-        """Evaluate the transactions of ``commit`` on one overlay over all groups."""
+        """Evaluate the transactions of ``commit`` together, on one view of all groups."""
 
         def finish(results: Sequence[Result]) -> None:
             if results[0].status is Status.LOCKED:  # it writes an undeclared near cache key
@@ -441,7 +465,10 @@ class Sequencer:
         self._transactions.begin(op, commit.deadline, finish, partial(self._on_unlocked, commit))
 
     def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
-        """Handle the results of leading transactions of ``commit``. The others wait again."""
+        """Record the results of the transactions in ``commit``.
+
+        Transactions without a result wait again.
+        """
         start = 0
         if not results or results[0].status is not Status.UNKNOWN:
             commit.decided_at = self._runtime.now()
@@ -453,8 +480,8 @@ class Sequencer:
         self._schedule()
 
     def _complete(self, pipeline: _Pipeline, results: Sequence[Result]) -> None:
-        """Record the results of the leading transactions of ``pipeline``, and end its batch if no
-        other result is missing.
+        """Record the results of a pipeline's next transactions, and end its batch once all results
+        are in.
         """
         submission, count = pipeline.submission, len(results)
         submission.results[pipeline.index : pipeline.index + count] = results

@@ -144,7 +144,10 @@ def split_into_slices(
 def split_by_group(
     ops: Sequence[Simple], groups_of: Callable[[Sequence[bytes]], list[int]]
 ) -> list[Slice]:
-    """Return one slice per group, in group order. Each of ``ops`` must involve only one group."""
+    """Split a transaction into one slice per group, in group order.
+
+    Each of ``ops`` must involve only one group.
+    """
     indexes: dict[int, list[int]] = defaultdict(list)
     for index, group in enumerate(groups_of([op.key for op in ops])):
         indexes[group].append(index)

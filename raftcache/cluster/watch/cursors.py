@@ -29,17 +29,17 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class MalformedCursorError(ValueError):
-    """A text does not have the syntax of a cursor."""
+    """A string is not a syntactically valid watch cursor."""
 
 
 class Cursor(NamedTuple):
-    """A decoded cursor."""
+    """A decoded watch cursor, from which a client resumes a stream."""
 
     digest: bytes
     indexes: list[int]
 
     def matches(self, positions: Sequence[LogPosition]) -> bool:
-        """Return whether the cursor was issued for ``positions``."""
+        """Return whether the cursor was issued for exactly these log positions."""
         return _digest(_encode(positions)) == self.digest
 
 
@@ -48,22 +48,27 @@ def _digest(data: bytes) -> bytes:
 
 
 def context_of(cluster_id: str, *scope: object) -> bytes:
-    """Return a digest of the values that a cursor is bound to."""
+    """Return a digest of the cluster ID and of what is watched.
+
+    A cursor is valid only with the same digest.
+    """
     return _digest(_encode((cluster_id, *scope)))
 
 
 def encode_positions(positions: Sequence[LogPosition]) -> bytes:
-    """Return the body of a cursor for ``positions``, one for each watched group."""
+    """Encode the log positions of the watched groups as the body of a watch cursor."""
     return _digest(_encode(positions)) + _encode([each.index for each in positions])
 
 
 def encode_cursor(context: bytes, body: bytes) -> str:
-    """Return the cursor for a ``body`` from ``encode_positions``."""
+    """Return the cursor string for ``body``, the encoded log positions, with a checksum that binds
+    it to ``context``.
+    """
     return urlsafe_b64encode(_digest(context + body) + body).rstrip(b"=").decode()
 
 
 def parse_cursor(text: str) -> bytes:
-    """Return the bytes of a cursor, for ``decode_cursor``.
+    """Decode the base64url text of a watch cursor into the bytes that ``decode_cursor`` takes.
 
     Raises:
         MalformedCursorError: ``text`` cannot be a cursor of any stream.
@@ -74,7 +79,10 @@ def parse_cursor(text: str) -> bytes:
 
 
 def decode_cursor(context: bytes, data: bytes, groups: int) -> Cursor | None:
-    """Decode a cursor, or return None unless it was issued for ``context`` and this many groups."""
+    """Decode a watch cursor.
+
+    Return None if it was issued for a different ``context`` or number of groups.
+    """
     checksum, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
     if checksum != _digest(context + body):
         return None

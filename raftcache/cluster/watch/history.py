@@ -19,7 +19,9 @@ import msgspec
 from raftcache.cluster.messages import ChangeRecord, LogPosition
 
 RECORD_BYTES: Final = 184
-"""Memory overhead of a ``ChangeRecord``, in addition to its encoded keys and versions."""
+"""Memory overhead of one log entry's record in the change history, in addition to its encoded keys
+and versions.
+"""
 
 Versions = dict[bytes, int]
 """The keys that one log entry changed, each with its new version, or 0 if it was removed."""
@@ -30,7 +32,7 @@ _INDEX: Final = attrgetter("index")
 
 
 class ChangeHistory:
-    """The changes of all log entries after ``start``, up to and including ``end``.
+    """The key changes in one group's log entries after ``start``, up to and including ``end``.
 
     An entry has a record only if it changed keys or the version counter, or is the first of its
     term.
@@ -39,11 +41,13 @@ class ChangeHistory:
     def __init__(self, start: LogPosition) -> None:
         self.start = self.end = start
         self.bytes = 0
-        """Memory used by the records."""
+        """Memory that the history's records use, in bytes."""
         self._records: list[ChangeRecord] = []
 
     def position_at(self, index: int) -> LogPosition | None:
-        """Return the position of the entry at ``index``, or None if it is outside the history."""
+        """Return the log position of the entry at ``index``, or None if the entry is outside the
+        history.
+        """
         if not self.start.index <= index <= self.end.index:
             return None
         count = bisect_right(self._records, index, key=_INDEX)
@@ -68,8 +72,8 @@ class ChangeHistory:
     def page(self, after: int, max_bytes: int) -> list[ChangeRecord]:
         """Return the records that follow the log index ``after``, which must be in the history.
 
-        The page ends with the record that reaches ``max_bytes``, or else with a record at ``end``.
-        It is empty only if ``after`` is the index of ``end``.
+        The list stops once its size reaches ``max_bytes``. Otherwise, its last record is at the end
+        of the history. It is empty only if ``after`` is already the last index.
         """
         records, end = self._records, self.end
         first = stop = bisect_right(records, after, key=_INDEX)

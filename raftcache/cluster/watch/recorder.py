@@ -48,67 +48,82 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.tick import DISPATCH
 
 CONFIRM_INTERVAL_S: Final = 0.25
-"""Interval at which a node with watchers confirms that its histories are up to date."""
+"""Interval at which a node with watchers confirms that its change histories are up to date."""
 ANNOUNCE_INTERVAL_S: Final = 1.0
 """Interval at which a node reports the groups that its clients watch to all other nodes."""
 PEER_TIMEOUT_S: Final = 2.0
-"""Time for which another node's report of watched groups, or its request for a page, is valid."""
+"""Time after which another node's list of watched groups, or its request for changes, expires."""
 SOURCE_TIMEOUT_S: Final = 1.0
-"""Time after which a node gives up on a source that does not bring its history up to date."""
+"""Time after which a node copies a change history from a different node, if the current one has not
+brought it up to date.
+"""
 PAGE_BYTES: Final = 64 * 1024
-"""Approximate size of one page of a history. A page has at least one record, however large."""
+"""Approximate size of the changes in one reply to another node.
+
+A reply has at least one record, however large.
+"""
 
 
 class HistoryListener(Protocol):
-    """Observer of the histories that a ``Recorder`` maintains."""
+    """An observer of the change histories that a ``Recorder`` maintains."""
 
     def on_record(self, group: int, versions: Versions, cleared: bool) -> None:
-        """Handle the changes of the log entry at the new end of a group's history."""
+        """Handle the key changes of a log entry that was just added to a group's history."""
         ...
 
     def on_restart(self, group: int) -> None:
-        """Handle the replacement of a group's history with one that does not continue it."""
+        """Handle a gap: a group's change history was replaced, and changes may have been missed."""
         ...
 
     def on_fresh(self, group: int) -> None:
-        """Handle an update of ``Recorder.fresh_at``."""
+        """Handle a new confirmation that a group's change history is up to date."""
         ...
 
 
 @dataclass(slots=True)
 class _Reader:
-    """Another node that copies a history from this node."""
+    """Another node that copies a change history from this node."""
 
     request: HistoryRequest
     requested_at: float
     answered: bool = False
     fresh_at: float = -math.inf
-    """The latest ``HistoryRequest.sent`` for which the local replica was confirmed to be fresh."""
+    """The send time of that node's latest request for which the local replica was confirmed to be
+    up to date.
+    """
 
 
 @dataclass(slots=True, eq=False)
 class _Recording:
-    """The history of one group, with its source and its consumers."""
+    """The change history of one group, with its source and its consumers."""
 
     group: int
     history: ChangeHistory | None = None
     fresh_at: float = -math.inf
     watchers: int = 0
-    """Number of watchers on this node."""
+    """Number of this node's clients that watch keys of the group."""
     local_until: float = -math.inf
-    """Time until which the history is kept for former watchers on this node."""
+    """Time until which the history is kept after a local watcher has closed, so that it can resume.
+    """
     remote_until: float = -math.inf
-    """Time until which a local replica records the history for other nodes."""
+    """Time until which the local replica records the change history for watchers on other nodes."""
     replica: Replica | None = None
-    """The local replica that extends the history, or None while pages from ``source`` do."""
+    """The local replica from which changes are recorded, or None while they are copied from another
+    node.
+    """
     source: str = ""
     source_deadline: float = math.inf
     attempts: int = 0
-    """Number of sources that have timed out, which selects the next source."""
+    """Number of timeouts while copying the history from other nodes.
+
+    It selects the next node to try.
+    """
     behind_since: float = math.inf
-    """Time since which the local replica has been too far ahead to continue the history."""
+    """Time since which there has been a gap between the end of the history and the local replica's
+    state, or infinity if there is none.
+    """
     confirmed_at: float = -math.inf
-    """Time of the last request to confirm that the history is up to date."""
+    """Time of the last check that the change history is up to date."""
     watching_nodes: dict[str, float] = field(default_factory=dict)
     """The other nodes that have watchers, each with the time of its last report."""
     readers: dict[str, _Reader] = field(default_factory=dict)
@@ -129,8 +144,8 @@ class Recorder:
     # -- local watchers
 
     def acquire(self, groups: Iterable[int]) -> None:
-        """Keep the histories of ``groups`` up to date for one more watcher, and confirm soon that
-        they are.
+        """Register a watcher of ``groups``, so that their change histories are recorded and kept up
+        to date.
         """
         for group in groups:
             recording = self._recording(group)
@@ -141,27 +156,31 @@ class Recorder:
         self._tick.schedule(DISPATCH, self.on_timer)
 
     def release(self, groups: Iterable[int]) -> None:
-        """Undo one ``acquire``."""
+        """Unregister a watcher of ``groups``. Their histories are kept for ``watch_retention``."""
         until = self._now() + self._retention_s
         for group in groups:
             self._recordings[group].watchers -= 1
             self._recordings[group].local_until = until
 
     def fresh_at(self, group: int) -> float:
-        """Return a time before which every committed entry is in the group's history.
+        """Return the time as of which the group's change history is known to be complete.
 
-        The group must have been acquired.
+        Every log entry that was committed before that time is in the history. The caller must have
+        registered a watcher of the group with ``acquire``.
         """
         return self._recordings[group].fresh_at
 
     def history(self, group: int) -> ChangeHistory:
-        """Return the history of an acquired group whose ``fresh_at`` is finite."""
+        """Return the change history of a watched group.
+
+        It must have been confirmed to be up to date at least once.
+        """
         history = self._recordings[group].history
         assert history is not None
         return history
 
     def used_bytes(self) -> int:
-        """Return the memory that all histories use."""
+        """Return the memory that all change histories use, in bytes."""
         return sum(each.history.bytes for each in self._recordings.values() if each.history)
 
     def _recording(self, group: int) -> _Recording:
@@ -170,7 +189,9 @@ class Recorder:
         return self._recordings[group]
 
     def on_timer(self) -> None:
-        """Start, confirm and stop recordings as needed, and report the watched groups."""
+        """Start, confirm and stop the change histories as needed, and report the watched groups to
+        other nodes.
+        """
         if not self._recordings:
             return
         now = self._now()
@@ -210,7 +231,10 @@ class Recorder:
     def _append(
         self, recording: _Recording, record: ChangeRecord, versions: Versions | None = None
     ) -> None:
-        """Extend a history with ``record``, whose decoded ``versions`` the caller may supply."""
+        """Append ``record`` to a change history.
+
+        ``versions`` is its decoded content, if already available.
+        """
         assert recording.history is not None
         recording.history.append(record)
         if recording.watchers and (record.versions or record.cleared):
@@ -222,7 +246,7 @@ class Recorder:
             recording.history.trim(self._max_bytes // len(self._recordings))
 
     def _restart(self, recording: _Recording, start: LogPosition) -> None:
-        """Replace a history with an empty one."""
+        """Replace a change history with an empty one, so that its watchers resynchronize."""
         before, recording.history = recording.history, ChangeHistory(start)
         if before is not None:
             mark("change history restarted")
@@ -236,7 +260,8 @@ class Recorder:
     # -- recording from a local replica (``replica.ChangeListener``)
 
     def _choose_source(self, recording: _Recording) -> None:
-        """Record from the local replica if there is one and it can continue the history."""
+        """Record changes from the local replica, if there is one and the history would have no gap.
+        """
         replica, now = self._replicas.get(recording.group), self._now()
         if replica is None or replica.raft.fail_stop.stop is not None:
             self._detach(recording)
@@ -263,7 +288,7 @@ class Recorder:
             recording.readers.clear()
 
     def _advance(self, recording: _Recording, replica: Replica, index: int) -> bool:
-        """Extend a history over the applied entries up to ``index`` that cannot change keys.
+        """Extend a change history up to ``index`` over no-op and configuration entries.
 
         Returns:
             False if the history cannot reach ``index`` in this way, belongs to a different log, or
@@ -309,11 +334,17 @@ class Recorder:
         self._trim(recording)
 
     def on_gap(self, replica: Replica) -> None:
-        """Stop recording from ``replica`` until the missing entries have been copied."""
+        """Stop recording from ``replica``, which has skipped changes, until they have been copied
+        from another node.
+        """
         self._detach(self._recordings[replica.id])
 
     def _synchronize(self, recording: _Recording, replica: Replica, fresh: bool) -> bool:
-        """Return whether a ReadIndex check of ``replica`` proves that the history is up to date."""
+        """Return whether a change history is up to date, given the result ``fresh`` of a ReadIndex
+        check on ``replica``.
+
+        Restart the history if it contains entries that the group has lost.
+        """
         if not fresh or recording.replica is not replica:
             return False
         self._choose_source(recording)
@@ -338,7 +369,9 @@ class Recorder:
         return [*filter(self._peers.connected, dict.fromkeys(nodes))]
 
     def _select_peer(self, recording: _Recording) -> None:
-        """Choose the node to copy from: the leader, unless it has failed to respond."""
+        """Choose the node from which to copy a change history: the leader, unless it has failed to
+        respond.
+        """
         nodes, now = self._connected_replicas(recording.group), self._now()
         if recording.source in nodes and now > recording.source_deadline:
             recording.attempts += 1
@@ -353,7 +386,7 @@ class Recorder:
             self._peers.send(recording.source, payload(request))
 
     def on_page(self, node: str, page: HistoryPage) -> None:
-        """Extend a history with a page from ``node``, and request the next page."""
+        """Append a page of changes from ``node`` to the history, and request the next page."""
         recording = self._recordings.get(page.group)
         if recording is None or recording.source != node:
             return
@@ -373,7 +406,9 @@ class Recorder:
     # -- serving other nodes
 
     def on_watched_groups(self, node: str, report: WatchedGroups) -> None:
-        """Record the histories of the local replicas whose groups are watched on ``node``."""
+        """Start recording changes for the groups that clients of ``node`` watch, if they have a
+        replica here.
+        """
         now = self._now()
         for group in filter(self._replicas.__contains__, report.groups):
             recording = self._record_for_peer(group, self._retention_s + PEER_TIMEOUT_S)
@@ -387,7 +422,10 @@ class Recorder:
         return recording
 
     def on_request(self, node: str, request: HistoryRequest) -> None:
-        """Send ``node`` the next page of a history as soon as there is anything to report."""
+        """Handle a request from ``node`` for the next page of a change history.
+
+        The reply is sent as soon as there is anything to report.
+        """
         if request.group not in self._replicas:
             return
         recording = self._record_for_peer(request.group, PEER_TIMEOUT_S)
@@ -421,7 +459,8 @@ class Recorder:
     def _send_page(
         self, recording: _Recording, node: str, confirmed: HistoryRequest | None = None
     ) -> None:
-        """Reply to the pending request of ``node`` if there are records or a new confirmation.
+        """Reply to the pending history request of ``node``, if there are new changes or the history
+        has just been confirmed to be up to date.
 
         Args:
             confirmed: The request for which the replica has just been confirmed to be up to date.
@@ -453,7 +492,7 @@ class Recorder:
             self._peers.send(node, payload(WatchedGroups(groups)))
 
     def on_down(self, node: str) -> None:
-        """Drop the requests of a disconnected node, and replace it as a source."""
+        """Drop the requests of a disconnected node, and stop copying change histories from it."""
         self._congested.pop(node, None)
         for recording in self._recordings.values():
             recording.readers.pop(node, None)
@@ -469,7 +508,7 @@ class Recorder:
 
 
 def _position(replica: Replica, index: int) -> LogPosition:
-    """Return the position of the last applied entry, ``index``, which the log always contains."""
+    """Return the log position of the replica's last applied entry, whose index is ``index``."""
     term = replica.raft.log.term_at(index)
     assert term is not None
     return LogPosition(index, term, replica.machine.cache.table.version)

@@ -41,22 +41,26 @@ from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.counters import WatchCounters
 
 PROGRESS_INTERVAL_S: Final = 1.0
-"""Interval between ``progress`` events, and the maximum staleness at which one is sent."""
+"""Interval between the ``progress`` events of a watch stream.
+
+The event is omitted if the node has not confirmed within this time that it is up to date.
+"""
 MIN_STALE_S: Final = 2.0
 STALE_ELECTION_TIMEOUTS: Final = 6
 """A stream ends once one of its groups has not been confirmed to be up to date for this many
 election timeouts, or for ``MIN_STALE_S`` if that is longer. A normal failover takes less.
 """
 TAKE_BYTES: Final = 64 * 1024
-"""Approximate size of the events that one ``Watcher.take`` returns, or of the records it scans."""
+"""Approximate limit on the bytes of events that one call of ``Watcher.take`` returns or scans."""
 EVENT_BYTES: Final = 200
 CHANGE_BYTES: Final = 120
 """Memory overhead of a queued event and of each of its changes, excluding the cursor and keys."""
 MAX_EXTRA_MATCHES: Final = 16_384
-"""Maximum number of matches between a log entry's keys and prefix topics, beyond one per key.
+"""Limit on the work of matching one log entry's keys against the watched prefixes.
 
-If an entry has more, the topics that it affects get a ``resync`` instead of its changes. Without
-the limit, many nested prefixes would block the event loop for seconds.
+It is the number of matches allowed beyond one per key. If an entry has more, the affected watchers
+get a ``resync`` event instead of its changes. Without the limit, many nested prefixes would block
+the event loop for seconds.
 """
 WAKEUPS_PER_TICK: Final = 64
 WAKEUP_BUDGET_S: Final = 0.002
@@ -70,7 +74,7 @@ class ResyncReason(enum.StrEnum):
     """The reason why a watcher must read its keys again."""
 
     START = "start"
-    """The watcher has no cursor."""
+    """The watcher started without a cursor."""
     INVALID_CURSOR = "invalid-cursor"
     """The cursor is damaged, belongs to a different stream, or refers to lost log entries."""
     TOO_OLD = "too-old"
@@ -116,12 +120,12 @@ class _Queued:
     event: WatchEvent
     size: int
     readers: int
-    """Number of watchers that have yet to take the event."""
+    """Number of watchers that have yet to receive the event."""
 
 
 @dataclass(slots=True, eq=False)
 class _Topic:
-    """The started watchers of one scope, and the events that some of them have yet to take."""
+    """The watchers of the same key or prefix, and their shared queue of undelivered events."""
 
     scope: Scope
     groups: range
@@ -129,17 +133,19 @@ class _Topic:
     may_read: Callable[[bytes], bool] | None
     watchers: int = 0
     idle: dict[Watcher, None] = field(default_factory=dict)
-    """The watchers that are waiting for the next event."""
+    """The watchers that have received all queued events and are waiting for the next one."""
     queue: list[_Queued] = field(default_factory=list)
     first: int = 0
-    """Sequence number of the first event in ``queue``."""
+    """Sequence number of the oldest event in ``queue``."""
     queued_bytes: int = 0
     gap: ResyncReason = ResyncReason.SLOW
-    """The reason for the ``resync`` of a watcher that has not taken all events before ``first``."""
+    """The reason that a watcher's ``resync`` event reports if the watcher has missed discarded
+    events.
+    """
 
     @property
     def end(self) -> int:
-        """Sequence number of the next event to be queued."""
+        """Sequence number that the next queued event will get."""
         return self.first + len(self.queue)
 
 
@@ -159,7 +165,8 @@ def _includes(topic: _Topic, key: bytes) -> bool:
 
 
 class Watcher:
-    """One client's stream of events. Call ``wait`` and ``take`` in turn, and finally ``close``."""
+    """One client's stream of events. Call ``wait`` and ``take`` alternately, and finally ``close``.
+    """
 
     def __init__(
         self,
@@ -179,30 +186,42 @@ class Watcher:
         self._cursor = cursor
         self._topic: _Topic | None = None
         self._next = 0
-        """Sequence number of the next event to take from the topic."""
+        """Sequence number of the watcher's next event in the shared queue of its topic."""
         self._resync: ResyncReason | None = None
         self._positions: list[LogPosition] = []
-        """The position that the replay has reached in each group."""
+        """The log position in each group up to which past changes have been replayed to the
+        watcher.
+        """
         self._replay: list[tuple[int, LogPosition]] = []
-        """The groups that remain to be replayed, each with the position at which to stop."""
+        """The groups whose past changes have yet to be replayed, each with the log position at
+        which to stop.
+        """
         self._progress_due = self._interrupted = False
         self._checked_at = self.opened_at
         self._wakeup: asyncio.Future[None] | None = None
 
     @property
     def started(self) -> bool:
-        """Whether all watched groups have been confirmed to be up to date since ``opened_at``."""
+        """Whether the stream has started, which requires that this node has confirmed that it is up
+        to date on all watched groups.
+        """
         return self._topic is not None
 
     def start(self, topic: _Topic) -> None:
-        """Join ``topic``, and prepare the replay from the cursor or the first ``resync``."""
+        """Subscribe to ``topic``.
+
+        Prepare to replay the changes since the cursor, or to send a ``resync`` event if that is not
+        possible.
+        """
         self._topic, self._next = topic, topic.end
         topic.watchers += 1
         cursor, self._cursor = self._cursor, None
         self._resync = ResyncReason.START if cursor is None else self._resume(topic, cursor)
 
     def _resume(self, topic: _Topic, data: bytes) -> ResyncReason | None:
-        """Prepare the replay from a cursor, or return why that is impossible."""
+        """Prepare to replay the changes since ``cursor``, or return why the watcher must
+        resynchronize instead.
+        """
         cursor = decode_cursor(topic.context, data, len(self.groups))
         if cursor is None:
             return ResyncReason.INVALID_CURSOR
@@ -262,7 +281,9 @@ class Watcher:
         self._owner.schedule(self)
 
     def poll(self) -> None:
-        """Check the freshness of the watched groups if due, and end ``wait`` if there is work."""
+        """Wake the watcher if it has events, and end its stream if this node has been out of date
+        for too long.
+        """
         owner = self._owner
         if self._checked_at < owner.checked_at and not self.ended:
             self._checked_at = owner.checked_at
@@ -361,12 +382,16 @@ class Watches:
         self.counters = WatchCounters(self.recorder.used_bytes)
         self.max_stale_s = max(MIN_STALE_S, STALE_ELECTION_TIMEOUTS * settings.election_timeout)
         self.checked_at = -math.inf
-        """Monotonic time at which all watchers were last scheduled to check their freshness."""
+        """Monotonic time at which all watchers were last scheduled to check that this node is up to
+        date.
+        """
         self.queued_bytes = 0
         """Memory used by the queued events of all topics."""
         self._watchers: dict[Watcher, None] = {}
         self._starting: dict[int, dict[Watcher, None]] = {}
-        """The watchers that have not started, by the first group that they are waiting for."""
+        """The watchers whose streams have not started, indexed by the group whose history they are
+        waiting for.
+        """
         self._topics: dict[tuple[bytes, bool, bytes], _Topic] = {}
         self._prefixes: PrefixIndex[_Topic] = PrefixIndex()
         self._scheduled: OrderedDict[Watcher, None] = OrderedDict()
@@ -401,7 +426,8 @@ class Watches:
         read: Callable[[], Awaitable[Result]],
         is_unchanged: Callable[[Result], bool],
     ) -> Result:
-        """Read ``key`` whenever it may have changed, and return the first result that differs.
+        """Wait for ``key`` to change: read it after every event, and return the first changed
+        result.
 
         A watcher only triggers the reads, so a gap in its events costs one extra read. Its first
         event is a ``resync``, whose read covers the time before the watcher started.
@@ -445,7 +471,10 @@ class Watches:
         return watcher
 
     def remove(self, watcher: Watcher, topic: _Topic | None) -> None:
-        """Unregister a closed watcher, which has joined ``topic`` if it has started."""
+        """Unregister a closed watcher.
+
+        ``topic`` is its subscription, or None if its stream never started.
+        """
         del self._watchers[watcher]
         self._scheduled.pop(watcher, None)
         self.counters.watchers["stream" if watcher.is_stream else "read"] -= 1
@@ -465,7 +494,9 @@ class Watches:
     # -- histories
 
     def on_fresh(self, group: int) -> None:
-        """Start the watchers whose groups are now all confirmed to be up to date."""
+        """Start the streams of the watchers for whose groups this node is now confirmed to be up to
+        date.
+        """
         for watcher in self._starting.pop(group, ()):
             for each in range(group, watcher.groups.stop):
                 if self.recorder.fresh_at(each) < watcher.opened_at:
@@ -485,7 +516,7 @@ class Watches:
         return self._topics[scope]
 
     def on_record(self, group: int, versions: Versions, cleared: bool) -> None:
-        """Queue one event for each topic that a log entry affects."""
+        """Queue an event for the watchers of each key or prefix that a log entry has changed."""
         if cleared:
             self._resync_all(group, ResyncReason.FLUSH)
             return
@@ -503,8 +534,10 @@ class Watches:
             self._queue(topic, WatchEvent("change", cursor, changes))
 
     def _match_prefixes(self, versions: Versions) -> dict[_Topic, list[tuple[bytes, int]]]:
-        """Return the changes for each prefix topic, or make the affected topics resynchronize if
-        there are too many (see ``MAX_EXTRA_MATCHES``).
+        """Match changed keys against the watched prefixes, and return the changes for each prefix.
+
+        If there are too many matches (see ``MAX_EXTRA_MATCHES``), the affected watchers get a
+        ``resync`` event instead.
         """
         prefixes, remaining = self._prefixes, len(versions) + MAX_EXTRA_MATCHES
         matched: dict[_Topic, list[tuple[bytes, int]]] = {}
@@ -535,7 +568,8 @@ class Watches:
                 self._resync(topic, reason)
 
     def _resync(self, topic: _Topic, reason: ResyncReason) -> None:
-        """Replace the events of ``topic`` with a gap, at which each watcher resynchronizes.
+        """Discard the queued events of ``topic``, so that each of its watchers gets a ``resync``
+        event.
 
         Queuing a ``resync`` event instead would take one cursor per topic and group for a flush.
         """
@@ -545,7 +579,7 @@ class Watches:
         self._wake(topic)
 
     def cursor_of(self, topic: _Topic) -> str:
-        """Return the cursor that follows all events that have been queued for ``topic``."""
+        """Return the cursor that resumes a stream after the last queued event of ``topic``."""
         return encode_cursor(topic.context, self._cursor_body(topic.groups))
 
     def _cursor_body(self, groups: range) -> bytes:
@@ -596,7 +630,9 @@ class Watches:
     # -- scheduling
 
     def on_timer(self) -> None:
-        """Maintain the histories, and periodically make all watchers check their freshness."""
+        """Maintain the change histories, and periodically make all watchers check that this node is
+        up to date.
+        """
         self.recorder.on_timer()
         if self._watchers and self.now() - self.checked_at >= PROGRESS_INTERVAL_S:
             self.checked_at = self.now()

@@ -29,14 +29,15 @@ from raftcache.raft.pysyncobj.journal import Journal
 from raftcache.raft.pysyncobj.outbox import Message, Outbox
 
 _UNREACHABLE: Final = 1e15
-"""A duration in seconds, or a size in bytes, that is never reached."""
+"""A duration in seconds, or a size in bytes, that is large enough to disable a limit of PySyncObj.
+"""
 _ABSTAINER: Final = ""
-"""Name of an additional voter that never votes or acknowledges an entry.
+"""Name of a dummy voter that never votes or acknowledges an entry.
 
-PySyncObj starts every count at 1 for the local node, before the vote or entry is durable (defects
-``unsynced-votes`` and ``unsynced-entries``). Its set of other nodes therefore holds all n voters,
-including the local node, and the abstainer. Its quorum test ``1 + k > (n + 2) / 2`` then reduces to
-``k > n / 2``, and the local node is among the k only once its own disk has the vote or entry.
+PySyncObj counts the local node toward every quorum before its vote or entry is durable (defects
+``unsynced-votes`` and ``unsynced-entries``). To cancel that extra count, its set of other nodes
+holds this dummy and all n voters, including the local node. With k durable votes, its quorum test
+``1 + k > (n + 2) / 2`` then reduces to ``k > n / 2``.
 """
 
 
@@ -74,11 +75,13 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self._host, self._log = host, host.log
         self._outbox = Outbox()
         self._leader: str | None = None
-        """The leader that was last reported to the host."""
+        """The leader that was last reported to the replica (``EngineHost.on_leader``)."""
         self._max_bytes = 0
         """Size limit for the entries of the AppendEntries message that is being built."""
         self._execute: Callable[[int, bytes], Any]
-        """The function that applies the current entry (see ``apply_next``)."""
+        """The callback that applies the current log entry to the state machine (see
+        ``apply_next``).
+        """
         conf = pysyncobj.SyncObjConf(
             autoTick=False,
             appendEntriesBatchSizeBytes=_UNREACHABLE,  # defect ``split-entries``
@@ -114,11 +117,12 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     def __getEntries(
         self, index: int, _count: int | None = None, batch_bytes: float | None = None
     ) -> list[Entry]:
-        """Return the entry at ``index``, or a message's entries if ``batch_bytes`` is given.
+        """Return the entry at ``index``, or the entries for one AppendEntries if ``batch_bytes`` is
+        given.
 
-        With a single entry, a follower sees no tail to remove (defect ``truncating-appends``), and
-        entries are applied one at a time (``unbounded-apply``). A message exceeds its size limit
-        only if it has a single entry (``oversized-appends``).
+        Returning only one entry keeps PySyncObj from truncating a follower's log after it (defect
+        ``truncating-appends``) and from applying many entries at once (``unbounded-apply``). A
+        message exceeds its size limit only if it has a single entry (``oversized-appends``).
         """
         entries, start = self._log.entries, index - self._log.first_index
         if batch_bytes is None:
@@ -133,21 +137,28 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return entries[start:]
 
     def __doApplyCommand(self, command: bytes) -> Any:
-        """Apply an entry without unpickling or interpreting it (defects ``network-pickles`` and
+        """Apply a log entry as opaque bytes.
+
+        PySyncObj would unpickle and interpret it (defects ``network-pickles`` and
         ``unchecked-membership``).
         """
         return self._execute(self.__raftLastApplied + 1, command)
 
     def __applyLogEntries(self) -> None:
-        """Apply nothing during a tick (defect ``unbounded-apply``). Only ``apply_next`` applies."""
+        """Do nothing, so that entries are applied only through ``apply_next``.
+
+        PySyncObj would apply all committed entries in one tick (defect ``unbounded-apply``).
+        """
 
     def __tryLogCompaction(self) -> None:
-        """Leave compaction to ``Log`` (defects ``in-place-compaction`` and
-        ``compaction-to-memory``).
+        """Disable PySyncObj's log compaction, because ``Log`` compacts itself (defects
+        ``in-place-compaction`` and ``compaction-to-memory``).
         """
 
     def __generateRaftTimeout(self) -> float:
-        """Disable PySyncObj's election timer (defect ``no-pre-vote``)."""
+        """Disable PySyncObj's election timer, because ``election`` starts elections with PreVote
+        (defect ``no-pre-vote``).
+        """
         return math.inf
 
     def __connectedToAnyone(self) -> bool:
@@ -157,7 +168,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return True
 
     def __getCurrentLogIndex(self) -> int:
-        """Return the last index. This override only saves a call to the journal."""
+        """Return the index of the last log entry. The override is only an optimization."""
         return self._log.last_index
 
     # -- configuration
@@ -297,7 +308,9 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             self.next_index[node] = next_index
 
     def resume_after(self, node: str, index: int) -> None:
-        """Make the next AppendEntries for ``node`` start after ``index``, if this node leads."""
+        """Make the next AppendEntries for ``node`` start after ``index``, if this node is the
+        leader.
+        """
         reply = {
             "type": "next_node_idx",
             "next_node_idx": index + 1,
@@ -307,8 +320,10 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self.__onMessageReceived(node, reply)
 
     def forget(self, node: str, index: int) -> None:
-        """Stop counting the entries after ``index`` as stored on ``node``, which may have lost them
-        (defect ``amnesia``).
+        """Stop counting the entries after ``index`` as stored on ``node``, which may have lost
+        them.
+
+        PySyncObj assumes that a follower never loses acknowledged entries (defect ``amnesia``).
         """
         self.match_index[node] = min(self.match_index[node], index)
 
@@ -386,7 +401,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             self.__raftLastApplied = self._host.applied_index
 
     def on_snapshot(self) -> None:
-        """Adopt the host's commit index and applied index after it has installed a snapshot."""
+        """Copy the replica's commit index and applied index after it has installed a snapshot."""
         self.__raftCommitIndex = self._host.commit_index
         self.__raftLastApplied = self._host.applied_index
 

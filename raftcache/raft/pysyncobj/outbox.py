@@ -26,9 +26,10 @@ class Outbox(Transport):  # type: ignore[misc]
         """The nodes that PySyncObj regards as connected, and for which it builds AppendEntries."""
 
     def send(self, node: str, message: Message) -> None:
-        """Collect ``message`` and report all nodes as disconnected.
+        """Queue ``message`` for ``node``, and mark all nodes as disconnected.
 
-        PySyncObj builds messages for a node until it disconnects, so this yields one at a time.
+        PySyncObj keeps building messages for a node until the node disconnects, so this limits it
+        to one message per call.
         """
         self.messages.append((node, message))
         self.connected.clear()

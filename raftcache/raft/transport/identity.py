@@ -111,8 +111,9 @@ class Membership:
         self.incarnations = {**state.known}
         """Latest known incarnation (process start ID) of every other node."""
         self.superseded = {**state.superseded}
-        """The earlier values of ``incarnations`` for each node, oldest first, until that node has
-        checked that its data directory records them.
+        """For each restarted node, its earlier incarnations (process start IDs), oldest first.
+
+        They are kept until that node has verified that its data directory records them.
         """
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation

@@ -227,7 +227,9 @@ class PeerLink(asyncio.Protocol):
         have arrived, because copying is the main cost of receiving a large value.
         """
         self._missing_bytes = wire.LENGTH_BYTES
-        """Bytes still missing from that length prefix, body or attachment."""
+        """Number of bytes still missing from the length prefix, body or attachment that is being
+        received.
+        """
         self._in_body = False
         """Whether the length prefix of the next frame has been read."""
         self._messages: list[Message] = []
@@ -283,7 +285,7 @@ class PeerLink(asyncio.Protocol):
     # -- frames
 
     def _parse(self, data: bytes) -> None:
-        """Handle everything that ``data`` completes, and buffer the remainder."""
+        """Handle the frames and attachments that ``data`` completes, and buffer the remainder."""
         start, size = 0, len(data)
         while start < size and self._state is not _LinkState.CLOSED:
             end = start + self._missing_bytes
@@ -529,9 +531,11 @@ class Peers:
         self.batching = Batching(runtime)
         """Batch schedulers and peer latency rankings shared by the groups on this node."""
         self._unrecorded_loss = 0
-        """An incarnation of this node whose state is lost, until the loss is recorded on disk.
+        """An earlier incarnation (process start ID) of this node whose state is known to be lost,
+        or 0.
 
-        Until then, the node also rejects the peers that have no record of that incarnation.
+        It is reset once the loss is recorded on disk. Until then, the node also rejects the peers
+        that have no record of that incarnation.
         """
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
