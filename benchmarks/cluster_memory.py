@@ -51,7 +51,9 @@ def encode(*arguments: bytes) -> bytes:
 
 
 class Kind(NamedTuple):
-    """A request that stores one key, and a lower bound on the bytes that the key is charged."""
+    """A kind of value: the request that stores one key, and a lower bound on the memory that the
+    key counts toward the budget.
+    """
 
     request: bytes
     charged: int
@@ -186,7 +188,7 @@ class Run:
         self._random = random.Random(1)
         self._next_key = 0
         self._survivors: list[list[bytes]] = []
-        """The protected keys of the last two fills."""
+        """The keys of the last two fill phases that are protected from eviction."""
         self.writer = Writer(cluster.resp[0])
 
     def run(self, phase: str) -> None:

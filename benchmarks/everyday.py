@@ -75,7 +75,10 @@ LARGE_KEYS = 1000
 PREGENERATED_REQUESTS = 40_000
 """Number of requests generated in advance for each workload, across all clients."""
 PREGENERATED_BYTES = 50_000_000
-"""Size at which fewer requests are generated."""
+"""Size limit for the requests that are generated in advance.
+
+Workloads with large requests get fewer of them.
+"""
 PIPELINE_DEPTH = 16
 """Number of requests per pipeline."""
 PRELOAD_BATCH_SIZE = 1000

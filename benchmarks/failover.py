@@ -39,7 +39,9 @@ SETTLE_S = 0.5
 OBSERVE_S = 1.2
 """Minimum duration of the load after the fault."""
 RESUMED_S = 0.25
-"""The load continues until every group has acknowledged a write within this time."""
+"""The trial continues until every group has acknowledged a write within the most recent period of
+this length.
+"""
 TIMEOUT_S = 20.0
 
 

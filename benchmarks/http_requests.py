@@ -44,7 +44,9 @@ SESSIONS = 1000
 MAX_IDEMPOTENCY_KEYS = 100_000
 """Default value of the setting ``max_idempotency_keys``."""
 HEADROOM = 2
-"""Number of single-use requests to prepare, as a multiple of the plain writes in one run."""
+"""Number of requests to prepare for a load whose requests are valid only once, as a multiple of the
+number of plain writes in one run.
+"""
 SUCCEEDED = '"succeeded":true'
 
 Json = dict[str, Any]
@@ -286,7 +288,10 @@ class EtcdTarget(Target):
 
 
 class Load(NamedTuple):
-    """A row of the report. The other fields are names of methods of the ``Target`` subclasses."""
+    """A workload, which is one row of the report.
+
+    Apart from the title, its fields name methods of the ``Target`` subclasses.
+    """
 
     title: str
     method: str

@@ -45,11 +45,13 @@ VALUE = b"x" * 100
 HELD, NOT_HELD, HIT = (NEAR_CACHE_PREFIX + name for name in ("held", "free", "hit"))
 UNCACHED = "plain"
 HITS_PER_REQUEST = 200
-"""Number of near cache hits to time instead of one request."""
+"""Number of near cache hits that are timed for each network request in the other measurements."""
 
 
 def hold(urls: Sequence[str], pipe: Connection) -> None:
-    """Read ``HELD`` on each request from ``pipe``, and reply whether the near cache has a copy."""
+    """Read the key ``HELD`` on each request from ``pipe``, and reply whether the near cache has a
+    copy.
+    """
     copies: cachetools.LRUCache[bytes, object] = cachetools.LRUCache(10)
     client = raftcache.Client(urls, near=copies)
     with contextlib.suppress(EOFError):

@@ -34,7 +34,10 @@ SECTIONS = (
     *("latency", "failover", "memory", "large-writes"),
 )
 MAX_BUSY_SHARE = 0.05
-"""Fraction of the CPU capacity that other processes, and steal time, may each take in a section."""
+"""Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
+
+The same limit applies to steal time.
+"""
 PERCENTILES = {"p50_ms": "p50", "p99_ms": "p99", "p999_ms": "p99.9"}
 HTTP_TITLE = "HTTP requests per second, three nodes, synced to disk (higher is better)"
 _WIDTH = 120
@@ -100,7 +103,7 @@ def _select(runs: Runs, *workloads: str) -> Runs:
 
 
 def _ratio_table(runs: Runs, metric: str, unit: str, *pairs: tuple[str, str]) -> str:
-    """Format the ratios within each round between the deployments of each pair."""
+    """Format a table of the ratios between each pair of deployments, computed per round."""
     rows = []
     for workload, deployments in runs.items():
         rows.append([workload])

@@ -37,7 +37,9 @@ SHAPES = (
     *("hash, 1,000", "set, 100", "set of integers, 100", "sorted set, 128", "sorted set, 1,000"),
     *("list, 1,000", "stream, 1,000"),
 )
-"""Common values, and those for which Redis has a more compact encoding."""
+"""The value types and sizes whose memory use is published: common ones, and those that Redis
+encodes more compactly.
+"""
 
 
 def measure_http(quick: bool) -> Measured:

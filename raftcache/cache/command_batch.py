@@ -90,7 +90,7 @@ class PythonCommandBatch(list[Op]):
 
     @property
     def idempotent(self) -> int:
-        """Number of ``Idempotent`` operations.
+        """Number of operations with an idempotency key (``Idempotent``).
 
         The C implementation counts only those that the fast path has added.
         """
@@ -109,7 +109,9 @@ class PythonResults(list[Result]):
 
     @property
     def locked(self) -> int:
-        """Number of results with status ``LOCKED`` or ``CROSS_GROUP``, which are not final."""
+        """Number of operations that the router must resubmit because their status is ``LOCKED`` or
+        ``CROSS_GROUP``.
+        """
         return sum(result.status in (Status.LOCKED, Status.CROSS_GROUP) for result in self)
 
     @property
@@ -178,9 +180,9 @@ def decode_results(data: bytes, /) -> Results:
 
 
 def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -> Sequence[int]:
-    """Return the indexes of the operations that may need one of ``locks``.
+    """Return the indexes of the operations that may use a locked key or idempotency session.
 
-    All other operations are certain not to need one.
+    The test is conservative: the result can include operations that need none of ``locks``.
     """
     ops: Iterable[Any] = commands
     return [index for index, op in enumerate(ops) if type(op) not in LIGHT or op.key in locks]
@@ -189,7 +191,7 @@ def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -
 def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> Sequence[int]:
     """Return the indexes of the operations that may write a key with one of ``prefixes``.
 
-    All other operations are certain not to write one.
+    The test is conservative: the result can include operations that write no such key.
     """
     ops: Iterable[Any] = commands
     return [

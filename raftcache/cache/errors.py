@@ -28,7 +28,7 @@ class KeyLockedError(Exception):
     def __init__(self, key: bytes | str) -> None:
         super().__init__(key)
         self.key = key
-        """The key, or the name of the lock on an idempotency session."""
+        """The locked key, or the name of the locked idempotency session."""
 
 
 class CrossGroupError(Exception):

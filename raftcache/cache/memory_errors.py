@@ -16,9 +16,9 @@ MEMORY_ERRORS: Final = frozenset((Status.OUT_OF_MEMORY, Status.TOO_LARGE))
 
 
 def with_group(result: Result, group: int) -> Result:
-    """Return the memory error ``result`` with a record of the ``group`` that rejected the write.
+    """Return the out-of-memory ``result`` with the ID of the ``group`` that rejected the write.
 
-    The parts that caused a transaction to fail get the same record.
+    In a transaction, the results of the operations that caused the failure get the ID too.
     """
     label = group + 1
     parts = (replace(x, flags=label) if x.status is result.status else x for x in result.parts)
@@ -26,7 +26,9 @@ def with_group(result: Result, group: int) -> Result:
 
 
 def as_out_of_memory(result: Result) -> Result:
-    """Return the memory error ``result``, and the parts that caused it, as ``OUT_OF_MEMORY``."""
+    """Return ``result`` with its memory error changed to ``OUT_OF_MEMORY``, also in the nested
+    results that caused it.
+    """
     status = Status.OUT_OF_MEMORY
     parts = (replace(x, status=status) if x.status is result.status else x for x in result.parts)
     return replace(result, status=status, parts=tuple(parts))
@@ -38,7 +40,9 @@ def rejecting_group(result: Result) -> int | None:
 
 
 def group_name(result: Result) -> str:
-    """Return the subject for a sentence about the memory error ``result``, such as ``Group 3``."""
+    """Return the name of the group that rejected a write for use in an error message, such as
+    ``Group 3``.
+    """
     group = rejecting_group(result)
     return "The key's group" if group is None else f"Group {group}"
 

@@ -254,9 +254,9 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     no_evict_prefixes: tuple[bytes, ...] = ()
     """Prefixes of keys that are never evicted, regardless of the policy."""
     share_bytes: int = 0
-    """The budget that the group would have if each node divided its capacity equally, or 0.
+    """The memory budget that the group would have if each node divided its capacity equally, or 0.
 
-    Limits that must not change with the demand of other groups are derived from this value.
+    Limits that must be independent of other groups' memory use are derived from this value.
     """
     configured_policy: str = ""
     """The configured eviction policy, saved here while a run-time ``ConfigOverride`` replaces
@@ -298,7 +298,10 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     It is opaque to the state machine (see ``cluster.control.budgets``).
     """
     memory_limit: int = 0
-    """The capacity of every node as set by a ``ConfigOverride``, or 0; in group 0 only."""
+    """The memory capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
+
+    It is set only in group 0.
+    """
     configured_memory: int = 0
     """The node capacity that a majority of the members was last configured with, or 0. It is set
     only in group 0.
@@ -463,8 +466,8 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     node: str = ""
     """The client's node, from which the source code can be fetched."""
     crosses_groups: bool = False
-    """Whether the previous call of this script used undeclared keys of other groups, or the whole
-    keyspace.
+    """Whether the previous call of this script used undeclared keys of other groups, or a command
+    on the whole keyspace such as ``KEYS``.
     """
     keys: tuple[bytes, ...] = ()
     """The declared keys (``KEYS``), without a database prefix."""
@@ -499,7 +502,7 @@ class AcquireLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4
 
     key: bytes
     holder: str
-    """The ID of the client's connection for revocations."""
+    """The ID of the client's near cache connection, on which it receives revocations."""
     node: str
     """The ID of the node to which the client's revocation connection is open."""
     user: str = ""
@@ -681,7 +684,7 @@ class Packed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
     key: bytes
     """The key by which the operation is routed to a group."""
     empty: Atomic
-    """The ``Atomic`` with its options, but without its operations."""
+    """The transaction's options, as an ``Atomic`` without operations."""
     chunks: tuple[bytes, ...]
 
 
@@ -713,19 +716,24 @@ class Change(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     before: int
     """The version that the key must still have, or 0 if it must be missing."""
     step: int = 0
-    """The new version, as an offset from the group's version counter. 0 deletes the key."""
+    """The key's new version, as an offset from the group's version counter. 0 deletes the key."""
     value: bytes = b""
-    """The new string, if there is no ``source``."""
+    """The new string value, if it is not derived from a stored value (``source`` is None)."""
     ttl_ms: int = 0
     """The TTL, counted from ``Effects.time_ms``, or ``KEEP_TTL``. If it is 0, ``at_ms`` determines
     the expiration, as for a ``Set``.
     """
     source: bytes | None = None
-    """The key whose value is the starting point. The same ``Effects`` must validate that key."""
+    """The key whose stored value the changes apply to, or None.
+
+    The same ``Effects`` must validate that key's version.
+    """
     kind: int = 0
     """The type of the value: ``Collection.number``, or 0 for a string."""
     splices: tuple[bytes, ...] = ()
-    """For a collection, the changes to each of its parts (see ``Elements.splices``)."""
+    """For a collection, the encoded insertions and deletions in each of its containers (see
+    ``Elements.splices``).
+    """
     at_ms: int = 0
     flags: int = 0
     token: int = 0
@@ -737,16 +745,16 @@ class Change(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
 
 
 class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The use of an idempotency session by an ``Idempotent`` that was evaluated into an
-    ``Effects``.
-    """
+    """The idempotency session that an evaluated write has used, as recorded in an ``Effects``."""
 
     session: bytes
     seq: int
     digest: bytes
     """The hash of the operation, from ``sessions.fingerprint``."""
     result: Result | None
-    """The result to store, or None for a retry, which only extends the session's lifetime."""
+    """The result to store for retries, or None if this is a retry, which only extends the session's
+    lifetime.
+    """
 
 
 class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=44):
@@ -764,14 +772,18 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     version: int
     """The group's version counter at the start of the evaluation."""
     steps: int
-    """Number of versions that the operations have used."""
+    """Number of key versions that the operations have assigned, by which the version counter
+    advances.
+    """
     time_ms: int | None
     """The time of the evaluation on the group's replicated monotonic clock.
 
     It is None for an evaluation over several groups. TTLs then count from the installation.
     """
     unix_ms: int
-    """The Unix time of the evaluation, by which hash fields expire."""
+    """The Unix time of the evaluation in milliseconds, which determines the hash fields that have
+    expired.
+    """
     changes: tuple[Change, ...] = ()
     reads: tuple[tuple[bytes, int], ...] = ()
     """The other keys that the operations used, in the format of ``Atomic.watched``. Each counts as
@@ -788,16 +800,20 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     leases: tuple[tuple[bytes, int], ...] = ()
     """Pairs of a key and the token that its refresh lease must still have, or 0 for no lease."""
     entries: int = -1
-    """If not -1, ``reads`` is incomplete, and the whole group must be unchanged instead: its
-    version counter must equal ``version``, and it must store this many entries.
+    """The number of entries that the group must still store, or -1 if only ``reads`` is validated.
+
+    It is set if too many keys were read to list them. The whole group must then be unchanged, so
+    its version counter must also still equal ``version``.
     """
     needs_memory: bool = False
-    """Whether a ``Prepare`` is rejected if memory is full (see ``OperationSpec.needs_memory``)."""
+    """Whether a cross-group transaction with these effects is rejected when memory is full (see
+    ``OperationSpec.needs_memory``).
+    """
     staged: tuple[int, int] | None = None
-    """The ``Stage.transfer`` and the number of the ``Stage`` entries that precede these effects, if
-    any.
+    """The transfer ID and the count of the ``Stage`` log entries that precede these effects, or
+    None.
 
-    Those entries hold ``changes``, ``reads``, ``missed`` and ``events``.
+    Those entries then hold ``changes``, ``reads``, ``missed`` and ``events``.
     """
 
 
@@ -809,12 +825,13 @@ class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_default
     """
 
     transfer: int
-    """A random number that all stages of one ``Effects`` share."""
+    """A random ID that all chunks of the same large ``Effects`` share."""
     index: int
     changes: tuple[Change, ...] = ()
     """The key changes in this stage.
 
-    Consecutive changes of the same key form a single change, whose splices are concatenated.
+    A large change to a collection is split into consecutive changes of the same key, whose
+    ``splices`` are concatenated on reassembly.
     """
     reads: tuple[tuple[bytes, int], ...] = ()
     missed: tuple[bytes, ...] = ()
@@ -863,16 +880,20 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     The replies to ``part`` must fit in the remainder.
     """
     evaluated: tuple[Result, bytes] | None = None
-    """If the group's leader has replaced an ``Atomic`` in ``part`` with its ``Effects``, the result
-    and the hash (``sessions.fingerprint``) of that ``Atomic``.
+    """The result and the hash (``sessions.fingerprint``) of the original commands, if the group's
+    leader has evaluated them and replaced ``part`` with their effects.
     """
     hold_ms: int = 0
-    """Time for which the coordinator intends to withhold its decision. The group's leader waits
-    this much longer before it recovers the transaction.
+    """Time in milliseconds for which the coordinator intends to delay its commit decision, to keep
+    the keys locked.
+
+    The group's leader waits this much longer before it recovers the transaction.
     """
     unlocks: tuple[bytes, ...] = ()
-    """IDs of this group's votes on a committed read-only transaction. The group applies that commit
-    directly before it votes, so that no write can come between the two transactions.
+    """IDs of this group's votes on the read-only transaction that locked the keys for this one.
+
+    The group commits that transaction, which releases its locks, directly before it votes. No write
+    can therefore come between the two transactions.
     """
 
 

@@ -21,8 +21,9 @@ from raftcache.runtime.process import resident_bytes
 INTERVAL_S: Final = 0.025
 MIN_WASTE_BYTES: Final = 8 * 1024 * 1024
 WASTE_DIVISOR: Final = 32
-"""Unused memory is reclaimed once it exceeds ``MIN_WASTE_BYTES`` and ``max_memory`` divided by this
-number.
+"""Threshold for reclaiming unused memory, as a divisor of ``max_memory``.
+
+The unused memory must also exceed ``MIN_WASTE_BYTES``.
 """
 MIN_EFFORT: Final = 0.1
 MAX_EFFORT: Final = 0.5
@@ -34,9 +35,11 @@ MAX_STEP_S: Final = 0.02
 STEP_WORK: Final = 100_000
 """Number of hash table slots to defragment between two checks of the clock, about 0.5 ms."""
 RETRY_S: Final = 0.5
-"""Pause after a pass that left much unused memory, because snapshots held the entries."""
+"""Pause after a defragmentation pass that left much unused memory, because snapshots kept entries
+from being moved.
+"""
 RELEASED_SLABS: Final = 256
-"""Maximum number of 64 KB slabs that are released per step."""
+"""Maximum number of empty 64 KB slabs that one step returns to the operating system."""
 TRIM_EFFORT: Final = 0.05
 """Maximum fraction of time spent in ``malloc_trim``."""
 
@@ -48,7 +51,7 @@ class Defragmenter:
         self._node, self._runtime = node, node.runtime
         self._threshold = max(MIN_WASTE_BYTES, node.settings.max_memory // WASTE_DIVISOR)
         self._pending: list[AnyTable] = []
-        """The tables that the current pass has yet to finish."""
+        """The key tables that the current defragmentation pass has yet to finish."""
         self._stepped_at = self._retry_at = self._trim_at = self._runtime.now()
         self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._min_other_bytes = 0
@@ -66,7 +69,8 @@ class Defragmenter:
             self._timer.cancel()
 
     def step(self) -> None:
-        """Do a bounded amount of work."""
+        """Do a bounded amount of defragmentation, and return free memory to the operating system.
+        """
         self._defragment()
         core.release_slabs(RELEASED_SLABS)
         self._trim_malloc()
@@ -91,9 +95,10 @@ class Defragmenter:
                 self._retry_at = now() + RETRY_S
 
     def _trim_malloc(self) -> None:
-        """Release the free pages of ``malloc`` if the process is large and they may have grown.
+        """Return the free pages of ``malloc`` to the operating system if the process is large and
+        they may have increased.
 
-        A small process keeps them, because large requests would have to fault them in again.
+        A small process keeps them, because large requests would cause page faults to get them back.
         """
         started_at = self._runtime.now()
         if self._malloc_trim is None or started_at < self._trim_at:

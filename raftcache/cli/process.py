@@ -38,7 +38,9 @@ _log = structlog.get_logger()
 
 
 class ResidentMemory:
-    """The resident memory of the process, and its bound, which follows ``CONFIG SET maxmemory``."""
+    """A monitor of the process's resident memory and of its upper bound, which
+    ``CONFIG SET maxmemory`` can change.
+    """
 
     def __init__(self, settings: Settings, node: Node) -> None:
         self._settings, self._node = settings, node

@@ -164,7 +164,7 @@ class AsyncClient(AsyncNamespace[bytes]):
 
     @classmethod
     def _sharing(cls, dispatcher: Dispatcher, driver: Driver) -> Self:
-        """Return a client that uses an existing dispatcher."""
+        """Return a client that shares the connections of an existing dispatcher."""
         client = cls.__new__(cls)
         AsyncNamespace.__init__(client, dispatcher, driver)
         return client

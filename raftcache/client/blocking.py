@@ -49,7 +49,7 @@ class Namespace(Generic[V]):
 
     @property
     def aio(self) -> AsyncNamespace[V]:
-        """The same keys for asyncio. Both objects share their connections."""
+        """This namespace with an asyncio interface. Both objects share their connections."""
         return self._keys._using(self._keys._dispatcher.asyncio)
 
     @overload
@@ -245,7 +245,7 @@ class Client(Namespace[bytes]):
 
     @property
     def aio(self) -> AsyncClient:
-        """The same client for asyncio. Both objects share their connections."""
+        """This client with an asyncio interface. Both objects share their connections."""
         return self._keys._using(self._keys._dispatcher.asyncio)
 
     def command(

@@ -38,16 +38,19 @@ WAIT_INTERVAL_S: Final = 0.5
 
 
 class _Computation:
-    """A caller's attempt to obtain a value, for which the other callers in the process wait."""
+    """One caller's attempt to read or compute a value. Other callers in the process wait for it."""
 
     def __init__(self, done: Event) -> None:
         self.done = done
         self.unstored: bytes | None = None
-        """The result, if the cluster could not store it. Otherwise, callers read the key again."""
+        """The computed value if the cluster could not store it, for the waiting callers.
+
+        If it is None, they read the key again.
+        """
 
 
 class Recaching:
-    """The rules by which values are computed and stored in the namespace ``keys``."""
+    """The settings and the logic of ``get_or_compute`` for the namespace ``keys``."""
 
     def __init__(
         self, keys: Operations[Any], refresh: Duration | None, lease: Duration | None
@@ -134,7 +137,10 @@ class Recaching:
     async def _compute(
         self, computation: _Computation, name: bytes, function: Callable[[], Any], token: int
     ) -> bytes:
-        """Return the encoded result of ``function``, and store it unless ``token`` is 0."""
+        """Call ``function`` and return its encoded result.
+
+        The result is stored under the refresh lease ``token``, unless that is 0.
+        """
         keys = self.keys
         data = keys._encode(await keys._driver.call(function))
         try:
@@ -215,7 +221,8 @@ class CachedFunction(Generic[P, R]):
         return self._key_of(*self._bound, *args, **kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Delete the result for the given arguments, and keep a running call from storing it.
+        """Delete the cached result for the given arguments, and prevent a call in progress from
+        storing its result.
 
         For an `async def` function, await the result.
         """
@@ -249,7 +256,8 @@ def decorator(
     refresh: Duration | None,
     lease: Duration | None,
 ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
-    """Return a decorator that caches results in ``keys``, with the driver that the function needs.
+    """Return a decorator that caches the results of a ``def`` or ``async def`` function in the
+    namespace ``keys``.
 
     Raises:
         TypeError: The template ``key`` has a field that is not a parameter of the function.

@@ -37,7 +37,8 @@ class Node:
         url: ``http://HOST:PORT``, ``https://HOST:PORT`` or ``unix:PATH``.
         authorization: Value of the ``Authorization`` header, or empty to omit it.
         tls: Context for an ``https`` URL.
-        cluster_id: For a discovered member, the cluster to which it must belong. Empty for a seed.
+        cluster_id: For a discovered member, the cluster to which it must belong. Empty for a URL
+            that the application has specified.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class Node:
         parts = urlsplit("//localhost" if self.path else url)
         self.host, self.port = parts.hostname or "", parts.port or (443 if self.tls else 80)
         self.head = b"Host: %b\r\n" % parts.netloc.encode()
-        """The header lines of every request."""
+        """The header lines that every request to this node includes."""
         if authorization:
             self.head += b"Authorization: %b\r\n" % authorization
         self.failures = 0
@@ -118,14 +119,18 @@ class Connection:
         self.reusable = False
         """Whether the last response is complete and permits another request."""
         self.unread = b""
-        """The start of a response that the fast path has received but not handled."""
+        """The first bytes of a response that the client's fast path has received but left to the
+        regular parser.
+        """
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
         self._poller = select.poll()
         self._poller.register(sock, select.POLLIN)
         self._headers: dict[bytes, bytes] = {}
         self._chunks: list[bytes] = []
         self._events: list[bool] = []
-        """False for the end of the headers, followed by True for the end of the response."""
+        """The parser's pending events: False marks the end of the headers, and True the end of the
+        response.
+        """
         # The callbacks are built-in methods. The parser would swallow a KeyboardInterrupt that is
         # raised in a Python function.
         callbacks: Any = SimpleNamespace(
@@ -285,4 +290,4 @@ _NO_LISTENER: Final = (
     errno.EADDRNOTAVAIL,
     errno.EAFNOSUPPORT,
 )
-"""Errors after which the next address of a host name is tried."""
+"""Connection errors after which the next address of a host name is tried."""

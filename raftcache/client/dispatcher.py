@@ -47,11 +47,14 @@ ATTEMPT_GROWTH: Final = 1.5
 completes.
 """
 MIN_BYTES_PER_S: Final = 2_000_000
-"""Assumed transfer rate, which extends the attempts of a request with a large body."""
+"""Assumed minimum transfer rate, by which the timeout of an attempt with a large body is extended.
+"""
 NODE_TIMEOUT_FRACTION: Final = 0.8
 """Fraction of an attempt's timeout that is passed to the node as the ``timeout`` parameter."""
 MAX_NODE_TIMEOUT_S: Final = 60.0
-"""The default of the nodes' ``max_timeout`` setting."""
+"""Maximum ``timeout`` parameter that the client sends, which is the default of the nodes'
+``max_timeout`` setting.
+"""
 MAX_RETRY_INTERVAL_S: Final = 0.2
 FIRST_CONTACT_ROUNDS: Final = 3
 """Connection attempts per URL after which a client that has never reached a node gives up.
@@ -66,8 +69,10 @@ DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _STATUSES_OF_ANY_ATTEMPT: Final = (400, 404, 409, 412, 413)
-"""Failures that every attempt of a request would receive, or that are stored under its idempotency
-key.
+"""HTTP error statuses that are final even after an attempt with an unknown outcome.
+
+Every attempt of the request would receive the same error, or it is the result stored under the
+idempotency key.
 """
 
 
@@ -93,13 +98,15 @@ class Request:
     """
 
     timeout: float | None = None
-    """Seconds for all attempts, if different from the client's timeout."""
+    """Timeout in seconds for all attempts together, if it differs from the client's timeout."""
     wait = 0.0
-    """Seconds for which the node may delay the response on purpose."""
+    """Seconds for which the node may intentionally delay the response, as in a blocking read."""
     accepts_timeout = True
     """Whether the endpoint has the ``timeout`` parameter."""
     is_slow = False
-    """Whether the node works until its timeout, so that every attempt must pass ``timeout``."""
+    """Whether the node may use its whole timeout for the request, so that every attempt must pass
+    the ``timeout`` parameter.
+    """
     is_stream = False
     """Whether the caller reads the body from ``Response.stream``."""
     is_batch = False
@@ -117,7 +124,10 @@ class Request:
     session: tuple[bytes, int] | None = None
     """The idempotency key and the sequence number."""
     response: Response | None = None
-    """The final response of a write, which ``Dispatcher.send`` returns if it is called again."""
+    """The final response to a write.
+
+    ``Dispatcher.send`` returns it if it is called again with this request.
+    """
 
     def __init__(
         self,
@@ -154,7 +164,8 @@ class ProcessState:
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with its next sequence number."""
         self.computations: dict[Hashable, Any] = {}
-        """The calls of ``get_or_compute`` that other callers can wait for."""
+        """The ``get_or_compute`` calls in progress, which other callers for the same key wait for.
+        """
 
 
 class AttemptError(Exception):
@@ -190,14 +201,11 @@ class Dispatcher:
         """The nodes in the order in which they are tried."""
         self.closed = False
         self._healthy = False
-        """Whether the last attempt had a result.
+        """Whether the last attempt received a final response.
 
         If so, requests omit the ``timeout`` parameter, which a node's C fast path does not support.
         Otherwise they include it, so that a node without a quorum reports in time that nothing was
         applied.
-
-        If so, requests omit ``timeout``, which the C fast path of a node does not handle. If not,
-        the parameter makes a node without a quorum report in time that nothing was applied.
         """
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
@@ -492,10 +500,11 @@ async def _cluster_status(
 
 
 def _check_final(request: Request, response: Response, doubted: bool) -> None:
-    """Update ``request.in_doubt`` from a response that may report a failure.
+    """Check that a response is final, and record in ``request.in_doubt`` whether the outcome is
+    unknown.
 
     Args:
-        doubted: Whether an earlier attempt is in doubt.
+        doubted: Whether the outcome of an earlier attempt is unknown.
 
     Raises:
         AttemptError: The request should be sent again.
@@ -525,7 +534,7 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
 
 
 def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
-    """Return the failure of an attempt for a socket error."""
+    """Convert a socket error to an ``AttemptError``."""
     from raftcache.runtime.addresses import describe_address_error
 
     if node.tls is not None:
@@ -545,7 +554,7 @@ def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
 
 
 def _failure(request: Request, reason: str, connected: bool = True) -> Error:
-    """Return the exception for a request that has no result."""
+    """Return the exception to raise after all attempts of a request have failed."""
     if request.in_doubt:
         return OutcomeUnknown(f"{reason}\nThe write may or may not have been applied.")
     return Unavailable(reason) if connected else Unreachable(reason)

@@ -77,13 +77,17 @@ class Driver(Protocol):
         """Execute ``coroutine`` in the background."""
 
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Return what the application expects of an operation: its result, or an awaitable."""
+        """Convert an operation's coroutine to what the public API returns: its result when
+        blocking, or an awaitable under asyncio.
+        """
 
     def caller(self) -> Hashable:
         """Return the identity of the current thread or task."""
 
     def scope(self) -> Hashable:
-        """Return a value that is equal for all callers that can share an event."""
+        """Return an identifier of the callers that can wait on the same event, such as the tasks of
+        one event loop.
+        """
 
 
 class BlockingDriver:

@@ -18,8 +18,9 @@ from raftcache.client.dispatcher import MAX_IDLE_S, Dispatcher, Request
 from raftcache.client.drivers import Driver
 
 Result: TypeAlias = tuple[bytes | None, bytes] | None
-"""The version as decimal text (None for a miss) and the body, or None if the caller must pass the
-request to ``Dispatcher.send``.
+"""The result of a fast-path request: the version as decimal text (None for a miss) and the body.
+
+None means that the caller must pass the request to ``Dispatcher.send``.
 """
 MAX_REQUEST_BYTES: Final = 8192
 """Maximum size of a value on the fast path. An idle socket accepts such a request without blocking.
@@ -27,7 +28,9 @@ MAX_REQUEST_BYTES: Final = 8192
 MAX_RESPONSE_BYTES: Final = 16_384
 """Number of bytes to read from the socket, which is the maximum size of a TLS record."""
 RECENT_S: Final = 0.001
-"""Time after a response within which a connection is assumed to be still open."""
+"""Time after a response within which the client reuses a connection without testing that it is
+still open.
+"""
 _match_head: Final = re.compile(
     rb'HTTP/1\.1 (?:20[01]|(404)) [^\r]*\r\n(?:(?:ETag: "(\d+)"|Content-Length: (\d+)'
     rb"|(?:Date|Content-Type|X-Content-Type-Options|Cache-Control|Raftcache-[\w-]+): [^\r]*)\r\n)*"

@@ -30,9 +30,15 @@ from raftcache.client.options import Duration, milliseconds, seconds
 
 RENEWALS_PER_TTL: Final = 3
 VALID_FRACTION: Final = 0.95
-"""The part of the TTL for which the client relies on a lock. The rest allows for clock drift."""
+"""Fraction of a lock's TTL during which the client considers it held.
+
+The rest allows for clock drift.
+"""
 WAIT_INTERVAL_S: Final = 1.0
-"""Duration of a blocking read. It bounds the delay that a failed node causes a waiting client."""
+"""Timeout of each blocking read while waiting for a lock.
+
+It bounds the delay if the node fails meanwhile.
+"""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
 """Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""
 _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -49,7 +55,9 @@ class _Hold:
     def __init__(self, token: int, renewed_at: float, released: Event) -> None:
         self.token, self.released = token, released
         self.renewed_at = renewed_at
-        """Time at which the last successful renewal or the acquisition was first sent."""
+        """Time at which the request for the acquisition or the last successful renewal was first
+        sent.
+        """
         self.lost = False
         self.pid = os.getpid()
 
@@ -72,7 +80,9 @@ class _LockBase:
         """The acquisitions of the lock, by thread or task. At most one of them is still valid."""
 
     def _owner(self) -> Hashable:
-        """Return the caller if it holds the lock, or else the only holder, if there is one."""
+        """Return the thread or task that holds the lock: the caller if it does, otherwise the only
+        holder, if any.
+        """
         owners = list(self._holds)
         return owners[0] if len(owners) == 1 else self._keys._driver.caller()
 

@@ -30,11 +30,11 @@ CLOCK: Final[int | None] = getattr(
 ``time.monotonic`` stops during a suspend, after which an expired lease would seem valid.
 """
 FORGET_AFTER_S: Final = 600.0
-"""Time after the end of a lease at which its session is forgotten."""
+"""Time after its expiration at which the client discards its record of a lease."""
 
 
 class _Lease:
-    """The lease of one session with a group's leader. It covers all keys cached in that session."""
+    """A lease from one group's leader. It covers all keys that were cached under its session ID."""
 
     __slots__ = ("until",)
 
@@ -53,7 +53,7 @@ class Copy:
     def __init__(self, key: bytes, read_at: float) -> None:
         self.key = key
         self.read_at = read_at
-        """The time before the request was sent."""
+        """The time just before the read request was sent."""
         self.value: bytes | None = None
         """The value, or None if the key does not exist."""
         self.version = 0
@@ -63,7 +63,10 @@ class Copy:
         self.expires_at = math.inf
         """The earliest time at which the key's TTL may end."""
         self.until = -math.inf
-        """The earlier of ``expires_at`` and the end of the lease, as of their last comparison."""
+        """The time until which the copy is known to be valid: the earlier of its TTL and its lease.
+
+        A later renewal of the lease is not reflected until the next check.
+        """
 
     def __len__(self) -> int:
         return len(self.key) + len(self.value or b"")
@@ -100,13 +103,15 @@ class NearCache:
         self._peek: Callable[[bytes], Copy] = MethodType(Cache.__getitem__, copies)
         self.lock = threading.Lock()
         self.holder: str | None = None
-        """The ID with which reads request leases, or None while no revocations are received."""
+        """The client ID that reads pass to request a lease, or None while the revocation connection
+        is down.
+        """
         self.prefixes: tuple[bytes, ...] = ()
         """Prefixes of the keys that the cluster allows to be cached."""
         self._leases: dict[int, _Lease] = {}
         """The leases by session ID."""
         self._reads: dict[bytes, list[Copy]] = {}
-        """By key, the reads in flight whose results may still be cached."""
+        """The reads in flight whose results may still be cached, by key."""
         self._released = False
 
     def now(self) -> float:
@@ -116,7 +121,7 @@ class NearCache:
     # -- reads
 
     def get(self, key: bytes) -> Copy | None:
-        """Return a copy of ``key`` that has the committed value, or None if there is none."""
+        """Return the cached copy of ``key`` if it is still valid, otherwise None."""
         try:
             copy = self._peek(key)
         except KeyError:
@@ -126,9 +131,10 @@ class NearCache:
         return self._revalidate(copy)
 
     def _revalidate(self, copy: Copy) -> Copy | None:
-        """Return ``copy`` if its lease has been renewed.
+        """Return ``copy`` if its lease has been renewed since the last check.
 
-        The eviction policy counts this as a use, so it records at most one hit per lease.
+        Only this counts as a use for the eviction policy, which therefore sees at most one hit per
+        lease period.
         """
         with self.lock:
             if self.copies.get(copy.key) is not copy:

@@ -31,9 +31,11 @@ SILENCE_S: Final = 3.0
 """Time without data from the node after which the thread connects to another one."""
 CONNECT_TIMEOUT_S: Final = 1.0
 RETRY_INTERVAL_S: Final = 0.2
-"""Pause after every node has failed."""
+"""Pause before reconnecting after the connection to every node has failed."""
 REJECTED_INTERVAL_S: Final = 10.0
-"""Pause after a node has rejected the request for a permanent reason, such as a permission."""
+"""Pause after a node has rejected the connection for a permanent reason, such as a missing
+permission.
+"""
 STARTUP_WAIT_S: Final = 0.25
 """Time for which the first reads of a process wait for the connection, so that they are cached."""
 STOP_WAIT_S: Final = 0.5

@@ -214,7 +214,7 @@ class Operations(Generic[V]):
         codec: Codec[Any] | None = None,
         ttl: Duration | None = None,
     ) -> Self:
-        """Make this new object a namespace within ``parent``, and return it."""
+        """Initialize this object as a namespace within ``parent``, and return it."""
         if codec is not None and not (hasattr(codec, "dumps") and hasattr(codec, "loads")):
             raise TypeError(f"codec must be an object with dumps and loads, not {codec!r}.")
         self._prefix = parent._prefix + to_bytes(prefix, "prefix")
@@ -223,13 +223,16 @@ class Operations(Generic[V]):
         return self
 
     def _using(self, driver: Driver) -> Self:
-        """Return the same namespace with another driver."""
+        """Return a copy of this namespace that waits through another driver (blocking or asyncio).
+        """
         other = copy.copy(self)
         other._driver = driver
         return other
 
     def _name(self, key: Key) -> bytes:
-        """Return the name under which the cluster stores ``key``."""
+        """Return the full name under which the cluster stores ``key``, including the namespace's
+        prefix.
+        """
         if type(key) is str and key.isascii() and key:
             return self._prefix + key.encode()
         if not (name := self._prefix + to_bytes(key, "key")):
@@ -237,7 +240,7 @@ class Operations(Generic[V]):
         return name
 
     def _key(self, name: bytes) -> str:
-        """Return the key for a name in the cluster. This is the inverse of ``_name``."""
+        """Return the key relative to this namespace, given its full name in the cluster."""
         return name[len(self._prefix) :].decode("utf-8", "surrogateescape")
 
     def _encode(self, value: Any) -> bytes:

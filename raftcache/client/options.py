@@ -86,7 +86,7 @@ def _getenv(name: str) -> str | None:
 
 
 def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list[str], bytes]:
-    """Return the base URLs of the seeds, and the value of the ``Authorization`` header.
+    """Return the base URLs of the initial nodes, and the value of the ``Authorization`` header.
 
     Raises:
         ValueError: A URL is invalid, or the credentials contradict each other.

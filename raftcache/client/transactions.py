@@ -38,7 +38,9 @@ class _TransactionBase(Generic[V]):
         self._locks: list[Json] = []
         self._writes: list[Json] = []
         self._changes: dict[bytes, list[bytes | int | None]] = {}
-        """For each key, the buffered values (None for a deletion), followed by increments."""
+        """The buffered writes of each key: the values (None for a deletion), followed by
+        increments.
+        """
         self._ended = False
 
     async def _get(self, key: Key, default: Any) -> Any:

@@ -43,9 +43,9 @@ class WorkLimits(NamedTuple):
 
     steps: int = MAX_WORK_STEPS
     size: int = BASE_WORK_BYTES
-    """Number of bytes that may be processed in an empty group."""
+    """Number of bytes that one command may process, regardless of the size of the group."""
     data_factor: int = WORK_DATA_FACTOR
-    """Number of further bytes that may be processed per byte that the group stores."""
+    """Number of additional bytes that one command may process per byte that the group stores."""
     value_bytes: int = MAX_VALUE_BYTES
     """Maximum size of a value that a command creates, as ``SETRANGE`` and ``RESTORE`` do."""
 

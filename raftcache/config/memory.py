@@ -28,8 +28,11 @@ def capacity_bytes(max_memory: int) -> int:
 
 
 def effective_max_memory(max_memory: int, memory_limit: int) -> int:
-    """Return ``max_memory`` plus the bytes by which ``CONFIG SET maxmemory`` has raised the
-    capacity to ``memory_limit``. The reserve does not grow with the capacity.
+    """Return ``max_memory``, plus any amount by which ``CONFIG SET maxmemory`` has raised the
+    capacity for cache entries.
+
+    ``memory_limit`` is the value of that override. The memory for logs and snapshots does not grow
+    with it.
     """
     return max_memory + max(0, memory_limit - capacity_bytes(max_memory))
 

@@ -85,10 +85,11 @@ class SequencerCounters:
 
     def __init__(self) -> None:
         self.epoch_transactions = Histogram(OPERATIONS)
-        """Transactions per committed epoch."""
+        """Histogram of the number of transactions per committed epoch (a shared two-phase commit).
+        """
         self.aborted_epochs = 0
         self.unmerged = 0
-        """Number of transactions that ran alone."""
+        """Number of cross-group transactions that had a two-phase commit of their own."""
 
 
 class GroupMetrics:
@@ -182,17 +183,19 @@ class NearCacheCounters:
 
     def __init__(self, usage: Callable[[], tuple[int, int, int]] = lambda: (0, 0, 0)) -> None:
         self.usage = usage
-        """Function that returns the numbers of connected holders, of lease sessions in the groups
-        that this node leads, and of bytes in these sessions.
+        """A function that returns the number of connected near cache clients, the number of lease
+        sessions in the groups that this node leads, and the bytes that these sessions use.
         """
         self.grants = 0
         self.revocations = 0
         self.limited = 0
-        """Number of connections and grants that were denied because of a limit."""
+        """Number of near cache connections and leases that were denied because of a limit."""
         self.timeouts: Counter[str] = Counter()
-        """Number of leases whose expiration a write had to wait for, by the holder's ACL user."""
+        """Number of near cache leases whose expiration a write had to wait for, by the ACL user of
+        the client.
+        """
         self.wait_seconds = Histogram(SECONDS)
-        """Time for which writes waited for leases."""
+        """Histogram of the time for which writes waited for near cache leases."""
 
 
 class WatchCounters:

@@ -43,7 +43,8 @@ class WorkerError(Exception):
 
 
 class WorkerTimeoutError(WorkerError):
-    """The child process was killed because it had sent no message about a request for too long."""
+    """The child process was killed because it sent no message for too long while running a request.
+    """
 
 
 MessageHandler = Callable[[bytes | WorkerError], object]
@@ -86,7 +87,8 @@ class ProcessWorker:
         self._command = (sys.executable, "-I", program, *arguments)
         self._max_s, self._max_bytes = max_s, max_bytes
         self._request: bytes | None = None
-        """The current request, until the child is ready for it."""
+        """The current request while it waits for the child process to become ready, otherwise None.
+        """
         self._on_message: MessageHandler | None = None
         """The handler of the current request, or None if there is no request."""
         self._reset()

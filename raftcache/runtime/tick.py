@@ -126,7 +126,7 @@ class Tick:
             self._begin(self._now())
 
     def release(self, items: Sequence[object], step: int = 4096) -> None:
-        """Hold references to ``items``, and drop ``step`` of them at a time, as time permits.
+        """Free ``items`` gradually, ``step`` at a time, over the following event-loop iterations.
 
         Freeing a million objects at once takes up to 300 ms. The caller must drop its own
         references in the current iteration.

@@ -103,7 +103,9 @@ class GroupLog(Log):
         startup. Those records do not count.
         """
         self._paged: PagedRecords | None = None
-        """The locations of the commands that replay has left on disk, or None if none remain."""
+        """The WAL locations of the log entries that were not loaded into memory at startup, or None
+        if none remain.
+        """
         self._snapshots = SnapshotFiles(runtime, directory)
         self._snapshot_index = 0
         """Index of the newest durable snapshot, even if the WAL does not reference it yet."""

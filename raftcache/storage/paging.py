@@ -25,24 +25,31 @@ from raftcache.storage.segments import segment_path
 RESIDENT_BYTES = 8 * 1024 * 1024
 """Size of the replayed WAL beyond which the commands of log entries stay on disk until needed."""
 MIN_RECORD_BYTES = 128
-"""Size below which paging out a record would not save memory."""
+"""Minimum size of a WAL record that stays on disk at startup.
+
+For a smaller one, that would not save memory.
+"""
 _FIELDS = 4
 
 
 class PagedRecords:
-    """The locations of one group's paged-out WAL records, in log order."""
+    """The WAL locations of one group's log entries that were not loaded into memory at startup, in
+    log order.
+    """
 
     def __init__(self) -> None:
         self._first_indexes = array("Q")
         self._locations = array("I")
         """Segment number, offset, size and checksum of each record."""
         self.last_index = 0
-        """Index of the last entry that was paged out."""
+        """Index of the last log entry whose command was left on disk."""
 
     def page_out(self, record: LogRecord, encoded: memoryview, segment: int, offset: int) -> None:
-        """Replace the commands in ``record``, which is stored as ``encoded`` at ``offset``.
+        """Replace the commands in ``record`` with ``PAGED_OUT``, and remember where the record is
+        stored.
 
-        Entries that Raft itself interprets, such as configurations, remain.
+        ``encoded`` is the record as stored at ``offset``. Entries that Raft itself interprets, such
+        as configurations, stay in memory.
         """
         if not record.entries or len(encoded) < MIN_RECORD_BYTES:
             return

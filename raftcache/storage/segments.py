@@ -42,11 +42,13 @@ RESERVE_DIVISOR: Final = 16
 The reserve lets groups persist terms and votes, and so elect leaders, when the disk is full.
 """
 LARGE_BLOCK_BYTES: Final = 128 * 1024
-"""Size of the most recent WAL block at or above which a new segment is not zero-filled."""
+"""Size of the most recent WAL block at or above which a new segment is only preallocated, not
+filled with zeros.
+"""
 MAX_REUSABLE: Final = 8
 """Number of old segments that are kept for recycling indefinitely."""
 REUSE_WITHIN_S: Final = 30.0
-"""Time for which further old segments are kept for recycling.
+"""Time for which old segments beyond ``MAX_REUSABLE`` are kept for recycling.
 
 Snapshots release many segments at once. If those were deleted, a busy WAL would have to zero-fill
 as many bytes as it logs. Keeping them does not raise the peak disk usage of the WAL, because no new

@@ -375,7 +375,9 @@ class WriteAheadLog:
         self._delete(paths)
 
     def _delete(self, paths: list[str]) -> None:
-        """Delete segment files, and schedule the deletion of those that may not be reused."""
+        """Delete WAL segment files, and schedule a later check for spare segments that were not
+        recycled in time.
+        """
         if paths:
             delete_soon(self._runtime, paths, self._runtime.disk.delete)
         if self.segments.has_surplus and not self._surplus_timer_armed:

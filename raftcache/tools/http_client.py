@@ -263,7 +263,10 @@ def _apply_tls_settings(settings: Mapping[str, Any]) -> None:
 
 
 def _split_addresses(text: str) -> dict[str, str]:
-    """Parse ``peer/http/resp`` by protocol. ``config`` does the same, but is too slow to import."""
+    """Split an address of the form ``peer/http/resp`` by protocol.
+
+    This duplicates code in ``config``, which is too slow to import here.
+    """
     return dict(zip(("peer", "http", "resp"), map(str.strip, text.split("/")), strict=False))
 
 

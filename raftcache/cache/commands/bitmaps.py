@@ -36,7 +36,7 @@ MAX_BITS: Final = 2**32
 MAX_BITFIELD_ARGS: Final = 256
 """Maximum number of ``BITFIELD`` arguments. Each operation takes 2 to 6."""
 _FIELD_STEPS: Final = 8
-"""Work steps (about 1 us each) needed to read or modify one integer."""
+"""CPU cost of reading or modifying one ``BITFIELD`` integer, in work steps of about 1 us each."""
 _INVALID_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _INVALID_BIT: Final = "ERR bit is not an integer or out of range"
 _INVALID_TYPE: Final = (

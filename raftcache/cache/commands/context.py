@@ -134,7 +134,9 @@ class Keys:
         self._copies: dict[bytes, Collection] = {}
         self._new: dict[bytes, tuple[Value | None, bool]] = {}
         self.expiries: dict[bytes, Expiry] = {}
-        """The expirations that ``expire`` has set, by stored key."""
+        """The expiration times that the command has set with ``expire``, by key with its database
+        prefix.
+        """
 
     def get(self, name: bytes) -> Value | None:
         """Return a key's value, or None if the key is missing. The value must not be modified."""
@@ -189,7 +191,10 @@ class Keys:
         self._new[name] = None if is_empty else value, keep_expiry
 
     def expire(self, name: bytes, expiry: Expiry) -> None:
-        """Set the expiration, which must be in the future, of a value that ``store`` has set."""
+        """Set the expiration time of a key that the command has written with ``store``.
+
+        It must be in the future.
+        """
         self.expiries[self._stored[name]] = expiry
 
     def changes(self) -> Iterator[tuple[bytes, Value | None, bool]]:

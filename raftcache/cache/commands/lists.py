@@ -23,8 +23,7 @@ command = partial(CommandSpec, "list")
 LISTPACK_BYTES: Final = 8192
 """Size up to which Redis stores a list as a single listpack."""
 SEARCH_CHUNK: Final = 4096
-"""Number of list elements that a search compares between two points at which it can be suspended.
-"""
+"""Number of list elements that a search compares before it lets the event loop run."""
 
 
 class List(Collection, name="list", number=2, queue=True):

@@ -13,7 +13,7 @@ from raftcache.config.limits import Limits
 
 
 class Caller(Protocol):
-    """The client or script for which a command is planned."""
+    """The client or script that has sent a command, as seen by the command's handler."""
 
     database: int
     resp3: bool

@@ -33,7 +33,7 @@ iterations. A chunk takes about 0.3 ms to encode.
 """
 _OK: Final = Status.OK  # enum member lookup is about 10 times slower
 _UNMETERED: Final = Meter()
-"""A meter without limits, whose totals are never read."""
+"""A CPU cost counter without limits, for work that must not count toward any command."""
 
 
 class Array(NamedTuple):
@@ -127,7 +127,10 @@ def _encode_scalar(reply: Any, resp3: bool) -> bytes | None:
 
 
 def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
-    """Return the encoded header of an aggregate and its elements, or an encoded scalar and None."""
+    """Encode the outermost level of ``reply``.
+
+    Return the header and the elements of an aggregate, or the whole encoding and None for a scalar.
+    """
     kind = type(reply)
     if kind not in _LAZY and (text := _encode_scalar(reply, resp3)) is not None:
         return text, None
@@ -208,16 +211,18 @@ class ReservedReply(chain[bytes]):
 
 
 class CollectionReply(chain[bytes]):
-    """An iterator over the bytes of the reply to a read of ``stored_bytes`` bytes of values.
+    """An iterator over the encoded reply to a read of collections whose total size is
+    ``stored_bytes``.
 
-    The reply may exceed ``max_response_bytes`` in proportion, so that any collection can be read as
-    a whole. An empty chunk means that the command has done some work, but has no output yet.
+    The reply may exceed ``max_response_bytes``, up to a multiple of that size, so that any
+    collection can be read as a whole. An empty chunk means that the command has done some work, but
+    has no output yet.
     """
 
     stored_bytes: int
 
     def __new__(cls, chunks: Iterator[bytes], stored_bytes: int) -> Self:
-        """Wrap ``chunks``."""
+        """Create a reply that yields ``chunks``."""
         reply = super().__new__(cls, chunks)
         reply.stored_bytes = stored_bytes
         return reply
@@ -286,8 +291,8 @@ class LongReplies:
 PLACEHOLDER: Final = 2**31
 """Value of ``Result.flags`` that marks a placeholder for a reply whose encoding is deferred.
 
-A placeholder also has the status ``OK`` and no value. So does the result of an ``Inspect``, whose
-``flags`` field is the length of a string, so this value exceeds any such length.
+A placeholder has the status ``OK`` and no value, like the result of an ``Inspect``. That result
+stores the length of a string in ``flags``, so this value is larger than any string.
 """
 
 

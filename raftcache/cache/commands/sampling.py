@@ -23,7 +23,8 @@ This applies only to patterns that contain ``?`` or ``[``.
 MAX_MATCHED_BYTES: Final = 160_000
 """Maximum size of the members that one scan call matches against a pattern with ``?`` or ``[``.
 
-A page exceeds this size only if it has a very long member. Matching cannot be interrupted.
+The limit exists because matching cannot be interrupted. A page exceeds it only if it has a very
+long member.
 """
 _COMPILE_STEPS: Final = 16
 """Work steps (about 1 us each) needed to compile one byte of a glob pattern."""

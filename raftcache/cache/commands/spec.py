@@ -199,14 +199,18 @@ class CommandSpec:
     The categories are otherwise derived from ``group`` and ``flags``.
     """
     subcommand_acl: Mapping[str, str] = field(default_factory=dict)
-    """Replacements of ``acl`` for individual subcommands."""
+    """Changes to the ACL categories of individual subcommands, in the format of ``acl``, which they
+    replace.
+    """
     key_flags_for: Callable[[Sequence[bytes]], str | None] | None = None
     """Function that returns the key flags if the arguments change them, as ``SET ... GET`` does,
     and otherwise None.
     """
     reveals: bool | Callable[[Sequence[bytes]], bool] = False
-    """Whether the command returns data from its first key and modifies it, although ``key_flags``
-    declares only one of the two. The command then requires read and write permission.
+    """Whether the command both reads and modifies its first key, although ``key_flags`` declares
+    only one of the two.
+
+    The command then requires read and write permission.
 
     If this depends on the arguments, the value is a function of them.
     """
@@ -228,7 +232,8 @@ class CommandSpec:
     over_http: bool = False
     """Whether the HTTP API accepts the command although it is a connection or server command."""
     cross_group: Literal["", "pop", "move", "smove", "streams"] = ""
-    """The method by which the command runs if it blocks or its keys are in several groups.
+    """The implementation to use if the command blocks or its keys are in several groups, or empty
+    if it needs none.
 
     See ``server.resp.commands.keyspace.cross_group``.
     """
@@ -389,7 +394,7 @@ class CommandSpec:
         return args[first : (last if last > 0 else len(args) + last) + 1 : step]
 
     def plan(self, caller: Caller, args: list[bytes]) -> Any:
-        """Return the reply to ``args``, or a description of the work that produces the reply.
+        """Return the command's reply to ``args``, or a plan: the work that produces the reply.
 
         The result is an ``OpsPlan`` unless ``kind`` is None or the subcommand is ``HELP``. See
         ``server.resp.plans.Plan`` for the other possibilities.

@@ -34,13 +34,17 @@ from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
 MAX_STEPS: Final = 2**32
-"""Upper bound for the counters in a valid ``Effects``."""
+"""Upper bound for the version, hit and miss counts in a valid ``Effects`` operation."""
 MAX_EDIT_OFFSET: Final = 2**30
-"""Upper bound for the offset of an edit, which is the length of the longest possible string."""
+"""Maximum offset of a partial string overwrite, which is the maximum length of a string."""
 READ_WORK: Final = ENTRY_WORK // 8
-"""Estimated CPU cost of validating one key, expressed in bytes copied (see ``engine.cost``)."""
+"""Estimated CPU cost of validating the version of one key that was read, expressed in bytes copied
+(see ``engine.cost``).
+"""
 SPLICE_WORK: Final = 8
-"""Estimated cost of applying one byte of splices, expressed in bytes copied."""
+"""Estimated CPU cost of applying one byte of logged changes to a collection, expressed in bytes
+copied.
+"""
 
 Changes = dict[bytes, Entry | Edit | None]
 """New entries by key, with an ``Edit`` for a partial overwrite and None for a deletion."""
@@ -55,7 +59,8 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
     """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks.
 
     Args:
-        large: Whether the work must be possible to suspend, which rules out the C extension.
+        large: Whether to use the Python implementation, which can be suspended, instead of the C
+            extension.
     """
     table = cache.table
     shift = table.version - op.version
@@ -86,7 +91,7 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
 
 
 def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
-    """Validate ``op`` and store its changes with the C extension.
+    """Validate the effects ``op`` and store their changes, using the C extension.
 
     Returns:
         False if ``op`` is outdated or not supported. Nothing has then changed.
@@ -117,7 +122,9 @@ def _key_work(op: Effects) -> int:
 
 
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
-    """Return whether the state from which ``op`` was computed is unchanged."""
+    """Return whether the keys and other state from which the effects ``op`` were computed are
+    unchanged.
+    """
     table, get = cache.table, cache.table.get
     if op.staged is not None or (op.time_ms is not None and op.time_ms > table.time_ms):
         return False
@@ -146,14 +153,17 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
 
 
 def _lost_members(value: Any, since_ms: int, now_ms: int) -> bool:
-    """Return whether a member of ``value`` has expired between two Unix times."""
+    """Return whether an element of the collection ``value``, such as a hash field, expired between
+    two Unix times.
+    """
     if type(value) is bytes or not 0 < value.next_expiry_ms() <= now_ms:
         return False
     return bool(value.expired(now_ms) > value.expired(max(since_ms, 0)))
 
 
 def build_changes(cache: Cache, op: Effects) -> Changes | None:
-    """Return the new entries that ``op`` describes, or None if it is malformed.
+    """Return the new cache entries that the effects ``op`` describe, or None if ``op`` is
+    malformed.
 
     The cost counts toward the CPU budget of the log entry. The cache is not modified.
     """
@@ -225,7 +235,9 @@ def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
 
 
 def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
-    """Return ``Entry.deadline`` and ``Entry.date`` for a ``change`` with an expiration."""
+    """Return the expiration time that ``change`` sets, on the group clock and as a Unix time (0 if
+    relative).
+    """
     ttl_ms, at_ms, now_ms = change.ttl_ms, change.at_ms, cache.time_ms
     old = cache.table.get(change.key) if ttl_ms == KEEP_TTL else None
     if old is not None:
@@ -238,8 +250,10 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
 
 
 def reserve(cache: Cache, op: Effects) -> None:
-    """Prepare to install the changes of ``op``: reserve the key versions, revoke the refresh
-    leases, and record the reads.
+    """Apply everything in ``op`` except the key changes.
+
+    Advance the version counter, end the refresh leases of the written keys, and record the reads in
+    the statistics and the eviction order.
     """
     table, leases = cache.table, cache.refresh_leases
     table.version += op.steps
@@ -253,17 +267,17 @@ def reserve(cache: Cache, op: Effects) -> None:
 
 
 def keys_of(op: Effects) -> Sequence[bytes]:
-    """Return every key that ``op`` validates or changes."""
+    """Return every key that the effects ``op`` validate or change."""
     return [*(each.key for each in op.changes), *(key for key, _ in op.reads)]
 
 
 def rebase(result: Result, version: int, shift: int) -> Result:
-    """Correct the key versions in a result of an ``Overlay`` after its effects were installed.
+    """Replace the provisional key versions in the result of an evaluation with the installed ones.
 
     Args:
-        version: ``Effects.version``.
-        shift: The ``number`` in the result of the ``Effects``. It is 0 unless the group applied
-            other changes between the evaluation and the installation.
+        version: The group's version counter when the evaluation began (``Effects.version``).
+        shift: The amount by which other writes advanced that counter between the evaluation and the
+            installation. It is the ``number`` in the result of the ``Effects``.
     """
     if not shift:
         return result

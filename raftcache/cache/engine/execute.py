@@ -106,7 +106,9 @@ def _keys(op: Call) -> Sequence[bytes]:
 
 
 def reads_other_keys(op: Call) -> bool:
-    """Return whether the command may read keys that ``keys_used`` does not list."""
+    """Return whether the command may read keys besides its declared ones, as ``SORT`` with ``BY``
+    does.
+    """
     declaration = COMMANDS_BY_NAME.get(op.name)
     if declaration is None or declaration.reads_other_keys is None:
         return False
@@ -239,7 +241,9 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
 def _change_collection(
     cache: Cache, key: bytes, entry: Entry | None, version: int, reply: bytes, value: Value
 ) -> Evaluated:
-    """Return the outcome of a command that ran on ``value``, a copy of the key's collection."""
+    """Return the result and the new cache entry after a command has run on ``value``, a copy of the
+    key's collection.
+    """
     if not value.changed:
         return Result(_OK, 0 if entry is None else entry[1], reply), Effect.NONE
     if not value.exists:
@@ -352,7 +356,7 @@ def _read(op: Query, live: EntryLookup, unix_ms: int) -> tuple[Reply, Args, int]
 def serve_query(
     cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: LongReplies, meter: Meter
 ) -> Result:
-    """Evaluate a read-only command like ``query``, or defer it if it proves expensive.
+    """Evaluate a read-only command, or defer it to later event-loop iterations if it is expensive.
 
     Args:
         meter: Counts the work that is done immediately.
@@ -416,7 +420,8 @@ def _export(cache: Cache, op: Export, entry: Entry | None, version: int) -> Eval
 def to_export_result(
     result: Result, entry: Entry | None, sink: LongReplies | None = None
 ) -> Result:
-    """Convert the result of a ``Get`` to that of an ``Export``.
+    """Convert the result of a ``Get`` to that of an ``Export``, which also returns collections,
+    serialized.
 
     Args:
         sink: Receives a large collection, to be serialized in steps. If it is None, the result for

@@ -27,7 +27,10 @@ _Mark = TypeVar("_Mark")
 _CHECKPOINT_ITEMS: Final = 1024
 
 _keep_meter: Final = Meter().run
-"""Calls a function and then restores the thread's active ``Meter``, which belongs to one stack."""
+"""A function that calls its argument and then restores the active CPU cost counter (``Meter``).
+
+It wraps every stack switch, because each fiber has its own counter.
+"""
 
 
 class FiberCanceledError(BaseException):
@@ -48,7 +51,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
         self.canceled = False
         self.suspended = False
         self.idle = False
-        """Whether the fiber is suspended in a ``wait`` during which it makes no progress."""
+        """Whether the fiber is waiting for another node, which does not count as progress."""
 
     def run(self) -> None:
         """Call the function. This is the entry point for greenlet; use ``start`` instead."""
@@ -144,9 +147,10 @@ def _switch_to_parent() -> None:
 
 
 def checkpointed(items: Collection[_T]) -> Iterable[_T]:
-    """Return an iterable over ``items`` that calls ``checkpoint`` periodically if there are many.
+    """Return an iterable over ``items`` that periodically lets the event loop run, if there are
+    many.
 
-    A canceled fiber is not interrupted, so that it can use this while it unwinds.
+    Unlike ``checkpoint``, it does not raise in a canceled fiber, so cleanup code can use it.
     """
     return items if len(items) <= _CHECKPOINT_ITEMS else chain.from_iterable(_runs(iter(items)))
 

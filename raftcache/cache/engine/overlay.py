@@ -72,21 +72,21 @@ from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
-"""Maximum number of unchanged keys that an ``Effects`` validates individually.
+"""Maximum number of keys that were only read whose versions an ``Effects`` operation lists for
+validation.
 
 Beyond this number, it requires that the whole group is unchanged (see ``Effects.entries``).
 """
 MIN_SHARED_BYTES: Final = 128
-"""Minimum length of a string that is logged as a reference to a stored value, if only its
-expiration or its key changes.
+"""Minimum length of a string that the log refers to instead of repeating it, when a command changes
+only the key's name or expiration time.
 """
 MAX_STORED_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of a reply that an idempotency session stores.
+"""Maximum size of a reply that is stored for idempotent retries.
 
-The effective limit is at least twice the maximum size of a value.
-
-The reply is part of a single log entry. A retry of an operation with a larger reply, such as a
-``BLMPOP`` of a million elements, is not applied again, but returns an error.
+The limit is raised to twice the maximum value size if that is larger. It exists because the reply
+is part of a single log entry. If an operation has a larger reply, such as a ``BLMPOP`` of a million
+elements, a retry is not applied again but returns an error.
 """
 _EDIT_BYTES: Final = 64
 """Overhead in bytes that is counted for each partial overwrite of a string."""
@@ -101,8 +101,8 @@ _NOT_STORED: Final = Result(
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
-"""A linked list of partial overwrites: the earlier ones or None, the latest one, and their total
-size.
+"""A linked list of partial string overwrites: (earlier overwrites or None, latest overwrite, total
+size in bytes).
 """
 
 
@@ -110,11 +110,11 @@ class _Pending(msgspec.Struct, frozen=True, gc=False):
     """The uncommitted state of a changed key."""
 
     entry: Entry | None
-    """The new entry, with its value as it was before ``edits``. None for a deletion."""
+    """The key's new entry, before the partial overwrites in ``edits``. None for a deletion."""
     cost: int = 0
-    """Memory that the entry will use, in bytes."""
+    """Memory that the key's new entry will use, in bytes."""
     source: bytes | None = None
-    """For a string, the key under which the group stores the value of ``entry``, if any."""
+    """The key that already stores this string value, so that the log can refer to it, or None."""
     edits: _Edits | None = None
     keeps_lease: bool = False
 
@@ -128,7 +128,9 @@ class Savepoint(msgspec.Struct):
     outer: Savepoint | None
     counters: tuple[int, ...]
     undo: dict[bytes, _Pending | None]
-    """The previous state of each key that changed while this was the latest savepoint."""
+    """The undo log: the previous state of each key that changed while this was the latest
+    savepoint.
+    """
 
 
 class _CacheView(Cache):
@@ -136,7 +138,9 @@ class _CacheView(Cache):
 
     time_ms = 0
     min_budget = 0
-    """The largest memory budget in bytes that a rejected write would have needed, or 0."""
+    """The largest memory budget in bytes that a write rejected for lack of memory would have
+    needed, or 0 if none was rejected.
+    """
 
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
         self.__dict__.update(cache.__dict__)
@@ -151,14 +155,18 @@ class _CacheView(Cache):
 
 
 class _Leases:
-    """The refresh leases of a group as the conditions of evaluated operations see them."""
+    """A view of a group's refresh leases during an evaluation.
+
+    It records the leases that were checked or revoked.
+    """
 
     def __init__(self, cache: Cache) -> None:
         self._stored = cache.refresh_leases
         self.seen: dict[bytes, int] = {}
-        """The stored token of each lease that a condition has tested, or 0 if there was none."""
+        """For each key whose refresh lease was checked, the lease's token, or 0 if it had no lease.
+        """
         self.revoked: set[bytes] = set()
-        """The keys whose leases the finished operations have revoked."""
+        """The keys whose refresh leases have been revoked during this evaluation."""
         self.any = bool(self._stored.table)
 
     def token(self, key: bytes, now_ms: int) -> int | None:
@@ -208,23 +216,32 @@ class Overlay(Transaction):
         It may raise ``LimitError``.
         """
         self.unlock: Callable[[], None] = _do_nothing
-        """A function that releases the key locks held for this evaluation, which would block a
-        scan.
+        """A function that releases the key locks of a cross-group evaluation.
+
+        It is called before a scan, which the locks would block.
         """
         self.deferred: LongReplies | None = LongReplies()
-        """The long replies to reads, which the caller must take and encode. The results contain
-        placeholders for them. If this is None, all replies are encoded immediately.
+        """The large read replies whose encoding is deferred to the caller.
+
+        The results contain placeholders for them. If this is None, all replies are encoded
+        immediately.
         """
         self.changed: list[bytes] | None = None
-        """If not None, each written key is appended to this list, even if it is rolled back."""
+        """An optional log of the written keys. A rollback does not remove keys from it."""
         self.long_replies = None
         self.events = []
         self.cost = 0
         self._stored: dict[bytes, Entry | None] = {}
-        """The read set: each key that was used, with its stored entry. A rollback keeps it."""
+        """The read set: each key that was used, with its committed entry.
+
+        A rollback does not change it.
+        """
         self._watched: list[tuple[bytes, int]] = []
         self._entries: dict[bytes, Entry | None] = {}
-        """The current entries. After an edit or a rollback, ``live`` rebuilds them on demand."""
+        """The current entry of each used key.
+
+        After a partial overwrite or a rollback, ``live`` rebuilds the entry on demand.
+        """
         self._pending: dict[bytes, _Pending] = {}
         """The changed keys, in order of last modification."""
         self._missed = {}
@@ -233,11 +250,16 @@ class Overlay(Transaction):
         self._savepoint: Savepoint | None = None
         self._running = self._needs_memory = self._any_needs_memory = False
         self._script: Savepoint | None = None
-        """The state before the running operation, if that is a script outside a transaction."""
+        """The savepoint at the start of the running script.
+
+        None if no script is running, or if it is part of a transaction.
+        """
         self._moved: bytes | None = None
         self._hits = self._misses = self._key_bytes = 0
         self.written = 0
-        """Total size of the strings and edits that were written, including those rolled back."""
+        """Total size in bytes of the strings and partial overwrites that were written, including
+        those that were rolled back.
+        """
         self._total_cost = 0
         """Memory that all changed entries will use, in bytes."""
         self._pinned_bytes: int | None = None
@@ -245,7 +267,9 @@ class Overlay(Transaction):
         the changes may exceed the memory budget.
         """
         self._native: tuple[Any, ...] | None = None
-        """The constants with which the C extension evaluates operations, or None if it may not."""
+        """The context that the C extension needs to evaluate operations on this overlay, or None if
+        only Python may evaluate them.
+        """
         if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
             leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
             test = None if self.all_groups else owns  # None makes C read keys through ``live``
@@ -258,20 +282,21 @@ class Overlay(Transaction):
 
     @property
     def size(self) -> int:
-        """A generous estimate of the encoded size of the effects, in bytes."""
+        """An upper estimate of the encoded size of the effects, in bytes."""
         return self._key_bytes + self.written + self.cache.meter.bytes
 
     @property
     def min_budget(self) -> int:
-        """A lower bound in bytes of the memory budget with which no operation would have been
-        rejected, or 0 if none was rejected for lack of memory.
+        """The minimum memory budget in bytes that the writes rejected for lack of memory would have
+        needed, or 0 if none was rejected.
         """
         return cast(_CacheView, self.cache).min_budget
 
     def growth(self, exact_above: int) -> int:
         """Return the bytes by which the changes increase memory usage. It may suspend the fiber.
 
-        A result of at most ``exact_above`` may be too high, which is cheaper to compute.
+        The result is exact only if it exceeds ``exact_above``. A smaller result may be an
+        overestimate, which is cheaper to compute.
         """
         growth, cost, stored = self._total_cost, self.cache.cost, self._stored
         for key in checkpointed(self._pending) if growth > exact_above else ():
@@ -301,7 +326,9 @@ class Overlay(Transaction):
         return self._savepoint
 
     def changed_keys(self) -> dict[bytes, tuple[bool, bool]]:
-        """Map each changed key to whether it is stored in the group and whether it exists now."""
+        """Return, for each changed key, whether it existed before the evaluation and whether it
+        exists now.
+        """
         return {
             key: (self._stored[key] is not None, pending.entry is not None)
             for key, pending in self._pending.items()
@@ -373,8 +400,9 @@ class Overlay(Transaction):
         """Evaluate a ``Simple`` operation, an ``Atomic`` or an ``Idempotent``, and return its
         result.
 
-        An operation that exceeds a limit, is refused memory or raises leaves no changes. While a
-        script or an ``Atomic`` runs, ``op`` must be a ``Simple`` operation, and is part of it.
+        An operation that exceeds a limit, runs out of memory or raises an exception leaves no
+        changes. While a script or an ``Atomic`` runs, ``op`` must be a ``Simple`` operation, and is
+        part of it.
 
         Raises:
             KeyLockedError: A cross-group transaction has locked one of the operation's keys.
@@ -417,10 +445,11 @@ class Overlay(Transaction):
         return result
 
     def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
-        """Evaluate the ``Atomic`` of a ``Prepare`` as the first operation of the overlay.
+        """Evaluate this group's part of a cross-group transaction, as the overlay's first
+        operation.
 
-        Args:
-            reply_bytes: See ``Prepare.reply_bytes``.
+        ``reply_bytes`` is the part of the transaction's reply limit that is not available to this
+        group (``Prepare.reply_bytes``).
         """
         self.cache.allow(self.cache.meter)
         return self._evaluate_atomically(op, None, reply_bytes)
@@ -470,7 +499,7 @@ class Overlay(Transaction):
         return result
 
     def _evaluate_many(self, op: Any, spec: OperationSpec | None) -> Result:
-        """Evaluate a multi-key operation as part of the running operation."""
+        """Evaluate a multi-key operation within the running script or transaction."""
         if spec is None:
             return Result(Status.INVALID)
         self._needs_memory = self._needs_memory or needs_memory(op)
@@ -580,14 +609,20 @@ class Overlay(Transaction):
         return True
 
     def _own_cost(self, key: bytes) -> int:
-        """Return the memory of the entry that the running operation has written for ``key``."""
+        """Return the memory of the entry for ``key`` if the running operation has written it,
+        otherwise 0.
+        """
         pending = self._pending.get(key)
         if pending is None or pending.entry is None or pending.entry[1] <= self._operation_base:
             return 0
         return pending.cost
 
     def _shared_state(self, key: bytes, new: Entry, other: bytes, keeps_lease: bool) -> _Pending:
-        """Return the state of ``key`` for an entry whose value is the current one of ``other``."""
+        """Return the uncommitted state of ``key`` when it takes its value unchanged from the key
+        ``other``.
+
+        A long string is recorded as a reference, so that the log does not repeat it.
+        """
         cost, before = self.cache.cost(key, size_of(new)), self._pending.get(other)
         if type(new.value) is not bytes or len(new.value) < MIN_SHARED_BYTES:
             return _Pending(new, cost, None, None, keeps_lease)
@@ -597,7 +632,10 @@ class Overlay(Transaction):
         return _Pending(unedited, cost, before.source, before.edits, keeps_lease)
 
     def _edited_state(self, key: bytes, edit: Edit) -> _Pending:
-        """Return the state of ``key`` after ``edit``, without copying the string if possible."""
+        """Return the uncommitted state of ``key`` after the partial overwrite ``edit``.
+
+        The string is copied only if its overwrites add up to its whole length.
+        """
         before = self._pending.get(key) or _Pending(self._stored[key], 0, key)
         assert before.entry is not None
         value, _, deadline, flags, date, _ = before.entry
@@ -620,8 +658,10 @@ class Overlay(Transaction):
         entries[key] = Entry(entries[key].value, *metadata[1:])
 
     def _put(self, key: bytes, pending: _Pending, new: Entry | Edit | None) -> None:
-        """Replace the uncommitted state of ``key`` with ``pending``, which results from the change
-        ``new``.
+        """Set the uncommitted state of ``key`` to ``pending``, and record the old state for
+        rollback.
+
+        ``new`` is the write itself: a new entry, a partial overwrite, or None for a deletion.
         """
         before, savepoint = self._pending.pop(key, None), self._savepoint
         self._pending[key] = pending
@@ -645,7 +685,9 @@ class Overlay(Transaction):
     # -- memory
 
     def _refusal(self, op: Any, key: bytes, pending: _Pending) -> Result | None:
-        """Account for the memory of a single-key write, or return the result that rejects it."""
+        """Account for the memory of a single-key write and return None, or return an error result
+        if it does not fit.
+        """
         if self._running:
             cost = self.cost + pending.cost - self._own_cost(key)
             if cost > self.cost and not self._fits(key, cost):
@@ -659,8 +701,8 @@ class Overlay(Transaction):
         return None if self._admit(changes, limit, applied=False) else _OUT_OF_MEMORY
 
     def _is_memory_ample(self, cost: int) -> bool:
-        """Return whether all changes and ``cost`` more bytes fit in memory, even if none is
-        evictable.
+        """Return whether all changes and ``cost`` more bytes fit the memory budget, even if none of
+        them is evictable.
         """
         table = self.cache.table
         if not (table.budget and self.cache.has_pinned):
@@ -669,7 +711,9 @@ class Overlay(Transaction):
         return self._pinned_bytes is None and used + cost <= table.budget
 
     def _fits(self, key: bytes, cost: int) -> bool:
-        """Return whether the running operation may write entries of ``cost`` bytes in total."""
+        """Return whether the memory budget lets the running operation write ``cost`` bytes in
+        total.
+        """
         cache = self.cache
         reserve = cache.table.budget // RENAME_SLACK_DIVISOR
         return cache.fits(key, cost) or (
@@ -677,10 +721,12 @@ class Overlay(Transaction):
         )
 
     def _may_use_reserve(self) -> bool:
-        """Return whether a script is running whose first changed key has shrunk or is gone.
+        """Return whether the running script may exceed the memory budget slightly, as ``RENAME``
+        may.
 
-        Such a script may use the same reserve of memory as ``RENAME``, so that consumers can drain
-        a full queue. Redis likewise checks the memory only until a script's first write.
+        This is allowed if the first key that the script changed has shrunk or was deleted, so that
+        consumers can drain a queue when memory is full. Redis likewise checks the memory only until
+        a script's first write.
         """
         for key, before in () if self._script is None else self._script.undo.items():
             return self._pending[key].cost < self._usage(key, before)[0]
@@ -707,7 +753,10 @@ class Overlay(Transaction):
         *,
         applied: bool,
     ) -> bool:
-        """Apply the rule of ``Cache.has_capacity`` to one operation, and account for its changes.
+        """Return whether the changes of one operation fit in memory, and account for them if they
+        do.
+
+        The rule is the same as in ``Cache.has_capacity``.
 
         Args:
             changes: Each key with its state before and after the operation.
@@ -879,7 +928,9 @@ class Overlay(Transaction):
         )  # fmt: skip
 
     def _can_refer(self, key: bytes, source: bytes) -> bool:
-        """Return whether the change of ``key`` may refer to the stored value of ``source``."""
+        """Return whether the logged change of ``key`` may refer to the stored value of ``source``
+        instead of containing the value.
+        """
         return True
 
 
@@ -893,7 +944,8 @@ core.set_overlay_types(
 
 
 def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
-    """Evaluate the ``Atomic`` in ``op`` on a new overlay, and return the ``Prepare`` to log.
+    """Evaluate the commands in a two-phase commit ``Prepare``, and return a ``Prepare`` with their
+    effects.
 
     Raises:
         KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
@@ -923,7 +975,9 @@ def _do_nothing() -> None:
 
 
 def _free_gradually(table: dict[bytes, Any]) -> None:
-    """Empty most of a large ``table`` over several event-loop iterations. Freeing is slow."""
+    """Remove most items of a large dictionary over several event-loop iterations, because freeing
+    them at once would block the loop.
+    """
     while len(table) > MAX_LISTED_READS:
         for _ in range(MAX_LISTED_READS):
             table.popitem()
@@ -941,7 +995,7 @@ def _merge(inner: Savepoint, outer: Savepoint) -> None:
 
 
 def _chunks_of(edits: _Edits | None) -> Chunks:
-    """Return the (offset, bytes) pairs of ``edits``, oldest first."""
+    """Return the (offset, bytes) pairs of a string's partial overwrites, oldest first."""
     latest_first: list[Chunks] = []
     while edits is not None:
         edits, chunks, _ = edits

@@ -60,8 +60,8 @@ session (the stored result of a retryable write).
 
 
 _Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int, tuple[Event, ...]]
-"""The result of a group's part of a transaction, its changes, their memory cost in bytes, and its
-keyspace notifications.
+"""A group's evaluated part of a transaction: its result, its changes, their memory cost in bytes,
+and its keyspace notifications.
 """
 
 
@@ -82,8 +82,8 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
     """Time of this group's vote, in milliseconds on the group clock (the replicated monotonic clock
     by which keys expire).
 
-    The timeout for recovering an abandoned transaction is measured from this time, which
-    ``Prepare.hold_ms`` postpones.
+    ``Prepare.hold_ms`` is added to it. The timeout for recovering an abandoned transaction is
+    measured from this time.
     """
     locked: tuple[bytes, ...]
     result: Result
@@ -195,7 +195,10 @@ class Participant:
         return result
 
     def _reserve(self, cache: Cache, sessions: Sessions, op: Prepare) -> _Reservation:
-        """Evaluate this group's part of a transaction, and reserve its versions if it succeeds."""
+        """Evaluate this group's part of a transaction.
+
+        If it succeeds, reserve key versions for its writes.
+        """
         writes = Transaction(cache)
         if isinstance(op.part, Effects):
             result = _prepare_effects(writes, sessions, op.part, op.evaluated)
@@ -332,9 +335,9 @@ def _prepare_effects(
 
 
 def _reserve_in_table(cache: Cache, op: Prepare) -> _Reservation | None:
-    """Do the work of ``Participant._reserve`` in C, if C supports the operations and they succeed.
+    """Evaluate this group's part of a transaction in C, and reserve key versions for its writes.
 
-    Otherwise, change nothing and return None.
+    If the C extension does not support the operations or they fail, change nothing and return None.
     """
     part = op.part
     if type(part) is not Atomic or part.watched or cache.notifies or cache.changing_policy:

@@ -37,8 +37,8 @@ BUDGET_DIVISOR: Final = 8
 of the group's equal share of memory (``Configure.share_bytes``), in addition to the cache entries.
 """
 SMALL_RECORD_BYTES: Final = 256
-"""Size above which encoding or decoding a stored result counts toward the CPU budget of the log
-entry.
+"""Size in bytes above which encoding or decoding the stored result of an idempotent write counts
+toward the CPU budget of the log entry.
 """
 _MAX_DROPS: Final = 1024
 """Maximum number of idempotency sessions that one call of ``remember`` or ``expire_some`` drops."""
@@ -78,7 +78,9 @@ def fingerprint(op: msgspec.Struct) -> bytes:
 
 
 def is_repeatable(op: Any) -> bool:
-    """Return whether an ``Idempotent`` may wrap ``op``."""
+    """Return whether ``op`` supports an idempotency key, that is, whether an ``Idempotent`` may
+    wrap it.
+    """
     spec = OPERATIONS.get(type(op))
     return type(op) is Atomic if spec is None else not spec.reads
 
@@ -117,7 +119,7 @@ class Sessions:
         if share_bytes := settings.share_bytes or settings.budget_bytes:
             self.max_bytes = min(self.max_bytes, share_bytes // BUDGET_DIVISOR)
         self.native = self.table, self.ttl_ms, self.max_idempotency_keys, self.max_bytes
-        """The table and its limits, in the form that ``Table.run`` takes."""
+        """The session table and its limits, as a tuple for the C extension (``Table.run``)."""
 
     def check_retry(self, cache: Cache, session: bytes, seq: int, digest: bytes) -> Result | None:
         """Check an operation against its idempotency session, and return None if the operation is
@@ -140,8 +142,9 @@ class Sessions:
     def peek(
         self, now_ms: int, use: SessionUse, earlier: SessionUse | None = None
     ) -> Result | None:
-        """Return the result that ``check_retry`` would have at ``now_ms``, without modifying the
-        session.
+        """Return the result for a retry at ``now_ms``, or None if the operation is new.
+
+        This is ``check_retry`` without any change to the idempotency session.
 
         Args:
             earlier: A use of the same session whose result has not been stored yet.

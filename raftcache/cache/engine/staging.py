@@ -23,16 +23,23 @@ from raftcache.cache.types.meter import PAUSE_WORK, charge
 
 STAGE_BYTES = 1024 * 1024
 STAGE_ITEMS = 8192
-"""Limits on one ``Stage`` entry: its size in bytes, and its number of keys or events."""
+"""Limits on one ``Stage`` log entry (a chunk of large effects): its size in bytes, and its number
+of keys or events.
+"""
 _VALUE_STAGES: Final = 16
-"""Minimum number of ``Stage`` entries that string values must fill to be logged in stages.
+"""Total size of string values above which effects are logged in stages, as a multiple of
+``STAGE_BYTES``.
+
+The threshold is higher than for collections.
 
 Strings are cheap to install.
 """
 
 
 def is_large(op: Effects) -> bool:
-    """Return whether ``op`` should be logged in stages."""
+    """Return whether the effects ``op`` are too large for one log entry, and must be logged in
+    stages.
+    """
     if len(op.changes) + len(op.reads) + len(op.missed) + len(op.events) > STAGE_ITEMS:
         return True
     spliced = written = 0
@@ -45,7 +52,7 @@ def is_large(op: Effects) -> bool:
 
 
 def has_large_part(op: object) -> bool:
-    """Return whether ``op`` is a ``Prepare`` whose effects should be logged in stages."""
+    """Return whether ``op`` is a ``Prepare`` whose effects are too large for one log entry."""
     return type(op) is Prepare and type(op.part) is Effects and is_large(op.part)
 
 
@@ -60,7 +67,10 @@ def _string_bytes(change: Change) -> int:
 
 
 def split(op: Effects, transfer: int) -> Iterator[Stage]:
-    """Yield the stages for ``op``. ``transfer`` is a random number that identifies them."""
+    """Split large effects into ``Stage`` operations, one per log entry.
+
+    ``transfer`` is a random ID that they share.
+    """
     lists: tuple[list[Any], ...] = ([], [], [], [])
     index = count = size = 0
     for field, item, item_bytes in _items(op):
@@ -73,7 +83,11 @@ def split(op: Effects, transfer: int) -> Iterator[Stage]:
 
 
 def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
-    """Yield the contents of the stages, each as the index of its list, the item and its size."""
+    """Yield the contents of large effects as (kind, item, size in bytes).
+
+    The kinds are 0 for a change, 1 for a read, 2 for a missed key and 3 for a keyspace
+    notification.
+    """
     for change in op.changes:
         size = change_bytes(change)
         if not change.kind or size <= STAGE_BYTES:
@@ -95,13 +109,17 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
 
 
 def remainder(op: Effects, last: Stage) -> Effects:
-    """Return the part of ``op`` that follows the stage ``last``, for the final log entry."""
+    """Return the final log entry's operation for the effects ``op``, whose contents were logged in
+    the stages up to ``last``.
+    """
     staged = last.transfer, last.index + 1
     return replace(op, changes=(), reads=(), missed=(), events=(), staged=staged)
 
 
 def store(staged: list[Stage], op: Stage) -> bool:
-    """Append ``op`` to a replica's stored stages, and return whether it was the expected stage."""
+    """Append the stage ``op`` to a replica's stored stages, and return whether it is the next in
+    sequence.
+    """
     if not op.index:
         staged.clear()
     elif op.index != len(staged) or op.transfer != staged[0].transfer:
@@ -111,14 +129,20 @@ def store(staged: list[Stage], op: Stage) -> bool:
 
 
 def discard(staged: list[Stage]) -> None:
-    """Empty ``staged`` one stage at a time. Freeing a million changes at once takes 200 ms."""
+    """Discard the stored stages one at a time, so that the event loop can run in between.
+
+    Freeing a million changes at once takes 200 ms.
+    """
     while staged:
         staged.pop()
         charge(0, PAUSE_WORK)
 
 
 def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
-    """Return ``op`` combined with ``staged``, or None if ``op`` refers to other stages."""
+    """Reassemble large effects from their final operation ``op`` and the stored stages.
+
+    Return None if ``op`` does not refer to exactly these stages.
+    """
     effects = op.part if type(op) is Prepare else op
     if type(effects) is not Effects or effects.staged != (staged[0].transfer, len(staged)):
         return None
@@ -127,7 +151,7 @@ def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
 
 
 def combine(op: Effects, staged: Sequence[Stage]) -> Effects:
-    """Return the complete effects, given their final part ``op`` and all preceding stages."""
+    """Reassemble large effects from their final part ``op`` and all preceding stages."""
     changes, reads, missed, events = list[Change](), list[Any](), list[bytes](), list[Any]()
     for stage in staged:
         charge(0, PAUSE_WORK)

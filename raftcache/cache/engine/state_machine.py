@@ -230,7 +230,9 @@ class Machine:
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
         self._staged: list[Stage] = []
-        """The stages that precede the current log entry, until an operation has used them."""
+        """The chunks of large effects that earlier log entries have stored, until the operation
+        that completes them is applied.
+        """
         self._after_stages = False
         self._edited: set[bytes] = set()
         """Keys of long strings that the current log entry has partially overwritten (as ``APPEND``
@@ -449,8 +451,10 @@ class Machine:
             table.time_ms = min(now_ms, MAX_TIME_MS)
 
     def _next_epoch(self, epoch_ms: int) -> int:
-        """Return the value of ``Cache.epoch_ms`` after a log entry with ``epoch_ms`` has been
-        applied.
+        """Return the offset from the group clock to Unix time after a log entry with ``epoch_ms``.
+
+        The offset stays the same if the entry's value is invalid or within ``EPOCH_SLACK_MS`` of
+        it.
         """
         current = self.cache.epoch_ms
         changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS

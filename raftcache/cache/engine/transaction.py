@@ -73,7 +73,8 @@ class Transaction:
         On commit, their refresh leases (a client's right to recompute the value) are revoked.
         """
         self._ttl_changes: dict[bytes, int] = {}
-        """For each key, its last version up to which the transaction changed only the expiration.
+        """The keys of which the transaction has changed only the expiration time, each with the
+        resulting version.
 
         A key that still has this version on commit keeps its refresh lease.
         """
@@ -123,7 +124,9 @@ class Transaction:
         return self._version + 1
 
     def record_miss(self, key: bytes) -> None:
-        """Record the deletion of a missing key, so that the commit ends its refresh lease."""
+        """Record an attempt to delete a missing key, so that the commit ends the key's refresh
+        lease.
+        """
         self._missed[key] = None
 
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
@@ -269,7 +272,8 @@ class Transaction:
         return True
 
     def adopt(self, changed: dict[bytes, Entry | Edit | None], events: Sequence[Event]) -> bool:
-        """Buffer changes that were evaluated elsewhere, in a transaction that has none yet.
+        """Use changes that the leader has already evaluated as the writes of this empty
+        transaction.
 
         Return False, and buffer nothing, if the new entries would exceed the memory budget.
         """

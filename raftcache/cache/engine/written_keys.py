@@ -31,7 +31,7 @@ from raftcache.cache.ops import (
 ALL_KEYS: Final = None
 """The value that stands for every key of a group in a collection of keys."""
 SINGLE_KEY: Final = LIGHT | {Execute, Query}
-"""Common types of operations that change no key other than their ``key``."""
+"""The common operation types that change only the key in their ``key`` field."""
 
 _CHANGE_NO_KEY: Final = frozenset(
     (

@@ -68,7 +68,7 @@ class PolicyTable(Protocol):
 
 
 BUDGET_PER_GHOST: Final = 1536
-"""Bytes of a group's memory budget per key hash in the S3-FIFO ghost queue.
+"""Bytes of a group's memory budget that allow one key hash in the S3-FIFO ghost queue.
 
 A hash uses about 10% of this size, and does not count toward the budget.
 """
@@ -84,7 +84,8 @@ class Ghosts:
     def add(self, key_hash: int, entries: int, budget: int) -> None:
         """Add a key hash, and drop the oldest ones so that at most ``entries`` remain.
 
-        If the entries are small, the group's memory ``budget`` in bytes reduces this limit.
+        Beyond ``MIN_GHOSTS`` hashes, the queue is also limited to one hash per ``BUDGET_PER_GHOST``
+        bytes of the group's memory ``budget``.
         """
         limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
         while len(self.hashes) >= limit:

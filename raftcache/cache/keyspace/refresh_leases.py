@@ -25,7 +25,10 @@ from raftcache.cache.ops import MAX_TTL_MS, Result, Status, TakeRefreshLease
 from raftcache.cache.types.hashing import hash_of
 
 MAX_LEASES: Final = 16_384
-"""Maximum number of leases, at 350 to 600 bytes each. The oldest is dropped first."""
+"""Maximum number of refresh leases per group, at 350 to 600 bytes each.
+
+The oldest is dropped first.
+"""
 LEASE_WORK: Final = 64
 """Cost of comparing one lease with a prefix, expressed in bytes copied (``Meter.work``)."""
 
@@ -38,7 +41,7 @@ class RefreshLease(NamedTuple):
     entry).
     """
     token: int
-    """A value of the group's version counter that no other lease or entry has."""
+    """The lease's unique token, taken from the group's version counter."""
     key_prefix: bytes
     """The first ``MAX_PREFIX_BYTES`` bytes of the key, for revocation by prefix."""
 
@@ -96,7 +99,9 @@ class RefreshLeases:
                 del self.table[key_hash]
 
     def expire(self, now_ms: int, limit: int) -> None:
-        """Drop up to ``limit`` of the oldest leases, stopping at the first that is in force."""
+        """Drop up to ``limit`` expired leases, oldest first, stopping at the first that is still
+        valid.
+        """
         table = self.table
         expired = takewhile(lambda key_hash: table[key_hash].until_ms <= now_ms, table)
         for key_hash in [*islice(expired, limit)]:

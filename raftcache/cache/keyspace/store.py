@@ -137,7 +137,9 @@ class Cache:
         It is opaque to the state machine (see ``cluster.metadata.users``).
         """
         self.staged: list[Stage] = []
-        """The parts of large effects that the latest log entries hold (see ``engine.staging``)."""
+        """The chunks of a large command's effects that have been logged in advance (see
+        ``engine.staging``).
+        """
         self.notifies = False
         """Whether the ``notify_keyspace_events`` setting enables keyspace notifications."""
         self.command_events: Sequence[Event] = ()

@@ -105,7 +105,7 @@ class Edit(NamedTuple):
 
 
 new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, Entry)
-"""Create an ``Entry`` from a tuple of all its fields, in half the time that ``Entry`` takes."""
+"""A faster constructor for ``Entry`` that takes a tuple of all fields. It needs half the time."""
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -426,11 +426,11 @@ class Table:
         return max(self.cleared, self.removals.get(hash_of(key) % REMOVAL_BUCKETS, 0), expired)
 
     def record_removal(self, key: bytes, version: int) -> None:
-        """Record the ``version`` of a removed entry, so that the table can later determine since
-        which version ``key`` has been missing, and add the key to ``changed``.
+        """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
 
-        This includes an entry that was never stored, because one transaction, epoch or ``Effects``
-        both created and deleted it. A client may have read it in between, and cached the value.
+        The table uses these records to determine since which version a key has been missing. They
+        include keys that were created and deleted within one transaction, epoch or ``Effects``,
+        because a client may have read and cached the value in between.
         """
         bucket = hash_of(key) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))
@@ -448,22 +448,22 @@ class Table:
         return start
 
     def prepare(self, ops: Any, *_context: object) -> Any:
-        """Return None, which leaves the vote on a cross-group transaction to ``participant``.
+        """Return None, so that ``participant`` evaluates a cross-group transaction in Python.
 
-        The C table evaluates common operations itself.
+        The C table overrides this to evaluate common operations itself.
         """
         return None
 
     def commit(self, entries: Any, *_context: object) -> bool:
-        """Return False, which leaves the writes of a cross-group transaction to ``participant``.
+        """Return False, so that the caller applies the writes of a transaction in Python.
 
         The C table stores most values itself.
         """
         return False
 
     def build(self, changes: Any, reads: Any, steps: int, /) -> Any:
-        """Return None, which leaves the validation and the new entries of an ``Effects`` to
-        ``engine.effects``.
+        """Return None, so that ``engine.effects`` validates an ``Effects`` and builds its entries
+        in Python.
 
         The C table handles common effects itself.
         """
@@ -591,7 +591,10 @@ class Table:
         return len(self.entries) > 0
 
     held_for_snapshots = 0
-    """Number of objects kept for snapshots. The Python table relies on reference counting."""
+    """Number of objects that are kept alive for snapshots.
+
+    It is always 0 in the Python table, which relies on reference counting.
+    """
 
     def shrink(self, limit: int) -> None:
         """Release unused parts of the indexes, doing about as much work as freeing ``limit``

@@ -61,8 +61,10 @@ def _integer(content: bytes | bytearray, op: BitFieldOp) -> int:
 
 
 def change_integer(window: Window, op: BitFieldOp) -> int | None:
-    """Apply the ``BITFIELD`` subcommand ``op`` in place to ``window``, a copy of part of a string,
-    and return the new integer for ``ADD``, the old one otherwise, or None on a failed overflow.
+    """Apply the ``BITFIELD`` subcommand ``op`` to ``window``, a copy of part of a string.
+
+    Return the new integer for ``INCRBY``, the old one for ``GET`` and ``SET``, or None if
+    ``OVERFLOW FAIL`` prevents the change.
     """
     begin, content = window
     first, end = op.offset // 8 - begin, (op.offset + op.size + 7) // 8 - begin

@@ -42,7 +42,9 @@ _MAX_CHUNK_ELEMENTS: Final = 256
 _CHUNK_BYTES: Final = 256 * 1024
 _EAGER_ELEMENTS: Final = 32
 _EAGER_BYTES: Final = 4096
-"""Size up to which ``walk`` copies the elements at once, which is cheaper than lazy iteration."""
+"""Size in bytes up to which ``walk`` copies all elements at once, which is cheaper than lazy
+iteration.
+"""
 """Maximum number of elements (``_MAX_CHUNK_ELEMENTS``) and of bytes (``_CHUNK_BYTES``) that
 ``walk`` copies at a time.
 
@@ -51,9 +53,9 @@ An element that exceeds the byte limit is copied on its own.
 
 
 ALL_ELEMENTS: Final = 2**32
-"""Number of elements that a splice removes in order to empty a container."""
+"""The removal count with which a recorded change (a splice) deletes all elements of a container."""
 _SPLICE_BYTES: Final = 6
-"""Approximate encoded size of a splice, beyond its key and value."""
+"""Approximate encoded size of a recorded change (a splice), excluding its key and value."""
 
 
 class Node:
@@ -152,12 +154,15 @@ class PythonElements:
         self.changed = False
         """Whether this object has been modified since it was created."""
         self.origin: bytes | None = None
-        """The key whose stored value the recorded changes start from, or None if none are recorded.
+        """The key whose stored value the recorded changes apply to, or None if no changes are
+        recorded.
 
         Recording stops once the journal is larger than the elements.
         """
         self._journal: tuple[Any, bytes, int] | None = None
-        """A linked list that copies share: the earlier splices, the last one and the size."""
+        """The recorded changes as a linked list that copies share: (earlier changes, latest change,
+        total size).
+        """
 
     def __len__(self) -> int:
         return self.root.count
@@ -176,15 +181,19 @@ class PythonElements:
     # -- journal
 
     def tracked(self, origin: bytes, /) -> PythonElements:
-        """Return a copy that records its changes and those of its own copies."""
+        """Return a copy that records its changes for replication.
+
+        Copies of that copy record them too.
+        """
         copy = self.copy()
         copy.origin, copy._journal = origin, None
         return copy
 
     def splices(self, origin: bytes | None, /) -> bytes:
-        """Return the splices that turn the container that was tracked as ``origin`` into this one.
+        """Return the encoded changes that turn the stored value of the key ``origin`` into this
+        container.
 
-        If there is no such journal, the splices replace all elements of any container.
+        If no changes were recorded since that value, the result replaces all elements.
         """
         if origin is None or origin != self.origin:
             elements = enumerate(self.between(0, maxsize))
@@ -221,7 +230,10 @@ class PythonElements:
         return offset
 
     def _record(self, start: int, removed: int, new: Element | None, count: int, size: int) -> None:
-        """Record a splice, after which there are ``count`` elements of ``size`` bytes."""
+        """Append a change to the journal, and stop recording if the journal outgrows the container.
+
+        ``count`` and ``size`` describe the container after the change.
+        """
         splice = _encode_splice(start, removed, new)
         total = len(splice) + (0 if self._journal is None else self._journal[2])
         self._journal = self._journal, splice, total

@@ -21,9 +21,10 @@ from raftcache.native import core
 ELEMENT_BYTES: Final = 4
 """Memory overhead of an element beyond its key and value."""
 PART_BYTES: Final = 4
-"""Memory overhead of a part that is not empty."""
+"""Memory overhead of each nonempty container (part) of a collection."""
 LEAF_PART_BYTES: Final = 512
-"""Size up to which a part of a collection is accounted for as stored inline.
+"""Maximum size of a collection's container (part) that is accounted for as stored inline, without
+the overhead of B-tree leaves.
 
 The size includes ``ELEMENT_BYTES`` per element.
 """
@@ -34,11 +35,10 @@ Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A t
 leaf per ``LEAF_PART_BYTES``, but at most one per element.
 """
 EXPIRY_INDEX_BYTES: Final = 48
-"""Memory charged for a collection's item in the index of expiring members."""
-_PATCHED_SPLICES: Final = 1024
-"""Number of splices that ``Collection.patch`` applies between two points at which it can be
-suspended.
+"""Memory overhead of a collection that has members with TTLs, for its item in the expiration index.
 """
+_PATCHED_SPLICES: Final = 1024
+"""Number of logged changes that ``Collection.patch`` applies before it lets the event loop run."""
 
 Value = Any
 """A stored value: ``bytes`` or a ``Collection``."""
@@ -158,7 +158,9 @@ class Collection:
         return other
 
     def tracked(self, key: bytes) -> Self:
-        """Return a copy of the collection at ``key`` that records its changes for ``splices``."""
+        """Return a copy of the collection at ``key`` that records its changes for replication (see
+        ``splices``).
+        """
         other = object.__new__(type(self))
         for slot in self.__slots__:
             setattr(other, slot, getattr(self, slot).tracked(key))
@@ -166,7 +168,9 @@ class Collection:
 
     @property
     def origin(self) -> bytes | None:
-        """The key from whose stored value the recorded changes start, or None if untracked."""
+        """The key whose stored value the recorded changes apply to, or None if no changes are
+        recorded.
+        """
         for slot in self.__slots__:
             origin: bytes | None = getattr(self, slot).origin
             if origin is not None:
@@ -181,7 +185,7 @@ class Collection:
         return tuple([getattr(self, slot).splices(origin) for slot in self.__slots__])
 
     def patch(self, splices: Sequence[bytes]) -> None:
-        """Apply the output of ``splices``.
+        """Apply the encoded changes that ``splices`` has returned.
 
         Raises:
             ValueError: ``splices`` is malformed.
@@ -261,7 +265,8 @@ _decode: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
 _PACKED_ELEMENTS: Final = 4096
 _PACKED_BYTES: Final = 1024 * 1024
-"""Size of the chunks in which ``pack`` and ``unpack`` work, so that they can be suspended."""
+"""Size of the chunks in which ``pack`` and ``unpack`` work. The event loop can run between chunks.
+"""
 
 
 def pack(collection: Collection) -> bytes:

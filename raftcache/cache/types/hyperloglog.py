@@ -44,7 +44,9 @@ _EQUAL: Final = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
 _HASH_STEPS: Final = 4
 _MERGE_STEPS: Final = 1000
-"""Costs of adding one element and of merging one HyperLogLog, in work steps of about 1 us each."""
+"""CPU costs of adding one element to a HyperLogLog and of merging one HyperLogLog, in work steps of
+about 1 us each.
+"""
 
 EMPTY: Final = _SPARSE + _NO_COUNT + b"\x7f\xff"
 
@@ -105,7 +107,7 @@ def merge(values: Sequence[bytes]) -> bytes:
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _MASK: Final = 2**64 - 1
 _HASHED_WORDS: Final = 1024
-"""Number of 8-byte words that are hashed between two points at which a command can be suspended."""
+"""Number of 8-byte words that a command hashes before it lets the event loop run."""
 
 
 def _murmur(data: bytes) -> int:

@@ -32,7 +32,10 @@ copied.
 """
 UNLIMITED: Final = 2**62
 PAUSE_WORK: Final = 1024 * STEP_WORK
-"""Work between two calls of a meter's ``pause`` function, which takes about 1 ms."""
+"""CPU cost between two calls of a meter's ``pause`` function, expressed in bytes copied.
+
+It corresponds to about 1 ms.
+"""
 
 _T = TypeVar("_T")
 

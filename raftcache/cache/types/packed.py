@@ -20,13 +20,15 @@ from raftcache.cache.types.btree import Node, PythonElements
 from raftcache.cache.types.collection import ELEMENT_BYTES, LEAF_PART_BYTES, TYPES, Collection
 
 INLINE_PART_BYTES = LEAF_PART_BYTES
-"""Maximum size of a part that is stored inline, including ``ELEMENT_BYTES`` per element."""
+"""Maximum size of a collection's container (part) that is stored inline, including
+``ELEMENT_BYTES`` per element.
+"""
 _HEADER_BYTES: Final = 3
 _PART_HEADER: Final = struct.Struct("=HH")
 
 
 class Packed(msgspec.Struct, frozen=True, gc=False):
-    """A stored collection."""
+    """A collection in the compact form in which a table stores it."""
 
     data: bytes
     """A header of 3 bytes, followed by the inline parts.
@@ -38,7 +40,7 @@ class Packed(msgspec.Struct, frozen=True, gc=False):
     """
     roots: tuple[Node, ...]
     size: int
-    """The value of ``Collection.size``."""
+    """The collection's size in bytes, as counted toward the memory budget (``Collection.size``)."""
 
     @classmethod
     def of(cls, collection: Collection) -> Packed:

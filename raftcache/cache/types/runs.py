@@ -1,4 +1,5 @@
-"""Iteration and sorting in runs, so that a command on a million elements can be suspended.
+"""Iteration and sorting in chunks (*runs*), so that a command on a million elements can be
+suspended.
 
 A command is suspended only when it charges work to its meter (see ``meter``). Containers do so in
 every method, but loops over lists and built-in functions such as ``sorted`` do not.
@@ -15,15 +16,16 @@ from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK, charge
 
 RUN_ITEMS = 4096
-"""Number of items that are processed between two points at which a command can be suspended."""
+"""Number of items that a command processes before it lets the event loop run."""
 
 _T = TypeVar("_T")
 
 
 def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
-    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and charge one step per item.
+    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and count each item toward the command's CPU
+    cost.
 
-    The command can be suspended before every full list.
+    The event loop can run before every full list.
     """
     rest = iter(items)
     while run := [*islice(rest, RUN_ITEMS)]:
@@ -32,12 +34,17 @@ def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
 
 
 def paced(items: Collection[_T]) -> Iterable[_T]:
-    """Return an iterable over ``items`` that charges one work step per item if there are many."""
+    """Return an iterable over ``items`` that, if there are many, counts their CPU cost and lets the
+    event loop run.
+    """
     return items if len(items) <= RUN_ITEMS else chain.from_iterable(runs(items))
 
 
 def release(items: list[Any]) -> None:
-    """Empty ``items`` one run at a time. Freeing a million objects at once takes up to 100 ms."""
+    """Empty the list ``items`` in chunks, so that the event loop can run in between.
+
+    Freeing a million objects at once takes up to 100 ms.
+    """
     while len(items) > RUN_ITEMS:
         del items[-RUN_ITEMS:]
         charge(RUN_ITEMS // 4, 0)
@@ -45,7 +52,9 @@ def release(items: list[Any]) -> None:
 
 
 def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
-    """Append ``keys`` to ``elements``, each with the next item of ``values``."""
+    """Append the pairs of ``keys`` and ``values`` to ``elements`` in chunks, so that the event loop
+    can run in between.
+    """
     rest, values = iter(keys), iter(values)
     while run := [*islice(rest, RUN_ITEMS)]:
         elements.extend(run, [*islice(values, len(run))])

@@ -17,7 +17,10 @@ ADMIN: Final = "admin dangerous slow"
 
 
 def register(name: str, categories: str) -> None:
-    """Register a name that is not a declared command. ``categories`` is a space-separated list."""
+    """Register the ACL categories of a name that is not a declared command.
+
+    ``categories`` is a space-separated list.
+    """
     COMMAND_CATEGORIES[name] = frozenset(categories.split())
 
 

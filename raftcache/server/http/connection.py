@@ -69,7 +69,7 @@ class HttpConnection(ClientConnection):
         It is kept until the request has been fully received and the response has been queued.
         """
         self._idle_handler: SingleRequestHandler | None = None
-        """The handler of the previous request, which is kept for the next one.
+        """aiohttp's protocol object from the previous request, which is reused for the next one.
 
         ``check_timeouts`` releases it, so that an idle connection keeps no task or parser.
         """
@@ -174,7 +174,9 @@ class HttpConnection(ClientConnection):
             self._reject(incomplete_request())
 
     def _take_handler(self) -> SingleRequestHandler:
-        """Return a handler for a new request."""
+        """Return an aiohttp protocol object for a new request, reusing the previous one if
+        possible.
+        """
         handler, self._idle_handler = self._idle_handler, None
         if handler is None or handler.detached:
             return SingleRequestHandler(self)
@@ -182,7 +184,10 @@ class HttpConnection(ClientConnection):
         return handler
 
     def _release_handler(self, handler: SingleRequestHandler) -> None:
-        """Keep or close ``handler``, after its request has been fully received and responded to."""
+        """Keep ``handler`` for the next request if it is reusable, or close it.
+
+        Its request must have ended.
+        """
         self._handler = None
         if handler.reusable and not self._close_after_request:
             self._idle_handler = handler
@@ -261,7 +266,10 @@ class HttpConnection(ClientConnection):
         self.reply((output,))
 
     def write_through(self, data: bytes) -> None:
-        """Write a part of a streamed response to the socket. All earlier responses precede it."""
+        """Write a part of a streamed response directly to the socket.
+
+        Earlier responses must already have been written.
+        """
         assert self.transport is not None
         self.server.traffic.sent_bytes += len(data)
         self.transport.write(data)

@@ -1,4 +1,4 @@
-"""Endpoint declarations.
+"""Declarations of the HTTP endpoints.
 
 Each endpoint is declared once, on its handler. The declaration defines its route, required
 permissions, query parameters, metric label and OpenAPI operation.
@@ -84,7 +84,8 @@ class Endpoint:
     otherwise.
     """
     any_database: bool = False
-    """Whether the request selects a database, on which the handler checks the permission.
+    """Whether the request can select any database, so that the handler must check the permission
+    itself.
 
     Other endpoints without a ``{key}`` require permission on database 0.
     """

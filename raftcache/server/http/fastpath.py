@@ -22,7 +22,7 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.net.fastpath import FastPath
 
 ENDPOINTS: Final = (keys.get, keys.put, keys.delete, keys.incr)
-"""The endpoints on the fast path, indexed by the C extension's kinds of commands."""
+"""The endpoints that the fast path handles, indexed by the C extension's command kind."""
 _ENDPOINT_NAMES: Final = {each.method.encode(): each.name for each in ENDPOINTS}
 _STATUSES: Final = (200, 201, 204, 304, 404, 412)
 """The status codes of the responses that the C extension renders."""

@@ -58,7 +58,9 @@ _UNSUPPORTED_HEADERS: Final = (
     "Idempotency-Key",
     "Idempotency-Sequence",
 )
-"""Request headers whose guarantees a deletion by prefix cannot provide."""
+"""Conditional and idempotency headers, which are rejected because a deletion by prefix cannot honor
+them.
+"""
 
 
 class ListQuery(BatchQuery, frozen=True):

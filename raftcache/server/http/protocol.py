@@ -41,7 +41,10 @@ This bounds the time per call, because a body may consist of thousands of tiny c
 SMALL_REQUEST_BYTES: Final = 4096
 """Maximum size of a request whose body is parsed with its headers, and whose handler is reused."""
 _ROUTED_SEGMENTS: Final = 8
-"""Number of leading path segments that the router sees separately. No route has more."""
+"""Maximum number of path segments that aiohttp's router sees.
+
+Further slashes are escaped. No route has more segments.
+"""
 _END: Final = b"\r\n\r\n"
 """Terminates both the header section and a chunked body."""
 
@@ -94,7 +97,7 @@ def _routing_url(target: str) -> URL:
 
 
 def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
-    """Return the protocol object that serves ``request``."""
+    """Return the aiohttp protocol object that serves ``request``."""
     return request.protocol  # type: ignore[return-value]  # ``cast`` would add a call
 
 
@@ -171,9 +174,13 @@ class SingleRequestHandler(web.RequestHandler):
         never be needed. WebSocket frames stay there while aiohttp's message queue is full.
         """
         self.wait: asyncio.Timeout | None = None
-        """The timeout of the ``long_lived`` block that the endpoint handler is in, if any."""
+        """The timeout of the long poll or stream that the endpoint handler is waiting in, if any
+        (see ``request.long_lived``).
+        """
         self.waited_s = 0.0
-        """Time spent in ``long_lived`` blocks."""
+        """Time that the request has spent waiting in a long poll or stream, which is excluded from
+        its latency.
+        """
         self._remaining: int | None = None
         """Number of body bytes still expected, according to ``Content-Length``.
 
@@ -181,7 +188,9 @@ class SingleRequestHandler(web.RequestHandler):
         ``_END`` instead.
         """
         self._framing_bytes = 0
-        """Number of bytes of a chunked body that were consumed since it last yielded data."""
+        """Number of bytes of a chunked body that the parser has consumed since it last produced
+        body data.
+        """
         self._output: list[bytes] | None = None
         """The chunks of a response that is not streamed. The connection queues them as one reply.
 
@@ -315,7 +324,9 @@ class SingleRequestHandler(web.RequestHandler):
     # -- output
 
     def write(self, data: bytes) -> None:
-        """Handle output from aiohttp."""
+        """Buffer the response data that aiohttp has written, or send it directly if the response is
+        streamed.
+        """
         assert self.head is not None
         if self._finished:
             return  # the connection may be serving the next request
@@ -354,7 +365,7 @@ class SingleRequestHandler(web.RequestHandler):
     # -- ending
 
     def end_wait(self) -> None:
-        """Interrupt the ``long_lived`` block that the endpoint handler is in, if any."""
+        """Interrupt the long poll or stream that the endpoint handler is waiting in, if any."""
         if self.wait is not None and not self.wait.expired():
             self.wait.reschedule(asyncio.get_running_loop().time())
 

@@ -85,7 +85,9 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
 
 @functools.cache
 def _default_query(kind: type[Query]) -> Any:
-    """Return ``kind`` with the default of each parameter, or None if a parameter is required."""
+    """Return an instance of the query type ``kind`` with all defaults, or None if a parameter is
+    required.
+    """
     return None if any(each.required for each in msgspec.structs.fields(kind)) else kind()
 
 

@@ -13,7 +13,7 @@ from aiohttp import web
 JSON_HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
 """Headers of a JSON response."""
 SHARED_BODY: Final = web.ResponseKey("shared_body", bool)
-"""Set on a response whose body is the cache's own value object rather than a copy.
+"""Flag of a response whose body is the cache's own value object rather than a copy.
 
 A large body of this kind is sent without copying it. It counts toward ``max_memory_clients`` only
 if the client is slow to read it.

@@ -43,7 +43,9 @@ def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) 
 
 
 def _expected_form(kind: types.Type) -> str | None:
-    """Describe the valid values of a type, or return None if the type has its own messages."""
+    """Describe the valid values of a type, such as ``true or false``, or return None for other
+    types.
+    """
     match kind:
         case types.Metadata(type=inner) | types.UnionType(types=(inner, types.NoneType())):
             return _expected_form(inner)

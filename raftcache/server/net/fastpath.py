@@ -37,7 +37,9 @@ _BATCH_KINDS: Final = (
     BatchKind.EVALUATE,
     BatchKind.SEQUENCE,
 )
-"""The kind of each of a group's open batches, in the order of ``native/protocol/fastpath.h``."""
+"""The kinds of batches that the fast path builds per group, in the order of
+``native/protocol/fastpath.h``.
+"""
 RETRY_WITHIN_S: Final = 0.05
 """Time limit for retrying a cross-group read in the fast path.
 

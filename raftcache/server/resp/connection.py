@@ -639,9 +639,11 @@ class Connection(ClientConnection):
             self._finish(())
 
     def _joins_epoch(self, plan: OpsPlan) -> bool:
-        """Return whether a command can go to the sequencer with the preceding cross-group write.
+        """Return whether a command can be sent to the sequencer together with the preceding
+        cross-group write.
 
-        A command on a collection cannot, because blocked clients are not served within an epoch.
+        A command on a collection cannot, because the sequencer's epochs do not serve blocked
+        clients.
         """
         if len(plan.ops) != 1 or needs_evaluation(plan.ops[0]):
             return False
@@ -653,7 +655,9 @@ class Connection(ClientConnection):
         then: Callable[[Any], None],
         results: Sequence[Result] | None = None,
     ) -> None:
-        """Run ``steps``, and call ``then`` with its return value or with an error reply."""
+        """Run the generator ``steps`` to completion, and call ``then`` with its return value or
+        with an error reply.
+        """
         backend = self._backend
         try:
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
@@ -676,7 +680,7 @@ class Connection(ClientConnection):
         then(value)
 
     def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
-        """Start a batch with the command whose ``PendingPlan`` has produced ``plan``."""
+        """Start a new batch with a command whose asynchronous planning has produced ``plan``."""
         self._first_plan = command, plan
         self._backend.call_soon(self._resume_after_pause)
 

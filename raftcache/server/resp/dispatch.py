@@ -151,7 +151,8 @@ def plan(
 
 
 def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> Steps | None:
-    """Return the steps that run a command in chunks, or None if it is too small or unsuitable.
+    """Return a generator that runs a large command in chunks, or None if the command is small or
+    cannot be split.
 
     Raises:
         RedisError: The command is rejected or redirected.

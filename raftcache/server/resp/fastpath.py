@@ -32,8 +32,10 @@ Rendering may copy or process the values, and a pipeline can contain 1,000 such 
 
 
 def _is_plain_call(command: CommandSpec) -> bool:
-    """Return whether the operation for ``command`` consists of just its name, its only key and its
-    arguments, so that the C extension can build the operation.
+    """Return whether the C extension can translate ``command`` into an operation.
+
+    This requires a command on one collection whose operation consists only of its name, key and
+    arguments.
     """
     return (
         command.kind is not None

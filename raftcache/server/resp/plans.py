@@ -81,9 +81,9 @@ work.
 
 _T = TypeVar("_T")
 Waiting = Generator[DeferredPlan | None, Sequence[Result], _T]
-"""A generator that waits for asynchronous work, or yields None to let other clients run.
+"""A generator that yields asynchronous work to wait for, or None to let other clients run.
 
-It can be a part of ``Steps``.
+A multi-step command (``Steps``) can delegate to it with ``yield from``.
 """
 
 

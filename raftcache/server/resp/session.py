@@ -119,7 +119,7 @@ class Session:
         """The Lua functions that were read for the client's current batch, or None if not read yet.
         """
         self.script_outcomes: list[tuple[object, Outcome]] = []
-        """The client's committed scripts whose messages have yet to be published."""
+        """The client's committed scripts whose Pub/Sub messages have yet to be published."""
         self.reset()
 
     def reset(self) -> None:

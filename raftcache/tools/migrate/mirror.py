@@ -103,7 +103,7 @@ class MigrationProgress:
     phase: str = ""
     """Label of the current scan of all keys, or empty while only changes are being copied."""
     is_copied: bool = False
-    """Whether the initial copy is complete. Only then does the lag describe the target."""
+    """Whether the initial copy is complete. Until then, the replication lag is not meaningful."""
     started: float = 0.0
     done: int = 0
     total: int = 0
@@ -691,7 +691,8 @@ def _payload_bytes(commands: Sequence[Command]) -> int:
 
 
 def _stored_bytes(commands: Sequence[Command]) -> int:
-    """Estimate the memory that the key which ``commands`` create uses on the target."""
+    """Estimate the memory that a key will use on the target, given the ``commands`` that create it.
+    """
     size = float(KEY_OVERHEAD_BYTES)
     for command in commands:
         factor, overhead = ELEMENT_COSTS.get(command[0], (1, 0))

@@ -78,7 +78,9 @@ def by_lex(min_text: bytes, max_text: bytes, reverse: bool = False, offset: int 
 
 
 def _lex_bound(text: bytes, after: bytes) -> bytes | None:
-    """Return the smallest string after a bound of a lexicographical range, or None for ``+``.
+    """Convert a bound of a lexicographical range to the first string that follows the boundary.
+
+    Return None for ``+``.
 
     Args:
         after: The prefix that places the bound just after the named member: ``(`` for a minimum and
@@ -94,10 +96,12 @@ def _lex_bound(text: bytes, after: bytes) -> bytes | None:
 def _scan_members(
     members: list[bytes], low: bytes, high: bytes | None, reverse: bool, offset: int
 ) -> range:
-    """Return the ranks that Redis's linear search of a listpack selects from unordered members.
+    """Return the ranks that Redis selects for a lexicographical range in a small sorted set whose
+    members are not in lexicographical order.
 
-    The search starts at the first member that has passed the near bound. It then skips ``offset``
-    members, and ends before the first member beyond the far bound.
+    Redis searches linearly, from the end if ``reverse`` is set. It starts at the first member that
+    satisfies the starting bound, skips ``offset`` members, and stops at the first member that
+    violates the other bound.
 
     Args:
         low: The inclusive minimum.

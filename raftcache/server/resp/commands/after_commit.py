@@ -22,10 +22,11 @@ from raftcache.server.resp.session import Session
 
 
 class PublishingPlan(OpsPlan):
-    """The plan of a transaction whose only postponed commands publish messages.
+    """The plan of a transaction whose only commands after the commit are ``PUBLISH`` commands.
 
     Such a transaction shares a batch with the other commands of its pipeline. Its messages are
-    published with those of scripts, after the batch and before the replies.
+    published together with those of scripts, after the batch is applied and before the replies are
+    sent.
     """
 
     __slots__ = ("_messages", "_placeholder", "_reply")
@@ -54,7 +55,10 @@ class _ExecReply:
     def __init__(self, plan: OpsPlan) -> None:
         self.plan = plan
         self.parts: list[bytes] = []
-        """The text around the placeholders, or empty unless the transaction was applied."""
+        """The ``EXEC`` reply, split at the positions of the ``PUBLISH`` replies.
+
+        It is empty unless the transaction was applied.
+        """
         self.counts: list[bytes] = []
 
     def render(self, results: Sequence[Result]) -> Rendered:
@@ -64,7 +68,7 @@ class _ExecReply:
 
 
 class AfterCommit:
-    """The postponed commands of one transaction.
+    """The commands of one transaction that run after its commit, such as ``PUBLISH``.
 
     Their replies are unknown until they have run, so the ``EXEC`` reply first holds a placeholder
     for each.
@@ -79,17 +83,21 @@ class AfterCommit:
         """
 
     def postpone(self, plan: Publication | Steps) -> bytes:
-        """Add a command, and return the placeholder for its reply."""
+        """Add a command that runs after the commit, and return the placeholder for its reply."""
         self._items.append(plan)
         self.placeholder = self.placeholder or integer(-self._session.random_int())
         return self.placeholder
 
     def add_script(self, op: Eval) -> None:
-        """Record the position of a script, so that its messages are published in order."""
+        """Record the position of a script in the transaction, so that its Pub/Sub messages are
+        published in order.
+        """
         self._items.append(op)
 
     def combine(self, plan: Plan) -> Plan:
-        """Return the plan of ``EXEC``, given the ``plan`` of the transaction's atomic operation."""
+        """Return the plan of ``EXEC``: the transaction's own ``plan``, followed by the commands
+        that run after the commit.
+        """
         if not self.placeholder:
             return plan
         session = self._session

@@ -249,9 +249,11 @@ class Tracker:
         If so, the client's whole cache is invalidated after the replies to those commands are sent.
         """
         self._writing: dict[bytes, None] = {}
-        """Keys that the commands in progress write."""
+        """The keys that the client's commands in progress write."""
         self._overwritten: dict[int, list[bytes]] = {}
-        """The tracked keys that each command in progress writes, by its position in the batch."""
+        """For each command in progress, by its position in the batch, the keys that it writes and
+        that the client may have cached.
+        """
         self._observed: list[tuple[bytes, int]] = []
         """Changes, as (key, version) pairs, that this ``NOLOOP`` client may have made itself.
 

@@ -93,12 +93,14 @@ _command = partial(CommandSpec, "transactions")
 CHUNK_ARGS: Final = 2048
 """Number of arguments that a large command processes before it yields to other clients."""
 LARGE_BYTES: Final = 16 * 1024 * 1024
-"""Memory of the arguments above which a write command or a transaction is executed in chunks."""
+"""Memory use of the arguments above which a write command or a transaction is executed in chunks.
+"""
 MAX_COSTLY_OPERATIONS: Final = 32_768
-"""Maximum number of operations that repeat a key or can have several keys, in a large transaction
-that the groups execute in slices (see ``cluster.txn.slices``).
+"""Limit on the expensive operations in a large transaction that is split into slices (see
+``cluster.txn.slices``).
 
-A transaction with more is evaluated by the sequencer, because its slices could be too large.
+An operation is expensive if it repeats a key or can have several keys. With more of them, a slice
+could be too large, so the sequencer evaluates the transaction instead.
 """
 WATCHED_KEY_BYTES: Final = 128
 """Memory overhead of a watched key and its version, excluding the length of the key."""
@@ -416,34 +418,40 @@ class _LargeTransaction:
         self.results: list[Result] = []
         """The result of each operation, once the transaction has been executed."""
         self._renders: list[bytes | Render] = []
-        """For each command or chunk of a command, its reply or the function that builds it."""
+        """For each command or chunk of a command, its reply, or the function that builds the reply
+        from the results.
+        """
         self._counts: list[int] = []
-        """Number of operations for each item of ``_renders``."""
+        """For each command or chunk of a command, the number of its operations."""
         self._joins: dict[int, tuple[int, CommandSpec]] = {}
-        """The commands that were split into several items of ``_renders``.
+        """The commands that were split into chunks, whose replies must be joined.
 
-        The key is the index of the last item, and the value is the command with its number of
-        items.
+        The dictionary key is the index of the last chunk in ``_renders``. The value is the number
+        of chunks and the command.
         """
         self._scripts: dict[int, Eval] = {}
-        """The scripts without their keys and arguments, by the index of the operation."""
+        """The transaction's script calls, without their keys and arguments, by operation index."""
         self._known_bytes = 0
-        """Total size of the replies that need no operation."""
+        """Total size of the replies that are already known, because their commands need no
+        operation.
+        """
         self._unrouted: list[Simple] = []
-        """The operations that ``_route`` has not examined yet."""
+        """The operations whose keys and groups have not been examined yet (see ``_route``)."""
         self._key: bytes | None = None
         self._groups: set[int] = set()
         self._keys = self._costly = 0
         self._crosses_groups = self._dependent = False
-        """Whether a script is known to use undeclared keys of other groups, and whether the groups
-        cannot execute their operations in independent slices.
+        """Whether a script is known to use undeclared keys of other groups (``_crosses_groups``),
+        and whether the operations depend on each other, so that they cannot be split into slices
+        (``_dependent``).
         """
         self._evaluated = False
-        """Whether any operation has to be evaluated by a leader."""
+        """Whether the transaction contains a Redis command or script that a leader must evaluate.
+        """
 
     @property
     def count(self) -> int:
-        """Number of operations."""
+        """Number of operations in the transaction so far."""
         return self._packer.count
 
     def _paced(self, steps: Iterator[None]) -> Iterator[None]:
@@ -453,7 +461,10 @@ class _LargeTransaction:
                 yield None
 
     def add(self, command: CommandSpec, args: list[bytes]) -> Waiting[None]:
-        """Plan the next command. See ``_plan_queued_command`` for errors."""
+        """Add the next command to the transaction.
+
+        Errors are handled as in ``_plan_queued_command``.
+        """
         plans: list[OpsPlan] = []
         for chunk in _split_command(command, args):
             if self._tick.exhausted:
@@ -495,8 +506,8 @@ class _LargeTransaction:
             raise _too_large_error(self._session.backend)
 
     def _route(self) -> None:
-        """Examine the operations in ``_unrouted`` to determine how the transaction must be
-        executed.
+        """Examine the keys of the recently added operations, to determine whether the transaction
+        spans groups and can be split.
         """
         ops, self._unrouted = self._unrouted, []
         keys = [key for op in ops for key in keys_used(op)]
@@ -685,7 +696,10 @@ def _plan_queued_command(
 
 
 def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
-    """Complete the planning of a queued command. See ``_plan_queued_command`` for errors."""
+    """Finish planning a queued command that needs asynchronous work.
+
+    Errors are handled as in ``_plan_queued_command``.
+    """
     try:
         plan = yield from pending.steps
     except LimitError:

@@ -16,8 +16,9 @@ from raftcache.server.resp.scripting.keyspace import KEYSPACE_COMMANDS
 
 MAX_CHECKED_BYTES: Final = 32 * 1024
 MAX_CHECKED_TOKENS: Final = 4096
-"""Number of tokens beyond which a source fails the check. So does a source that is longer than
-``MAX_CHECKED_BYTES``.
+"""Maximum number of Lua tokens that are analyzed.
+
+A longer script, or one of more than ``MAX_CHECKED_BYTES``, is assumed to use undeclared keys.
 """
 
 _TOKEN: Final = re.compile(
@@ -34,11 +35,11 @@ _CLOSING: Final = (b")", b"]", b"}")
 
 
 def uses_only_declared_keys(code: bytes, is_library: bool) -> bool:
-    """Return whether every command that ``code`` calls visibly takes its keys from ``KEYS``.
+    """Return whether a lexical analysis proves that the Lua ``code`` uses only keys from ``KEYS``.
 
-    The command must be a string literal. Each key must be an element of ``KEYS``, or a variable to
-    which only such elements are assigned. In a function library, the first parameter of a function
-    takes the place of ``KEYS``, unless the library also calls that function.
+    Each command name must be a string literal. Each key must be an element of ``KEYS``, or a
+    variable to which only such elements are assigned. In a function library, the first parameter of
+    a function takes the place of ``KEYS``, unless the library also calls that function.
     """
     if len(code) > MAX_CHECKED_BYTES:
         return False
@@ -57,13 +58,13 @@ class _Code:
         self._partner: dict[int, int] = {}
         """The index of the matching bracket for each bracket."""
         self._uses: dict[bytes, list[int]] = defaultdict(list)
-        """The indexes of each name, except where it is the name of a field."""
+        """The token indexes at which each identifier occurs, except as the name of a field."""
         self._values: dict[bytes, list[range]] = defaultdict(list)
         """The expressions that are assigned to each variable or its elements. A range is empty if
         the value is unknown.
         """
         self._arrays = set[bytes]() if is_library else {b"KEYS"}
-        """The variables that hold the declared keys."""
+        """The Lua variables that hold the array of declared keys, such as ``KEYS``."""
         opened = []
         for index, token in enumerate(tokens):
             if token in _OPENING:
@@ -93,10 +94,12 @@ class _Code:
             if all(x in parameters or self._only_reads(x) for x in self._uses[name])
         }
         self._keys = {x for x, values in self._values.items() if all(map(self._is_element, values))}
-        """The variables that hold a declared key."""
+        """The Lua variables that hold one declared key."""
 
     def passes(self) -> bool:
-        """Return whether all commands are visible, and use only declared keys."""
+        """Return whether every ``redis.call`` and ``redis.pcall`` can be analyzed and uses only
+        declared keys.
+        """
         tokens = self._tokens
         return _REFLECTION.isdisjoint(tokens) and all(
             tokens[index + 1] == b"."
@@ -126,7 +129,9 @@ class _Code:
         return all(self._is_element(key) or self._text(key) in self._keys for key in keys)
 
     def _add_assignment(self, operator: int) -> None:
-        """Record the assignment or ``for`` loop whose ``=`` or ``in`` is at ``operator``."""
+        """Record the Lua assignment or ``for`` loop whose ``=`` or ``in`` token has the index
+        ``operator``.
+        """
         tokens, index, targets = self._tokens, operator, list[tuple[bytes, bool]]()
         while index == operator or tokens[index] == b",":
             index = last = index - 1
@@ -142,7 +147,7 @@ class _Code:
             self._values[name].append(values[position] if known else range(0))
 
     def _list(self, start: int) -> list[range]:
-        """Return the comma-separated expressions from ``start`` on.
+        """Return the comma-separated Lua expressions that begin at the token index ``start``.
 
         The list ends early at the body of a function.
         """
@@ -171,7 +176,9 @@ class _Code:
         )
 
     def _only_reads(self, index: int) -> bool:
-        """Return whether the table at ``index`` is indexed or iterated over, and not passed on."""
+        """Return whether the Lua table at the token ``index`` is only indexed, measured or iterated
+        over there.
+        """
         function, before, _, after = self._tokens[index - 2 : index + 2]
         return (
             after == b"["
@@ -180,7 +187,7 @@ class _Code:
         )
 
     def _is_element(self, expression: range) -> bool:
-        """Return whether ``expression`` is an element of the declared keys, or iterates on them."""
+        """Return whether ``expression`` indexes the array of declared keys, or iterates over it."""
         if len(expression) < 4 or self._partner.get(expression[1]) != expression[-1]:
             return False
         name, bracket, argument = self._tokens[expression.start : expression.start + 3]

@@ -136,9 +136,13 @@ class ScriptCommands:
         self._executor, self._op, self._overlay = executor, op, overlay
         self._read_only, self._savepoint = read_only, overlay.script_savepoint
         self._native = ENABLED and not (op.user or overlay.all_groups)
-        """Whether C may run commands. It checks neither permissions nor the groups of keys."""
+        """Whether the C extension may run the script's commands.
+
+        It must not if permissions or the groups of keys have to be checked.
+        """
         self._last_key = overlay.keys_used + executor.max_keys
-        """The highest value of ``Overlay.keys_used`` that the script may cause."""
+        """The value of ``Overlay.keys_used`` above which the script has exceeded its limit on keys.
+        """
         self._declared = frozenset(op.keys) if overlay.all_groups else ()
         self._reset()
 
@@ -150,7 +154,9 @@ class ScriptCommands:
         self._calls = self._published = 0
         self._max_written = self._overlay.written + self._executor.max_memory
         self._crosses = False
-        """Whether the script has used an undeclared key of another group, or the whole keyspace."""
+        """Whether the script has used an undeclared key of another group, or a command on the whole
+        keyspace.
+        """
 
     @property
     def _backend(self) -> Backend:
@@ -164,7 +170,8 @@ class ScriptCommands:
         return self._script_session
 
     def restart(self) -> None:
-        """Roll back the effects of all calls, because the script is about to run again."""
+        """Roll back the effects of all commands that the script has called, before it runs again.
+        """
         self._overlay.roll_back(self._savepoint)
         self._reset()
 
@@ -182,7 +189,9 @@ class ScriptCommands:
         return Result(_OK, 0, reply, -1, 0, learned, parts)
 
     def run_alone(self) -> bytes:
-        """Run the single command of an ``Eval`` without a script, and return its reply."""
+        """Run the command in an ``Eval`` that has no script, such as ``KEYS`` inside ``MULTI``, and
+        return its reply.
+        """
         try:
             return self.call(3 if self._op.resp3 else 2, [*self._op.args])
         except LimitError:
@@ -306,7 +315,8 @@ class ScriptCommands:
         return array((bulk(b"%d" % seconds), bulk(b"%d" % (milliseconds * 1000))))
 
     def _run_plan(self, plan: Any) -> bytes:
-        """Return the reply of a command that does not consist of operations on keys."""
+        """Return the reply to a script's command that does not translate into operations on keys.
+        """
         self._session.cluster_aware = False  # topology commands set this flag
         if isinstance(plan, Generator):
             plan = self._run_steps(plan)

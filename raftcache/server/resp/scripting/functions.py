@@ -64,7 +64,10 @@ def fcall(session: Session, args: list[bytes]) -> Plan:
 
 
 def _read_and_plan(session: Session, args: list[bytes], count: int) -> Waiting[OpsPlan]:
-    """Read the current libraries, and plan a call. The other calls of the batch share the read."""
+    """Read the current function libraries, and plan an ``FCALL``.
+
+    All calls in the client's batch share one read.
+    """
     value, _ = yield from _read_libraries(session.backend)
     session.functions = functions = session.backend.shared(LibraryCache).functions(value)
     return _plan_call(session, functions, args, count)

@@ -56,8 +56,8 @@ class KeyspaceView:
             raise LimitError(str(exc)) from None
 
     def _changes(self, database: int) -> Iterator[tuple[bytes, bool, bool]]:
-        """Yield each key of ``database`` that has uncommitted changes, whether it is stored, and
-        whether it exists now.
+        """Yield each key of ``database`` that has uncommitted changes, with whether it existed
+        before and whether it exists now.
         """
         for key, (stored, exists) in self._overlay.changed_keys().items():
             if database_of(key) == database:

@@ -105,7 +105,10 @@ class LibraryCache:
         return self._parsed[1]
 
     def functions(self, value: bytes) -> FunctionTable:
-        """Return the functions in the stored libraries ``value``, caching the last result."""
+        """Return the functions of the libraries that are encoded in ``value``.
+
+        The last result is cached.
+        """
         if self._functions[0] != (digest := value[:DIGEST_BYTES]):
             table = {}
             for library in self.parse(value):

@@ -69,14 +69,20 @@ collector.
 """
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
-"""The watchdog's limits on strings and arrays, which it cannot enforce while Python builds one."""
+"""Size limits for the Lua strings and arrays that Python builds in the node's process.
+
+They repeat the watchdog's limits, which it cannot enforce while Python code runs.
+"""
 _IN_PROCESS_RESERVED_BYTES: Final = 8 * 1024 * 1024
-"""Limit on ``Interpreter.reserve``. Python frees the values of a callback in one step."""
+"""Maximum memory that one Python callback of a script may hold in the node's process.
+
+The limit exists because freeing that memory cannot be interrupted.
+"""
 _CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
 _REPORT_INTERVAL_S: Final = 0.05
-"""Time between two calls of a ``CallNode`` with ``POLL``."""
+"""Interval at which a running script has the node check its time limit (see ``POLL``)."""
 MAX_COMMAND_ARGUMENTS: Final = 2**16
 """Maximum number of arguments of one ``redis.call``. ``unpack`` returns fewer than 8,000."""
 _PYTHON_BYTES: Final = 512 * 1024 * 1024
@@ -85,20 +91,30 @@ _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
 """Lua memory usage above which a worker collects garbage as soon as a script has finished."""
 
 POLL, LOG, ACL_CHECK = -1, 0, 1
-"""The values of ``version`` for which a ``CallNode`` does not run a command."""
+"""Special values of the ``version`` argument of a ``CallNode``, which request a check instead of
+running a command.
+"""
 
 CallNode = Callable[[int, list[bytes]], bytes]
-"""A function that takes a ``version`` and arguments, and returns a RESP reply.
+"""The callback through which a script calls the node.
 
-It runs a command with RESP version 2 or 3. With ``ACL_CHECK``, it checks whether the user may run
-the command. With ``POLL``, it checks the script's time limit. An exception aborts the script,
-unless ``Environment.error_reply`` converts it.
+It takes a ``version`` and a command, and returns a RESP reply.
+
+If ``version`` is 2 or 3, it runs the command with that RESP version. With ``ACL_CHECK``, it checks
+whether the user may run the command. With ``POLL``, it checks the script's time limit. An exception
+aborts the script, unless ``Environment.error_reply`` converts it.
 """
 
 QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
-"""The first byte of a message from a worker. The worker exits after ``LAST_RESULT``."""
+"""Message types, which are the first byte of each message from a worker.
+
+The worker exits after ``LAST_RESULT``.
+"""
 REPLY, COMPILE_ERROR, LIMIT_ERROR, TOO_LARGE, ABORTED = b"R", b"C", b"L", b"T", b"A"
-"""The second byte of a result. A RESP reply or an error text follows the first three."""
+"""Result types, which are the second byte of a result message.
+
+The first three types are followed by a RESP reply or an error text.
+"""
 
 
 class ScriptCompileError(Exception):
@@ -114,7 +130,8 @@ class IsolationRequiredError(Exception):
 
 
 class _CallbackError(Exception):
-    """The type of ``_FAILURE``."""
+    """The exception type with which a failed Python callback unwinds into Lua (see ``_FAILURE``).
+    """
 
 
 _FAILURE: Final = _CallbackError()
@@ -142,7 +159,9 @@ class Environment(NamedTuple):
     """Returns the seed for a script that calls ``math.random``."""
     log: Callable[[int, bytes], object]
     error_reply: Callable[[BaseException], bytes | None]
-    """Returns the RESP error for an exception of a ``CallNode`` that scripts may catch."""
+    """A function that converts the exception of a failed command to a RESP error, if scripts may
+    catch it.
+    """
 
 
 class RegisteredFunction(NamedTuple):
@@ -198,24 +217,36 @@ class Interpreter:
             with contextlib.suppress(OSError):
                 extension.LuaWatchdog.define_dispatch(*state)
         self.retired = False
-        """Whether this interpreter must not run another script. Set only in a worker."""
+        """Whether this interpreter must be replaced before another script runs.
+
+        It is set only in a worker process.
+        """
         self._compiled: dict[tuple[bytes, bool], Any] = {}
         self._cached_bytes = 0
 
         self._call_node: CallNode | None = None
         """The executor of the running script's commands, or None if no script is running."""
         self._abort: BaseException | None = None
-        """The reason why the running script must stop."""
+        """The reason why the running script must stop, if any."""
         self._pending_error: bytes | dict[bytes, bytes] | None = None
-        """The error for which a callback has most recently raised ``_FAILURE``."""
+        """The Lua error of the Python callback that failed most recently.
+
+        ``_FAILURE`` is its placeholder.
+        """
         self._needs_reset = False
-        """Whether the script has used any of the state that ``_reset`` restores."""
+        """Whether the script has changed interpreter state that must be reset before the next
+        script.
+        """
         self._resp_version, self._resp3 = 2, False
-        """The RESP version of the script's commands, and whether the client uses RESP3."""
+        """The RESP version that the script has selected for its commands, and whether the client
+        uses RESP3.
+        """
         self._steps, self._poll_at_steps, self._poll_at = 0, _POLL_STEPS, 0.0
         self._report_at = 0.0
         self._reserved = self._retained = 0
-        """Bytes that Python holds for the current callback, and for the rest of the script."""
+        """Bytes that Python holds on behalf of the script: until the current callback returns, and
+        until the script ends.
+        """
         self._reply: list[bytes] = []
         self._pushed: list[Any] = []
         self._pushed_bytes = 0
@@ -225,7 +256,9 @@ class Interpreter:
 
         self.null = lua.eval("newproxy()")  # a Python object would expose its metatable
         self._json = [libraries.Json(self)]
-        """The state of ``cjson``, followed by the results of ``cjson.new``."""
+        """The settings of ``cjson``, followed by those of each instance that ``cjson.new`` has
+        created.
+        """
         constants = {
             b"redis": self._table(_CONSTANTS | _version_constants(version)),
             b"cjson": self._table(libraries.JSON_CONSTANTS),
@@ -351,7 +384,7 @@ class Interpreter:
                 self._reset()
 
     def _reset(self) -> None:
-        """Restore the state that most scripts do not change."""
+        """Reset the interpreter state that the previous script has changed."""
         self._needs_reset = False
         self._abort = self._pending_error = self._random = None
         self._resp_version, self._retained = 2, 0
@@ -403,7 +436,7 @@ class Interpreter:
     # -- limits
 
     def spend(self, steps: int) -> None:
-        """Count work toward ``max_script_steps``, and reach a checkpoint if one is due."""
+        """Count work toward ``max_script_steps``, and let the event loop run if it is due."""
         self._steps += steps
         if self._steps > self._poll_at_steps or self._clock() > self._poll_at:
             self._poll()
@@ -423,12 +456,14 @@ class Interpreter:
             raise MemoryError
 
     def check_size(self, size: int, limit: int) -> None:
-        """Move the script to a worker if it runs in the node and ``size`` exceeds ``limit``."""
+        """Restart the script in a worker process if it runs in the node's process and ``size``
+        exceeds ``limit``.
+        """
         if size > limit and self._watchdog is not None:
             raise IsolationRequiredError
 
     def _poll(self) -> None:
-        """Let the process do other work, and check the limits."""
+        """Let the event loop run, and check the script's limits."""
         limits, watchdog, environment = self._limits, self._watchdog, self._environment
         environment.checkpoint()
         if watchdog is not None and watchdog.exceeded:
@@ -475,7 +510,10 @@ class Interpreter:
         return call
 
     def _push(self, position: int, *args: Any) -> None:
-        """Collect a chunk of a long argument list, which starts at the 1-based ``position``."""
+        """Collect one chunk of a long argument list from Lua.
+
+        ``position`` is the 1-based index of its first argument.
+        """
         size = sum(len(arg) for arg in args if type(arg) is bytes)
         self._pushed_bytes = size if position == 1 else self._pushed_bytes + size
         self.reserve(self._pushed_bytes)
@@ -483,7 +521,10 @@ class Interpreter:
         self.spend(10 * len(args))
 
     def _on_hook(self, steps: int) -> None:
-        """Handle Lua's hook, after ``steps`` instructions that the watchdog has not counted."""
+        """Handle Lua's instruction count hook.
+
+        ``steps`` is the number of instructions that the watchdog has not counted itself.
+        """
         if self._call_node is None:
             return
         try:
@@ -508,7 +549,9 @@ class Interpreter:
             self._abort = self._memory_error() if in_lua else error
 
     def _caught(self, from_python: bool) -> Any:
-        """Return the error that ``_FAILURE`` stands for, if Lua has caught that exception."""
+        """Return the real error of a failed callback if Lua has caught its placeholder,
+        ``_FAILURE``.
+        """
         self._needs_reset = True
         if not from_python:
             return None
@@ -574,7 +617,9 @@ class Interpreter:
         return reply
 
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
-        """Convert the RESP value at ``offset`` to a Lua value, and return it with its end."""
+        """Convert the RESP value at ``offset`` to a Lua value, and return it with the offset after
+        it.
+        """
         end = reply.index(b"\r\n", offset)
         kind, head, offset = reply[offset : offset + 1], reply[offset + 1 : end], end + 2
         if head == b"-1" and kind in b"$*":
@@ -673,7 +718,8 @@ class Interpreter:
         return self._random
 
     def _new_json(self) -> int:
-        """Create the state for a result of ``cjson.new``, and return its index."""
+        """Create the settings for a new ``cjson`` instance (``cjson.new``), and return their index.
+        """
         self._retain(1024)
         self._json.append(libraries.Json(self))
         return len(self._json) - 1
@@ -709,7 +755,7 @@ class Interpreter:
         return b"".join([*self._reply, last]) if self._reply else last
 
     def _emit(self, *tokens: Any) -> None:
-        """Add the next tokens to a long reply."""
+        """Encode the next chunk of a script's long reply, which Lua passes as a list of tokens."""
         data = self._encode_tokens(tokens)
         self._retain(len(data))
         self._reply.append(data)
@@ -939,7 +985,7 @@ _CONSTANTS: Final = {
 
 
 class _AbortedError(Exception):
-    """The node has ended the script."""
+    """The node has aborted the script that this worker is running."""
 
 
 class Program:

@@ -27,10 +27,11 @@ MAX_RESULTS: Final = 7900
 """Maximum number of return values per function. The Lua stack holds 8,000."""
 
 IN_PROCESS_FIELDS: Final = 4096
-"""Maximum number of keys in the hash part of a table in the node's process."""
+"""Maximum number of keys in the hash part of a Lua table for a script in the node's process."""
 IN_PROCESS_VALUES: Final = 32
-"""Number of values that are passed to Lua at once in the node's process. Lua hashes only a sample
-of a long string, so each value may be compared with many others.
+"""Maximum number of values that a library function passes to Lua at once in the node's process.
+
+Lua hashes only a sample of a long string, so each new string may be compared with many others.
 """
 _VALUE_STEPS: Final = 50
 """Steps that one encoded or decoded value counts toward ``max_script_steps``."""
@@ -106,7 +107,9 @@ def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int
 
 
 def _check_results(context: Context, values: Sequence[Any]) -> None:
-    """Move the script to a worker if a function is about to return too many strings."""
+    """Restart the script in a worker process if a library function is about to return too many
+    strings.
+    """
     if len(values) > IN_PROCESS_VALUES:
         context.check_size(sum(type(value) is bytes for value in values), IN_PROCESS_VALUES)
 
@@ -205,13 +208,17 @@ _JSON_SETTINGS: Final[dict[str, tuple[tuple[Any, Any], ...]]] = {
     "encode_invalid_numbers": ((False, (*_SWITCH, b"null")),),
     "decode_invalid_numbers": ((True, _SWITCH),),
 }
-"""The configuration functions, with the default and the allowed values of each argument."""
+"""The configuration functions of ``cjson``, with the default and the allowed values of each
+argument.
+"""
 _JSON_DEFAULTS: Final = {
     name: tuple(default for default, _ in each) for name, each in _JSON_SETTINGS.items()
 }
 JSON_NAMES: Final = ("encode", "decode", *_JSON_SETTINGS)
 _IN_PROCESS_JSON_BYTES: Final = 256 * 1024
-"""Size of the longest text that is decoded in the node's process, where that cannot be paused."""
+"""Maximum size of a JSON text that ``cjson.decode`` parses in the node's process, because parsing
+cannot be interrupted.
+"""
 _QUOTE_CHUNK_BYTES: Final = 8192
 _SPECIAL: Final = re.compile(rb'[\x00-\x1f"\\/\x7f]')
 _SHORT_ESCAPES: Final = {8: b"\\b", 9: b"\\t", 10: b"\\n", 12: b"\\f", 13: b"\\r"}

@@ -23,21 +23,28 @@ from raftcache.server.resp.plans import DeferredPlan, Waiting
 from raftcache.server.resp.session import Session
 
 MAY_HOLD_SCRIPTS: Final = frozenset((Eval, Atomic))
-"""The types of operations whose results ``record_outcomes`` must see."""
+"""The operation types that can contain scripts, whose results must be passed to
+``record_outcomes``.
+"""
 
 
 class Outcome(msgspec.Struct, array_like=True, gc=False):
-    """What a script did besides reading and writing keys."""
+    """The side effects of a script other than key changes, such as Pub/Sub messages and ACL
+    denials.
+    """
 
     messages: list[Publication] = []
     denials: list[Denial] = []
     flushed: list[int] = []
     """The databases that the script flushed, or -1 for ``FLUSHALL``."""
     replies: list[bytes] = []
-    """The reply to each of ``messages``. The client's node fills this list as it publishes them."""
+    """The reply to each ``PUBLISH`` in ``messages``.
+
+    The client's node fills this list as it publishes them.
+    """
 
     def to_parts(self) -> tuple[Result, ...]:
-        """Return the outcome as the ``parts`` of the result of an ``Eval``."""
+        """Encode these side effects as the ``parts`` of the script's result."""
         return (Result(Status.OK, value=msgspec.msgpack.encode(self)),)
 
 

@@ -31,9 +31,14 @@ from raftcache.server.resp.scripting import lua
 from raftcache.server.resp.scripting.time_limit import TimeLimit
 
 ACL_CHECK: Final = lua.ACL_CHECK
-"""The ``version`` with which ``redis.acl_check_cmd`` calls ``ScriptHost.call``."""
+"""The value of ``version`` that makes ``ScriptHost.call`` check permissions, for
+``redis.acl_check_cmd``.
+"""
 POLL: Final = lua.POLL
-"""The ``version`` with which a long script calls ``ScriptHost.call`` about every 50 ms."""
+"""The value of ``version`` that makes ``ScriptHost.call`` check the time limit.
+
+A long script uses it about every 50 ms.
+"""
 MAX_INTERPRETERS: Final = 8
 """Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
@@ -86,7 +91,8 @@ class ScriptHost(Protocol):
         ...
 
     def restart(self) -> None:
-        """Roll back the effects of all calls, because the script is about to run again."""
+        """Roll back the effects of all commands that the script has called, before it runs again.
+        """
         ...
 
 
@@ -95,7 +101,7 @@ class CompileError(RedisError):
 
 
 class _NoHost:
-    """The host of a script that is only compiled."""
+    """A ``ScriptHost`` for a script that is only compiled, and so cannot call commands."""
 
     def __init__(self, backend: Backend) -> None:
         self._now = backend.service.runtime.now
@@ -130,11 +136,12 @@ class LuaRunner:
         self._idle: list[lua.Interpreter] = []
         self._interpreters = 0
         self._isolated: dict[bytes, tuple[int, int]] = {}
-        """The scripts whose latest attempts in the node's process failed, by name.
+        """The scripts that recently had to move from the node's process to a worker, by name.
 
-        Each value is the number of runs that still go directly to a worker, and the number that
-        will after the next failure. That number doubles, so one large run does not affect later
-        runs, and a script that always needs a worker is rarely run twice.
+        Each value is a pair: the number of runs that still go directly to a worker, and the number
+        to use after the next failure. The second number doubles with each failure. One large run
+        therefore has little effect on later runs, and a script that always needs a worker is rarely
+        run twice.
         """
         arguments = [*self._limits, max_bytes, REDIS_VERSION, core.__file__ if ENABLED else ""]
         self._workers = _WorkerPool(
@@ -225,7 +232,9 @@ class LuaRunner:
         return new
 
     def _skip_attempt(self, name: bytes) -> bool:
-        """Return whether this run of a script in ``_isolated`` goes directly to a worker."""
+        """Return whether this run of a script goes directly to a worker, because recent runs needed
+        one.
+        """
         remaining, backoff = self._isolated[name]
         self._isolated[name] = max(0, remaining - 1), backoff
         return remaining > 0
@@ -272,7 +281,7 @@ class LuaRunner:
 
 
 def _reply_to(query: bytes, host: ScriptHost) -> bytes:
-    """Return the reply to a query from a worker."""
+    """Handle a request from a worker's script, such as a ``redis.call``, and return the reply."""
     checkpoint()  # each step copies the query, which may be large
     version, args = _decode_query(memoryview(query)[1:])
     checkpoint()
@@ -375,8 +384,10 @@ class _WorkerPool:
             self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
 
     def _grow(self, releases: int) -> None:
-        """Add a worker if fibers are still waiting and the count of released workers still equals
-        ``releases``.
+        """Start another worker if scripts are still waiting and no worker has become idle in the
+        meantime.
+
+        ``releases`` is the count of worker releases when the wait began.
         """
         self._timer_set = False
         if self._waiters and releases == self._releases:

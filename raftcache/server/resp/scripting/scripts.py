@@ -40,7 +40,7 @@ from raftcache.server.resp.session import Session
 _command = partial(CommandSpec, "scripting")
 _CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _COUNTS: Final = {b"%d" % count: count for count in range(64)}
-"""The usual values of ``numkeys``."""
+"""The common values of the ``numkeys`` argument, parsed in advance."""
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 
 # Module-level alias: looking up an enum member is about 10 times slower.

@@ -14,14 +14,16 @@ from raftcache.cache.errors import LimitError
 from raftcache.config.limits import Limits
 
 KEY_S: Final = 0.005
-"""Time that is exempt from the limit when a script first accesses a key, which may be on another
-node.
+"""Time that is not counted toward a script's limit when it first accesses a key, because the key
+may have to be read from another node.
 """
 ELEMENT_S: Final = 25e-6
 """Additional time that a script may run for each of its arguments, keys and elements."""
 CALL_S: Final = 100e-6
-"""Additional time that a script may run for each command that it calls, up to one command per
-argument, key and element.
+"""Extra time that a script may run for each command that it calls.
+
+The number of commands that count is limited to the number of the script's arguments, keys and
+elements.
 """
 
 
@@ -44,7 +46,8 @@ class TimeLimit:
         self._keys, self._elements, self._used_s = keys, 0, 0.0
 
     def check(self, now: float, keys: int = 0, calls: int = 0) -> None:
-        """Count the time since the previous check.
+        """Add the time since the previous check to the script's running time, and enforce the
+        limit.
 
         One interval counts as at most half of the limit, so that a single long command or a pause
         of the process does not end the script.

@@ -211,8 +211,9 @@ class BlockedCommand:
         """Join the wait queues, and stay in them until the command ends.
 
         Returns:
-            The reply, or None if the client must join the queues again, because the idempotency
-            session of its pop has been used without yielding an element.
+            The reply, or None if the client must join the queues again. That happens if an attempt
+            to pop found no element, because the next attempt needs a new idempotency sequence
+            number.
         """
         service, ops = self._backend.service, self._leader_ops()
         pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
@@ -247,9 +248,11 @@ class BlockedCommand:
         return None if reply in NULL_REPLIES else reply
 
     def _leader_ops(self) -> Mapping[int, Idempotent | Query]:
-        """Return the operations that leaders may execute for the client, by group.
+        """Return the operations that the groups' leaders may execute for the blocked client, by
+        group.
 
-        A pop on keys in several groups has none, because each leader could remove an element.
+        The result is empty for a pop on keys of several groups, because each leader could remove an
+        element.
         """
         attempt, service = self._attempt(), self._backend.service
         groups = service.topology.slots.groups_of(attempt.keys)
@@ -366,7 +369,7 @@ class BlockedCommand:
             self._interrupt()
 
     def _interrupt(self) -> None:
-        """Wake the command once its pop can no longer be executed by a leader."""
+        """Wake the blocked command as soon as no leader can pop an element for it anymore."""
         if self._waiter is not None:
             self._backend.service.waits.interrupt(self._waiter)
 

@@ -80,7 +80,10 @@ class CommandAttempt:
     # -- operations
 
     def make_op(self, *arguments: bytes, name: str = "") -> Simple:
-        """Return the operation for the command ``name``, by default the attempted command."""
+        """Return the operation for the command ``name`` with ``arguments``.
+
+        ``name`` defaults to the client's command.
+        """
         spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
