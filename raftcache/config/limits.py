@@ -279,7 +279,8 @@ class Limits(BaseModel):
         "Limits",
         "Where Lua scripts run. With auto, scripts of users with full permissions run in the node's"
         " process, as in Redis, and all others run in sandboxed worker processes. With process, all"
-        " scripts run in workers, which is slower but contains vulnerabilities in Lua.",
+        " scripts run in workers, which is slower but protects the node from vulnerabilities in"
+        " Lua.",
         default="auto",
     )
     max_backups: Integer = setting(

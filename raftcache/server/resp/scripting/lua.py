@@ -10,7 +10,7 @@ An ``Interpreter`` runs in one of two places (see ``runner``):
   uninterruptible step short. A script that needs more raises ``IsolationRequiredError``.
 - A worker process runs this file, and communicates with its node over a single socket (see
   ``runtime.subprocess_worker``). Before the first script arrives, a seccomp filter blocks access to
-  everything else. This contains vulnerabilities in Lua, such as CVE-2025-49844.
+  everything else. This limits the damage from a vulnerability in Lua, such as CVE-2025-49844.
 """
 
 # To minimize the attack surface, the worker loads only ``lua_libraries`` and the C extension.
