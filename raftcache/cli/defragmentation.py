@@ -69,8 +69,7 @@ class Defragmenter:
             self._timer.cancel()
 
     def step(self) -> None:
-        """Do a bounded amount of defragmentation, and return free memory to the operating system.
-        """
+        """Do one step of defragmentation, and return free memory to the operating system."""
         self._defragment()
         core.release_slabs(RELEASED_SLABS)
         self._trim_malloc()

@@ -223,8 +223,7 @@ class Operations(Generic[V]):
         return self
 
     def _using(self, driver: Driver) -> Self:
-        """Return a copy of this namespace that waits through another driver (blocking or asyncio).
-        """
+        """Return a copy of this namespace that uses another driver (blocking or asyncio)."""
         other = copy.copy(self)
         other._driver = driver
         return other

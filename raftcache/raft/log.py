@@ -208,8 +208,7 @@ class Log:
         return True
 
     def delete_unused_snapshot(self, index: int) -> None:
-        """Delete the stored snapshot at ``index``, unless it has become the log's current snapshot.
-        """
+        """Delete the stored snapshot at ``index``, unless it is the log's current snapshot."""
 
     def compact(self, snapshot_index: int) -> None:
         """Compact the log after a snapshot has been stored.

@@ -43,8 +43,7 @@ class WorkerError(Exception):
 
 
 class WorkerTimeoutError(WorkerError):
-    """The child process was killed because it sent no message for too long while running a request.
-    """
+    """The child process was killed because it sent no message for too long during a request."""
 
 
 MessageHandler = Callable[[bytes | WorkerError], object]

@@ -168,8 +168,7 @@ class Budgets:
         return self._forecast(group, demand)
 
     def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
-        """Return the memory budget that a leader sets after the controller has sent it ``grant``.
-        """
+        """Return the memory budget that a leader sets for the controller's ``grant``."""
         return budget_planner.granted_budget(grant, budget, used, pinned)
 
     def is_in_effect(self, memory_limit: int) -> bool:

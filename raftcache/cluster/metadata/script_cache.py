@@ -113,8 +113,7 @@ class ScriptStore:
             self._merge(file.read())
 
     def source_of(self, code: bytes) -> Source:
-        """Return the shared ``Source`` object for ``code``, without adding the script to the cache.
-        """
+        """Return the shared ``Source`` object for ``code``, without caching the script."""
         sha = sha_of(code)
         return self._referenced.setdefault(sha, Source(sha, code))
 

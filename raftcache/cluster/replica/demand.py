@@ -226,8 +226,7 @@ class DemandTracker:
         return now < self._deadline
 
     def recheck(self) -> None:
-        """Check the waiting writes after this group's budget or another group's demand has changed.
-        """
+        """Check the waiting writes after a change of the budget or of other groups' demand."""
         self.credit = 0
         if self.holding and self._request is not None and not self._must_wait(self._request):
             self._resume()

@@ -141,8 +141,7 @@ class Serving(Protocol):
         ...
 
     def admit(self, op: object) -> None:
-        """Raise ``KeyLockedError`` if ``op`` needs elements that are reserved for a blocked client.
-        """
+        """Raise ``KeyLockedError`` if ``op`` needs elements reserved for a blocked client."""
         ...
 
     def serve(self) -> None:
@@ -158,8 +157,7 @@ class Waiters(Protocol):
     """The clients that are blocked on a group's keys (see ``cluster.blocking.wait_queues``)."""
 
     def attach(self, overlay: Overlay) -> Serving:
-        """Return the object that serves the blocked clients during the evaluation on ``overlay``.
-        """
+        """Return the object that serves blocked clients during the evaluation on ``overlay``."""
         ...
 
     def is_reserved(self, key: Lockable | None) -> bool:
@@ -897,8 +895,7 @@ def is_evaluated(op: object) -> bool:
 def _end_serving(
     serving: Serving, ended: AttemptEnded, batch: Batch, outcome: ProposalOutcome, results: Results
 ) -> None:
-    """Report the outcome of a log entry to the blocked clients that it serves, and call ``ended``.
-    """
+    """Report the outcome of a log entry to the blocked clients it serves, and call ``ended``."""
     invalid = outcome is _APPLIED and results[0].status is not Status.OK
     try:
         serving.end(_NOT_APPLIED if invalid else outcome)

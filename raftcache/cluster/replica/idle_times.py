@@ -49,8 +49,7 @@ class IdleTimes:
             self._keys[key] = now, self._keys.pop(key)[1]
 
     def update(self, now: float) -> None:
-        """Add keys to the sample, in proportion to the number of keys created since the last call.
-        """
+        """Add keys to the sample, in proportion to the keys created since the last call."""
         table = self._cache.table
         if table.version != self._version:
             self._version, self._active_at = table.version, now
@@ -92,8 +91,7 @@ class IdleTimes:
             self._is_unused(key)
 
     def oldest_s(self, now: float) -> float:
-        """Return the longest idle time of a sampled key in seconds, or infinity if it is unknown.
-        """
+        """Return the longest idle time of a sampled key in seconds, or infinity if unknown."""
         self.update(now)
         while self._keys:
             key = next(iter(self._keys))

@@ -541,8 +541,7 @@ class Replica:
             self._read(batch)
 
     def _on_unlocked(self, batch: Batch) -> None:
-        """Resume a batch whose locked keys were released, before another transaction can lock them.
-        """
+        """Resume a batch whose locked keys were released, before another transaction locks them."""
         if batch.kind not in MUTATING_KINDS:
             # The read was confirmed before it began to wait, so any later state is recent enough.
             self._serve_read(batch, self.clock.now_ms())

@@ -225,8 +225,7 @@ class Forwarder:
         return sum(len(each) for fragments in self._fragments.values() for each in fragments)
 
     def on_in_progress(self, node: str, message: InProgress) -> None:
-        """Restart the timeouts of the forwarded batches that ``node`` reports as still in progress.
-        """
+        """Restart the timeouts of forwarded batches that ``node`` reports as still in progress."""
         now = self._runtime.now()
         for batch in map(self._sent.get, message.ids):
             if batch is not None and batch.sent_to == node:

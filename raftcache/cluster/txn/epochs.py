@@ -97,8 +97,7 @@ class Member:
 
     @property
     def shares_evaluation(self) -> bool:
-        """Whether the sequencer evaluates the transaction and may commit it together with others.
-        """
+        """Whether the sequencer evaluates the transaction and may commit it with others."""
         return self.evaluated and type(self.op) is not Idempotent and not self.may_wait
 
     def result(self, parts: tuple[Result, ...]) -> Result:

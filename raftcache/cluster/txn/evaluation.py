@@ -209,8 +209,7 @@ class CrossGroupEvaluator:
 
 
 class _Evaluation:
-    """One cross-group evaluation, including its retries. All methods except ``end`` run in a fiber.
-    """
+    """One cross-group evaluation, with its retries. All methods except ``end`` run in a fiber."""
 
     def __init__(
         self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew

@@ -88,8 +88,7 @@ class KeyReader:
         return replica is not None and (replica.raft.is_leader or replica.raft.nearly_caught_up)
 
     def prefetch(self, keys: Collection[bytes]) -> None:
-        """Read in parallel those of ``keys`` that are not available locally. Failures are ignored.
-        """
+        """Read in parallel the ``keys`` that are not available locally. Failures are ignored."""
         remote = [
             key
             for key in checkpointed(keys)

@@ -331,8 +331,7 @@ class Sequencer:
                 self._run_alone(commit)
 
     def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
-        """Add the next transactions of ``pipeline`` to ``commit``, until one cannot be part of it.
-        """
+        """Add the next transactions of ``pipeline`` to ``commit``, until one cannot join it."""
         evaluated, submission = pipeline.members[0].evaluated, pipeline.submission
         if commit.pipelines:
             first = commit.pipelines[0].submission
@@ -373,8 +372,7 @@ class Sequencer:
         return {*self._slots.groups_of([key for key in member.keys if type(key) is bytes])}
 
     def _release(self, commit: _Commit, except_groups: set[int]) -> None:
-        """Let other commits use the keys of ``commit``, except for the keys in ``except_groups``.
-        """
+        """Let other commits use the keys of ``commit``, except those in ``except_groups``."""
         keys, commit.keys, locked = commit.keys, [], self._locked
         for key in keys:
             if except_groups and type(key) is bytes and self._slots.group_of(key) in except_groups:

@@ -260,8 +260,7 @@ class Recorder:
     # -- recording from a local replica (``replica.ChangeListener``)
 
     def _choose_source(self, recording: _Recording) -> None:
-        """Record changes from the local replica, if there is one and the history would have no gap.
-        """
+        """Record changes from the local replica, if there is one and that leaves no gap."""
         replica, now = self._replicas.get(recording.group), self._now()
         if replica is None or replica.raft.fail_stop.stop is not None:
             self._detach(recording)

@@ -165,8 +165,7 @@ def _includes(topic: _Topic, key: bytes) -> bool:
 
 
 class Watcher:
-    """One client's stream of events. Call ``wait`` and ``take`` alternately, and finally ``close``.
-    """
+    """One client's stream of events. Call ``wait`` and ``take`` alternately, then ``close``."""
 
     def __init__(
         self,

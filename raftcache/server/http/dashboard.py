@@ -18,8 +18,7 @@ def _read_asset(name: str) -> str:
 
 
 def hash_source(content: bytes) -> str:
-    """Return the ``'sha256-...'`` expression that allows ``content`` in a Content Security Policy.
-    """
+    """Return the ``'sha256-...'`` source that allows ``content`` in a Content Security Policy."""
     return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
 
 

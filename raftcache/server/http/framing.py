@@ -77,8 +77,7 @@ def too_many_fields() -> ProblemError:
 
 
 def too_much_framing() -> ProblemError:
-    """Return the problem for a chunked body whose chunk extension or trailer section is too long.
-    """
+    """Return the problem for a chunked body whose chunk extension or trailer is too long."""
     return malformed(
         f"A chunk extension or the trailer section exceeds {MAX_FIELDS_BYTES} bytes. Nothing was"
         " applied.",

@@ -691,8 +691,7 @@ def _payload_bytes(commands: Sequence[Command]) -> int:
 
 
 def _stored_bytes(commands: Sequence[Command]) -> int:
-    """Estimate the memory that a key will use on the target, given the ``commands`` that create it.
-    """
+    """Estimate a key's memory use on the target, given the ``commands`` that create it."""
     size = float(KEY_OVERHEAD_BYTES)
     for command in commands:
         factor, overhead = ELEMENT_COSTS.get(command[0], (1, 0))

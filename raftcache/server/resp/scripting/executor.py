@@ -170,8 +170,7 @@ class ScriptCommands:
         return self._script_session
 
     def restart(self) -> None:
-        """Roll back the effects of all commands that the script has called, before it runs again.
-        """
+        """Roll back the effects of all of the script's commands before the script runs again."""
         self._overlay.roll_back(self._savepoint)
         self._reset()
 
@@ -315,8 +314,7 @@ class ScriptCommands:
         return array((bulk(b"%d" % seconds), bulk(b"%d" % (milliseconds * 1000))))
 
     def _run_plan(self, plan: Any) -> bytes:
-        """Return the reply to a script's command that does not translate into operations on keys.
-        """
+        """Return the reply to a script's command that has no operations on keys."""
         self._session.cluster_aware = False  # topology commands set this flag
         if isinstance(plan, Generator):
             plan = self._run_steps(plan)

@@ -130,8 +130,7 @@ class IsolationRequiredError(Exception):
 
 
 class _CallbackError(Exception):
-    """The exception type with which a failed Python callback unwinds into Lua (see ``_FAILURE``).
-    """
+    """The exception with which a failed Python callback unwinds into Lua (see ``_FAILURE``)."""
 
 
 _FAILURE: Final = _CallbackError()
@@ -718,8 +717,7 @@ class Interpreter:
         return self._random
 
     def _new_json(self) -> int:
-        """Create the settings for a new ``cjson`` instance (``cjson.new``), and return their index.
-        """
+        """Create the settings for a ``cjson`` instance (``cjson.new``), and return their index."""
         self._retain(1024)
         self._json.append(libraries.Json(self))
         return len(self._json) - 1

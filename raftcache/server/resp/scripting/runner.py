@@ -91,8 +91,7 @@ class ScriptHost(Protocol):
         ...
 
     def restart(self) -> None:
-        """Roll back the effects of all commands that the script has called, before it runs again.
-        """
+        """Roll back the effects of all of the script's commands before the script runs again."""
         ...
 
 
