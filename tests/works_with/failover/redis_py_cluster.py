@@ -1,8 +1,9 @@
-"""redis-py's cluster client: topology discovery."""
+"""redis-py's cluster client: topology discovery; the application repeats a write after UNCERTAIN."""
 
 from concurrent.futures import ThreadPoolExecutor
 
 from redis.cluster import ClusterNode, RedisCluster
+from redis.exceptions import ResponseError
 
 nodes = [ClusterNode("127.0.0.1", port) for port in (6379, 6380, 6381)]
 cache = RedisCluster(startup_nodes=nodes, socket_timeout=2)
@@ -11,7 +12,13 @@ running = True
 
 def simulate_user(user: str) -> None:
     while running:
-        cache.set(user, "here")
+        try:
+            cache.set(user, "here")
+        except ResponseError as error:
+            # If leadership moved after discovery, a surviving node forwards to the killed one.
+            if not str(error).startswith("UNCERTAIN"):
+                raise
+            cache.set(user, "here")
         assert cache.get(user) == b"here"
 
 
