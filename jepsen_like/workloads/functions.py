@@ -37,14 +37,15 @@ class FunctionClient(SelfCheckingClient):
                 f"#!lua name={self._name}\n"
                 f"redis.register_function('{self._name}', function() return {version} end)"
             )
-            await self._execute("FUNCTION", "LOAD", "REPLACE", source)
+            await self._execute("FUNCTION", "LOAD", "REPLACE", source, multi_step=True)
             self._unknown.remove(version)
             self._acknowledged = version
             await self._call()
 
     async def _call(self) -> None:
         try:
-            version = await self._execute("FCALL", self._name, "1", next(self._names))
+            key = next(self._names)
+            version = await self._execute("FCALL", self._name, "1", key, multi_step=True)
         except ValueError as error:
             if "Function not found" not in str(error):  # other clients send FUNCTION FLUSH
                 raise

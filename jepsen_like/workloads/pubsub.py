@@ -95,6 +95,8 @@ class ReceivedMessages:
 
     numbers: dict[bytes, list[int]] = field(default_factory=dict)
     events: Counter[bytes] = field(default_factory=Counter)
+    subscribed: bool = False
+    """Whether the subscriptions are final. Until then, a message may match two of them in turn."""
 
 
 class PubSubWorkload(PushClient):
@@ -192,6 +194,8 @@ class PubSubWorkload(PushClient):
                     "duplicate keyspace notification", f"{key!r} on {connection.node}"
                 )
             return
+        if not received.subscribed:
+            return
         key, text = data.split()
         numbers = received.numbers.setdefault(key, [])
         if (push[0] == b"smessage") != (key in self._sharded):
@@ -249,7 +253,7 @@ class PubSubWorkload(PushClient):
         await connection.execute(
             *commands, *[(b"psubscribe", b"__keyspace@0__:published%b*" % namespace)] * events
         )
-        since = self._host.time_s
+        since, received.subscribed = self._host.time_s, True
         missing = partial(self._missing, received, since, events)
         try:
             while not self._stopped:

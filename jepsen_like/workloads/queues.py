@@ -439,7 +439,8 @@ class QueueWorkload(SelfCheckingClient):
         else:
             commands = [self._push(key, "wake", "x") for _ in range(1 + (self._kind == "stream"))]
         for command in commands:
-            await self._execute(*("EVAL", _SCRIPT, "0") * (rng.random() < 0.25), *command)
+            script = ("EVAL", _SCRIPT, "0") * (rng.random() < 0.25)
+            await self._execute(*script, *command, multi_step=True)
 
     async def _check_wakeup(
         self, blocked_consumer: asyncio.Future[Any], node: str, key: str, since: float
@@ -457,9 +458,8 @@ class QueueWorkload(SelfCheckingClient):
                     return
                 # A write to the queue itself would wake the consumer once more.
                 await self._call(client, TIMEOUT_S, "SET", f"{{{key}}}probe", "x")
-                if self._kind != "stream" and not await self._call(
-                    client, TIMEOUT_S, "EXISTS", key
-                ):
+                exists = await self._call(client, TIMEOUT_S, "EXISTS", key)  # waits for any lock
+                if not exists and self._kind != "stream":
                     return
         finally:
             await client.close()

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count, islice
 from typing import Any, Final
 
@@ -98,8 +98,11 @@ class SelfCheckingClient:
     async def _pause(self) -> None:
         await self._host.think(self._random.uniform(*THINK_RANGE_S))
 
-    async def _execute(self, *command: str) -> Any:
+    async def _execute(self, *command: str, multi_step: bool = False) -> Any:
         """Send a command to a random node and return the reply.
+
+        Args:
+            multi_step: Whether the command may consist of steps that each have their own timeout.
 
         Raises:
             Rejected: The command was not applied.
@@ -109,7 +112,7 @@ class SelfCheckingClient:
         if node not in self._clients:
             self._clients[node] = self._host.resp(node)
         client = self._clients[node]
-        with self._host.detect_hang(node, command[0]):
+        with nullcontext() if multi_step else self._host.detect_hang(node, command[0]):
             (reply,) = await client.send([command], TIMEOUT_S)
         return client.check_reply(reply)
 

@@ -34,7 +34,7 @@ class SimPubSubWorkload(PubSubWorkload):
         """The result of each message that a node has tried to publish."""
         self._receivers: defaultdict[bytes, set[str]] = defaultdict(set)
         self._batches: Counter[tuple[str, int]] = Counter()
-        """Number of batches that each node and incarnation has sent."""
+        """The highest sequence number that each node and incarnation has sent."""
         checker.node_listeners.append(self._on_node)
 
     def _commands(self, key: bytes, number: int) -> list[Args]:
@@ -67,9 +67,13 @@ class SimPubSubWorkload(PubSubWorkload):
         **options: Any,
     ) -> None:
         own = [each.data for each in messages if each.channel == self._channel]
+        if ABORTED in own:
+            self._host.violation("message of an aborted script published", node.name)
+        # A transaction that should abort commits if the write before it fails, and publishes 0.
+        own = [data for data in own if not data.endswith(b" 0")]
         for data in own:
-            if data in self._outcomes or data == ABORTED:
-                self._host.violation("repeated or aborted message published", repr(data))
+            if data in self._outcomes:
+                self._host.violation("message published twice", repr(data))
             self._outcomes[data] = Status.UNKNOWN
 
         def finished(results: Sequence[Result]) -> None:
@@ -95,10 +99,11 @@ class SimPubSubWorkload(PubSubWorkload):
     ) -> None:
         for message in request.messages:
             self._receivers[message.data].add(node.name)
-        self._batches[sender, request.incarnation] += sender == node.name
+        if sender == node.name:
+            self._batches |= {(sender, request.incarnation): request.number}
         receive(sender, request)
         # A node that counts more messages than were sent does not notice when it misses them.
         for name, each in node.channels._senders.items():
             if max(each.known, each.received) > (sent := self._batches[name, each.incarnation]):
-                details = f"{node.name} has {each} for {name}, which has sent {sent} batches"
+                details = f"{node.name} has {each} for {name}, whose last number is {sent}"
                 self._host.violation("wrong Pub/Sub sequence number", details)

@@ -101,7 +101,7 @@ class SimWatchWorkload(WatchWorkload):
             found = (decode_versions(record.versions) if record.versions else {}).items()
             skipped = [x for x in range(after + 1, index) if x in log and _is_reported(log[x])]
             matches = entry.cleared or entry.required.items() <= found <= entry.allowed.items()
-            if index <= after or skipped or record.cleared != entry.cleared or not matches:
+            if index <= after or skipped or entry.cleared > record.cleared or not matches:
                 self._host.violation(
                     "change history differs from the log",
                     f"group {group} on {node}: {record} follows entry {after}; the log has {entry},"

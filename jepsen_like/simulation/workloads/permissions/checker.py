@@ -51,6 +51,10 @@ class PermissionChecker:
         self._logged: list[_Table] = []
         self._last = UserTable()
         self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
+        self._self_renewed_at: defaultdict[str, float] = defaultdict(float)
+        """The simulated time until which each node may have renewed its own lease, because it did
+        not know of any users.
+        """
         self._stored_tokens: set[str] = set()
         self._denied_tokens: set[str] = set()
         checker.entry_listeners.append(self._on_entry)
@@ -88,30 +92,33 @@ class PermissionChecker:
         history, new = self._adopted[node], self._describe(table)
         if new.version < history[-1].version:
             self._scheduler.violation("older user table adopted", f"{node}: {new}")
+        if history[-1].version <= NO_USERS:
+            self._self_renewed_at[node] = new.since
         if history[-1].rules.number and new.identity != history[-1].identity:
             history.append(new._replace(rules=Rules()))  # the user was deleted in between
         if new.version != history[-1].version or new.rules != history[-1].rules:
             history.append(new)
         adopt(table)
 
-    def _usable_until(self, version: int) -> float:
-        """Return the simulated time at which the last lease on a table must have ended."""
+    def _usable_until(self, node: str, version: int) -> float:
+        """Return the simulated time at which the lease of ``node`` on a table must have ended."""
         replaced_at = next((x.since for x in self._logged if x.version > version), math.inf)
-        return replaced_at + LEASE_S * CLOCK_MARGIN
+        return max(replaced_at, self._self_renewed_at[node]) + LEASE_S * CLOCK_MARGIN
 
     def check_leases(self) -> None:
         """Check that no node trusts a replaced table for longer than ``acl_lease``."""
         for name, node in self._cluster.nodes.items():
             version, remaining_s = node.users.table.version, node.users._valid_until - node.now()
             until = self._scheduler.now + remaining_s
-            if version > NO_USERS and remaining_s > 0 and until > self._usable_until(version):
+            if version > NO_USERS and remaining_s > 0 and until > self._usable_until(name, version):
                 details = f"{name} trusts the replaced version {version} until {until:.3f} s"
                 self._scheduler.violation("ACL lease too long", details)
 
     def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
         """Return a function to call once ``node`` has acknowledged the change to ``rules``."""
         nodes, began, first = self._cluster.nodes, self._scheduler.now, len(self._logged)
-        if (server := nodes.get(node)) is None:
+        is_change = rules.number or (self._logged and self._logged[-1].rules.number)
+        if (server := nodes.get(node)) is None or not is_change:
             return lambda: None
         connections = server._connections.copy()
         peers = [nodes[x] for x in server.peers.connected_nodes if x in nodes]
@@ -119,11 +126,12 @@ class PermissionChecker:
 
         def on_acknowledged() -> None:
             version = next((x.version for x in self._logged[first:] if x.rules == rules), 0)
-            if self._scheduler.now - began > ACK_TIMEOUT_S / CLOCK_MARGIN:
+            timed_out = self._scheduler.now - began > ACK_TIMEOUT_S / CLOCK_MARGIN
+            if timed_out or nodes.get(node) is not server:
                 return
-            for each in (server, *peers):
-                connected = server._connections[each.name] == connections[each.name]
-                if connected and each.users.table.version < version:
+            connected = [x for x in peers if server._connections[x.name] == connections[x.name]]
+            for each in (server, *connected) if connected else ():
+                if each.users.table.version < version:
                     details = f"{node} replied before {each.name} had the rules {rules.number}"
                     self._scheduler.violation("ACL change acknowledged too early", details)
 
@@ -143,7 +151,7 @@ class PermissionChecker:
         tables = self._tables(node, since)
         self._cluster.counts["ACL decisions checked"] += 1
         if permitted:
-            usable = [x.rules for x in tables if since <= self._usable_until(x.version)]
+            usable = [x.rules for x in tables if since <= self._usable_until(node, x.version)]
             valid = all(any(rules.grants(need) for rules in usable) for need in needs)
         else:
             valid = any(not x.rules.grants(need) for x in tables for need in needs)
