@@ -269,7 +269,9 @@ def restore_throughput() -> None:
 
 
 @contextlib.contextmanager
-def randomized_knobs(seed: int, fraction: float, focus: Sequence[str] = ()) -> Iterator[None]:
+def randomized_knobs(
+    seed: int, fraction: float, focus: Sequence[str] = (), *, slow: bool = False
+) -> Iterator[None]:
     """Reduce a random subset of limits for the duration of the context.
 
     Each limit has its own random generator, so adding a limit does not change which other limits a
@@ -278,6 +280,8 @@ def randomized_knobs(seed: int, fraction: float, focus: Sequence[str] = ()) -> I
     Args:
         fraction: Probability of reducing each limit in ``KNOBS``.
         focus: Modules and packages of raftcache that the run concentrates on.
+        slow: Whether the run has the slowest hardware. Small stages would then make one script
+            delay its group for longer than a request's timeout, even without faults.
     """
 
     def knob_rng(name: str) -> random.Random:
@@ -295,6 +299,8 @@ def randomized_knobs(seed: int, fraction: float, focus: Sequence[str] = ()) -> I
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
         for name, limits in KNOBS.items():
+            if slow and name == "cache.engine.staging":
+                continue
             frequent = is_within(name, (*RARELY_REACHED_MODULES, *focus))
             probability = max(fraction, FREQUENT_PROBABILITY * frequent)
             for limit, reduced in limits.items():

@@ -593,7 +593,12 @@ def _run(
         )
         with (
             simulated(sim_run.marks),
-            randomized_knobs(seed, options.buggify / 2, sim_run.marks.focus),
+            randomized_knobs(
+                seed,
+                options.buggify / 2,
+                sim_run.marks.focus,
+                slow=options.slowness == max(SLOWNESS),
+            ),
             no_process_metrics,
             patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
             metering,
