@@ -50,8 +50,13 @@ class ReadSetChecker:
 
         def matches(reads: ReadSet, key: bytes, state: KeyState) -> bool:
             # Locks do not prevent expiration, eviction and flushes.
-            lapsed = state.lapsed and state.position > first
-            return lapsed or reads[key] == (0 if state.entry is None else state.entry.version)
+            if state.lapsed and state.position > first:
+                return True
+            if (entry := state.entry) is None:
+                return reads[key] == 0
+            # The log entry that removes an expired key can also hold the evaluation that missed it.
+            expired = 0 < entry.deadline <= timeline.time_ms(state.group)
+            return reads[key] == entry.version or (expired and reads[key] == 0)
 
         self._cluster.counts["read sets checked"] += 1
         keys = [timeline.find_conflict(x, partial(matches, x), first, last) for x in candidates]
