@@ -10,11 +10,12 @@ from __future__ import annotations
 import enum
 import random
 import types
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
 from jepsen_like.clients.collections import (
     COMMANDS,
@@ -27,9 +28,11 @@ from jepsen_like.clients.collections import (
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, ReferenceModel
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
+    Append,
     Atomic,
     Call,
     Check,
@@ -50,11 +53,14 @@ from raftcache.cache.ops import (
     Incr,
     LogCommand,
     Match,
+    Move,
     Op,
+    Prepare,
     ReadUnchanged,
     Restore,
     Scan,
     Set,
+    SetMany,
     Stage,
     TakeRefreshLease,
 )
@@ -76,6 +82,10 @@ picked at random for each entry.
 SERIES_PROBABILITY: Final = 0.2
 SERIES_COMMANDS: Final = 8
 """Number of commands on collections of one type with which a log entry may start."""
+SCENARIO_PROBABILITY: Final = 0.2
+"""Probability that a log entry starts a scenario of several entries, if none is in progress."""
+NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
+"""Key names that are evictable, or protected by a configured prefix, or by a built-in rule."""
 # The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
 _NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
@@ -99,6 +109,8 @@ class EntryGenerator:
         self._kind = rng.choice(COLLECTIONS)
         self.series_keys = [f"series-{name}" for name in KEYS]
         """The keys of the collections that the longer series of commands access."""
+        self._scenario: Iterator[Sequence[Op]] = iter(())
+        """The operations that the scenario in progress adds to each of the next log entries."""
 
     def command(self) -> LogCommand:
         """Generate the next log entry."""
@@ -121,6 +133,10 @@ class EntryGenerator:
             ops[:0] = self._recipe(max(model.version, min_version) + 1)
         if rng.random() < SERIES_PROBABILITY:
             ops[:0] = self._series(now_ms + epoch_ms)
+        if (step := next(self._scenario, None)) is not None:
+            ops[:0] = step
+        elif rng.random() < SCENARIO_PROBABILITY:
+            self._scenario = rng.choice((self._race, self._race, self._memory_pressure))()
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
@@ -147,7 +163,73 @@ class EntryGenerator:
         if entry is not None and rng.random() < 0.2:
             key, expires_ms = rng.choice(keys).encode(), rng.choice((0, 0, unix_ms + 500))
             ops += [Restore(key, page) for page in pages([(key, entry.value, expires_ms, 0)])]
+        elif rng.random() < 0.3:
+            ops[-3:] = [self._prepare(ops[-3:])]
+        first, second = (key.encode() for key in rng.sample(keys, 2))
+        if rng.random() < 0.5:
+            ops.append(Expire(first, rng.choice((0, 100, 2000, 2000, 2000))))
+        if rng.random() < 0.1:
+            ops.append(Move(first, second, copy=rng.random() < 0.5))
         return ops
+
+    def _prepare(self, ops: Sequence[Any]) -> Prepare:
+        """Generate the part of a cross-group transaction, which a later log entry decides."""
+        until_ms = self._model.time_ms + 2000
+        part = Atomic(tuple(ops), independent=True)
+        return Prepare(b"txn%d" % self._rng.getrandbits(32), ((0, until_ms),), until_ms, part)
+
+    def _race(self) -> Iterator[Sequence[Op]]:
+        """Yield steps in which a key changes between a command's evaluation and its log entry."""
+        rng = self._rng
+        key, other = (b"race%d" % rng.getrandbits(32) for _ in range(2))
+        store, delete = Set(key, b"1", rng.choice((0, 0, 50))), Delete(key)
+        if rng.random() < 0.7:
+            yield (store,)
+        changes: Sequence[Sequence[Op]]
+        changes = [delete], [store], [delete, store], [store, delete], [Expire(key, 500)], []
+        argv = rng.choice(
+            (
+                (b"strlen", key),
+                (b"setrange", key, b"1", b"2"),
+                (b"bitop", b"NOT", other, key),
+                (b"bitop", b"NOT", key, other),
+            )
+        )
+        command = operation_for(COMMANDS_BY_NAME[argv[0].decode()], argv[1:])
+        yield *rng.choice(changes), self._prepare([command]) if rng.random() < 0.6 else command
+
+    def _memory_pressure(self) -> Iterator[Sequence[Op]]:
+        """Yield steps that fill the memory with keys of several databases, some of them protected,
+        and that retry the writes after the memory budget has grown again.
+        """
+        rng, model = self._rng, self._model
+        before = model.settings
+        policy = rng.choice((before.policy, "noeviction", rng.choice(RULES)))
+        settings = replace(before, policy=policy, no_evict_prefixes=(b"keep:",))
+        yield (settings,)
+        needed = rng.choice((model.used, model.protected_bytes))
+        yield (replace(settings, budget_bytes=needed + rng.choice((250, 500))),)
+        writes: list[Op] = []
+        for _ in range(10):
+            key, other = (rng.choice(PREFIXES[:3]) + rng.choice(NAMES) for _ in range(2))
+            value = bytes(rng.choice((1, 60, 120)))
+            op: Any = rng.choice(
+                (
+                    *[Set(key, value, rng.choice((0, 0, 1000)))] * 3,
+                    Append(key, value, MAX_VALUE_BYTES),
+                    Incr(key),
+                    Expire(key, rng.choice((0, 1000))),
+                    Move(key, other, copy=rng.random() < 0.5),
+                    SetMany(((key, value), (other, value))),
+                    Atomic((Set(key, value), Delete(other))),
+                    Execute("rpush", key, (value,)),
+                )
+            )
+            idempotent = Idempotent(b"writer%d" % rng.getrandbits(32), 1, op)
+            writes.append(rng.choice((op, idempotent, idempotent)))
+        yield writes[:5]
+        yield *writes[5:], self._prepare([Set(rng.choice(NAMES), bytes(120))])
+        yield replace(settings, budget_bytes=before.budget_bytes), *writes[-3:]
 
     def _recipe(self, token: int) -> Sequence[Op]:
         """Generate the steps of a lock, a rate limit, a recomputation or a partial overwrite, which

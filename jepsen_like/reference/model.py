@@ -113,6 +113,8 @@ The group clock is the Raft group's replicated monotonic clock, by which keys ex
 this size are ignored, so that clock jitter does not shift the Unix expiration times of keys.
 """
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_SESSION_LOCK: Final = b"\xffsession:"
+"""Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
 _POLICIES: Final = ("lru", "lfu", "s3fifo", "random")
 RULES: Final = (
     *(f"{scope}-{order}" for scope in ("cache", "allkeys", "volatile") for order in _POLICIES),
@@ -311,7 +313,8 @@ class ReferenceModel:
         """Total size of all entries in bytes."""
         self._protected: dict[bytes, None] = {}
         """Keys protected from eviction, in insertion order."""
-        self._protected_bytes = 0
+        self.protected_bytes = 0
+        """Total size of the protected entries in bytes."""
         self._order: dict[bytes, None] = {}
         """Evictable keys, least recently used first."""
         self._order_known = True
@@ -619,7 +622,7 @@ class ReferenceModel:
             size = sign * entry.size
             self.used += size
             if self._is_protected(key, entry):
-                self._protected_bytes += size
+                self.protected_bytes += size
                 if entry is new:
                     self._protected[key] = None
             elif entry is new:
@@ -705,7 +708,7 @@ class ReferenceModel:
             x.size for k, x in old_entries.items() if k in self._writes and self._is_protected(k, x)
         ]
         limit = budget if grows else budget + budget // 64
-        return self._protected_bytes - sum(replaced) + new_bytes <= limit
+        return self.protected_bytes - sum(replaced) + new_bytes <= limit
 
     # -- operations
 
@@ -748,7 +751,7 @@ class ReferenceModel:
                 self.changed.update(flushed := dict.fromkeys(self.entries))
                 self.entries, self._order, self._protected, self._expiring = {}, {}, {}, {}
                 self._step(Cause.FLUSH, flushed, ())
-                self.used = self._protected_bytes = self._next_deadline = 0
+                self.used = self.protected_bytes = self._next_deadline = 0
                 self.version += 1
                 self.cleared, self.refresh_leases = self.version, {}
                 self.prepared = {txn: x._replace(writes={}) for txn, x in self.prepared.items()}
@@ -1066,7 +1069,7 @@ class ReferenceModel:
             # Newly evictable entries count as more recently used than those that were already
             # evictable.
             keys, self._order, self._protected = [*self._order, *self._protected], {}, {}
-            self.used = self._protected_bytes = 0
+            self.used = self.protected_bytes = 0
             for key in keys:
                 self._account(key, None)
         self._expire_members()
@@ -1535,12 +1538,12 @@ def locks_of(op: Any) -> set[bytes]:
     """
     match op:
         case Prepare():
-            names = {b"session:" + op.session[0]} if op.session is not None else set()
+            names = {_SESSION_LOCK + op.session[0]} if op.session is not None else set()
             return locks_of(op.part) | names
         case Idempotent():
-            return locks_of(op.op) | {b"session:" + op.session}
+            return locks_of(op.op) | {_SESSION_LOCK + op.session}
         case Effects():
-            return {*keys_of(op), *(b"session:" + use.session for use in op.sessions)}
+            return {*keys_of(op), *(_SESSION_LOCK + use.session for use in op.sessions)}
         case Atomic():
             return {*keys_of(op), *(key for key, _ in op.watched)}
         case ReadLibraries() | WriteLibraries() | WriteUsers() | RevokeRefreshLeases():

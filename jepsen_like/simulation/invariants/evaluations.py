@@ -289,6 +289,11 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
         if result.status is Status.OUT_OF_MEMORY and model.changed:
             continue
         expected = replayed.evaluate(op, evaluation.reply_bytes)
+        # For the same reason, a write that replaces an expired entry may need no further memory.
+        if expected.status is Status.OUT_OF_MEMORY and model.changed.keys() & locks_of(op):
+            settings, replayed.settings = replayed.settings, replace(model.settings, budget_bytes=0)
+            expected = replayed.evaluate(op, evaluation.reply_bytes)
+            replayed.settings = settings
         if not _same_result(result, expected):
             return f"the leader evaluated {op} to {result}, expected {expected}"
     installed.evaluate(effects)

@@ -82,6 +82,10 @@ RANDOM_ENTRIES: Final = 20
 """Number of random log entries used to test a restored snapshot against the reference model."""
 LATE_EFFECTS_PROBABILITY: Final = 0.3
 """Fraction of the random log entries whose effects follow other writes, which may outdate them."""
+RESTORE_PROBABILITIES: Final = (0.03, 0.3)
+"""Probability that a random log entry is followed by a snapshot and a restore, without and with an
+undecided transaction.
+"""
 NOTIFY_PROBABILITY: Final = 0.3
 """Fraction of the restored state machines whose keyspace notifications are checked."""
 _NOTIFY: Final = ConfigOverride(events="KEAn")
@@ -439,9 +443,7 @@ class _GroupChecker:
             return problem
         self._record(applied, results)
         self._budgets.on_entry(command, model)
-        if problem := effects_difference(found, expected) or changed_entry_difference(
-            machine, model
-        ):
+        if problem := effects_difference(found, expected) or model_difference(machine, model):
             return problem
         if self._restored is not None:
             self._restored.cache.table.evicted = []
@@ -607,8 +609,13 @@ class _GroupChecker:
             for op, result in zip(command.ops, found.results, strict=True):
                 self._evaluations.take(op, result)
             problem = self._replayed or effects_difference(found, expected)
+            problem = problem or model_difference(machine, model)
             if problem := problem or events_difference(machine, model):
                 return f"a state machine restored from a snapshot applied {command.ops}: {problem}"
+            if self._rng.random() < RESTORE_PROBABILITIES[bool(machine.participant.locks)]:
+                original, machine = machine, restored_copy(machine)
+                if b"".join(machine.snapshot()) != b"".join(original.snapshot()):
+                    return f"a restored state machine has a different snapshot after {command.ops}"
             command = generator.command()
         model.on_valid_effects = None  # a reference cycle
         for key in generator.series_keys:
@@ -887,6 +894,14 @@ def has_majority_settings(cluster: Cluster, found: Configure) -> bool:
     return True
 
 
+def restored_copy(machine: Machine) -> Machine:
+    """Restore a snapshot of ``machine`` into the other implementation, C or pure Python."""
+    restoring = SnapshotRestorer(Table if machine.native else DEFAULT_TABLE)
+    for chunk in machine.snapshot():
+        restoring.add(chunk)
+    return restoring.finish()
+
+
 def eviction_difference(machine: Machine) -> str:
     """Check that the C and the pure Python implementations evict the same keys.
 
@@ -897,10 +912,7 @@ def eviction_difference(machine: Machine) -> str:
     Returns:
         A description of any mismatch, or an empty string.
     """
-    restoring = SnapshotRestorer(Table if machine.native else DEFAULT_TABLE)
-    for chunk in machine.snapshot():
-        restoring.add(chunk)
-    copy = restoring.finish()
+    copy = restored_copy(machine)
     for divisor in (2, 8):
         smaller = replace(machine.settings, budget_bytes=1 + machine.cache.table.used // divisor)
         command, effects = LogCommand(machine.time_ms, (), (smaller,)), []
@@ -926,8 +938,10 @@ def events_difference(machine: Machine, model: ReferenceModel) -> str:
     return "" if found == expected else f"the notifications are {found}, expected {expected}"
 
 
-def changed_entry_difference(machine: Machine, model: ReferenceModel) -> str:
-    """Describe any mismatch with the model among the keys that the last log entry changed."""
+def model_difference(machine: Machine, model: ReferenceModel) -> str:
+    """Describe any mismatch with the model among the keys that the last log entry changed, or in
+    the state that only later requests would reveal.
+    """
     for key in model.changed:
         stored, entry = machine.cache.table.find(key), model.entries.get(key)
         if stored is None or entry is None:
@@ -937,6 +951,18 @@ def changed_entry_difference(machine: Machine, model: ReferenceModel) -> str:
             same = (value, version, flags, deadline, date, token) == (*entry[:5], entry.token)
         if not same:
             return f"{key!r} is stored as {stored}, expected {entry}"
+    cache, participant = machine.cache, machine.participant
+    locked = sum(len(each.locked) for each in model.prepared.values())
+    protected = model.protected_bytes if cache.changing_policy else cache.table.pinned_bytes
+    for subject, found, expected in (
+        ("the size of the protected keys", protected, model.protected_bytes),
+        ("the number of idempotency sessions", len(machine.sessions.table), len(model.sessions)),
+        ("the number of locks", len(participant.locks), locked),
+        ("the set of prepared transactions", participant.prepared.keys(), model.prepared.keys()),
+        ("the record of finished transactions", participant.outcomes, model.outcomes),
+    ):
+        if found != expected:
+            return f"{subject} is {found}, expected {expected}"
     return ""
 
 
