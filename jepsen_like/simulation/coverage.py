@@ -71,6 +71,7 @@ COUNTERS: Final = (
     "backed-up keys checked",
     "restored keys checked",
     "commands on shared keys",
+    "races checked",
     "pipelined units",
     "watch events",
     "watch resyncs",

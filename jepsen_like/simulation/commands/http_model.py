@@ -166,13 +166,17 @@ def _expected_status(request: ModelRequest, entry: ModelEntry | None) -> int:
     if request.fencing_token not in (None, 0 if entry is None else entry.fencing_token):
         return 412
     tag = "" if entry is None else f'"{entry.version}"'
-    if if_match is not None and (entry is None or if_match not in ("*", tag)):
+    if if_match is not None and (entry is None or {"*", tag}.isdisjoint(_tags(if_match))):
         return 412
-    if if_none_match is not None and entry is not None and if_none_match in ("*", tag, f"W/{tag}"):
+    if if_none_match and entry is not None and {"*", tag, f"W/{tag}"} & _tags(if_none_match):
         return 304 if reads else 412
     if request.method == "DELETE":
         return 204
     return 201 if request.method == "PUT" and entry is None else 200
+
+
+def _tags(header: str) -> set[str]:
+    return {tag.strip() for tag in header.split(",")}
 
 
 def _check_recache(

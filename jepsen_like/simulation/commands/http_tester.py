@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 from collections import deque
 from dataclasses import replace
 from functools import partial
@@ -108,6 +110,8 @@ class HttpTester(Tester):
         elif self._rng.random() < 0.18:
             exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
             await self._rng.choice(exercises)()
+        elif self._rng.random() < 0.08 and len(self._cluster.names) > 1:
+            await self._race()
         elif self._rng.random() < 0.12:
             await self._exercise_sequence()
         elif self._completed and self._rng.random() < 0.1:
@@ -137,6 +141,14 @@ class HttpTester(Tester):
             return ModelRequest("BATCH", parts=parts, atomic=atomic)
         return self._generate_single()
 
+    def _generate_tags(self, version: int) -> str:
+        """Generate the value of ``If-Match`` or ``If-None-Match`` for a key with ``version``."""
+        rng, tag = self._rng, f'"{version}"'
+        if rng.random() < 0.5:
+            return rng.choice(("*", tag, tag, '"1"', f"W/{tag}"))
+        tags = tag, tag, f"W/{tag}", f'"{version - 1}"', f'"0{version}"', '"other"'
+        return rng.choice((",", ", ", " , ,")).join(rng.sample(tags, rng.randint(2, 3)))
+
     def _generate_single(self) -> ModelRequest:
         rng = self._rng
         method = rng.choice(("GET", "GET", "HEAD", "PUT", "PUT", "DELETE", "INCR", "EXPIRE"))
@@ -144,10 +156,10 @@ class HttpTester(Tester):
         headers: dict[str, str] = {}
         entry = self._states[0].keys.get(key.encode())
         if rng.random() < 0.4:
-            tag = f'"{entry.version if entry is not None else 99999}"'
-            headers[rng.choice(("If-Match", "If-None-Match"))] = rng.choice(
-                ("*", tag, tag, '"1"', f"W/{tag}")
-            )
+            for name in rng.sample(("If-Match", "If-None-Match"), rng.choice((1, 1, 2))):
+                headers[name] = self._generate_tags(entry.version if entry else 99999)
+            if headers.get("If-Match") == "*" and method not in ("GET", "HEAD"):
+                headers.pop("If-None-Match", None)  # with a list of tags, the request is invalid
         fencing_token = None
         if not headers and method not in ("GET", "HEAD") and rng.random() < 0.2:
             fencing_token = rng.choice((entry.fencing_token, entry.version)) if entry else 1
@@ -233,6 +245,29 @@ class HttpTester(Tester):
         finally:
             self._preferred = []
         await self._repeat_sequenced(0)
+
+    async def _race(self) -> None:
+        """Send two random requests, or two requests for the refresh lease, to different nodes."""
+        rng, key = self._rng, self._rng.choice(self._keys)
+        requests = [replace(self._generate_single(), recache_ms=None) for _ in range(2)]
+        requests[1] = replace(requests[1], key=requests[0].key)
+        if rng.random() < 0.4:
+            put = ModelRequest("PUT", key, b"old", ttl_ms=50_000)
+            await self._send_and_check(rng.choice((put, ModelRequest("DELETE", key))))
+            requests = [ModelRequest("GET", key, recache_ms=99_000)] * 2
+        self._sent_at, checks = self._scheduler.now, []
+        pairs = zip(requests, rng.sample(self._cluster.names, 2), strict=True)
+        sending = (self._send(*_encode(request), node) for request, node in pairs)
+        responses = await asyncio.gather(*sending, return_exceptions=True)
+        for request, actual in zip(requests, responses, strict=True):
+            if isinstance(actual, Rejected):
+                raise OutcomeUnknown(f"one of two concurrent requests failed: {actual}")
+            if isinstance(actual, BaseException):
+                raise actual
+            self._recent.append(f"concurrently {_encode(request)} -> {actual}")
+            checks.append(partial(check_response, request=request, actual=actual))
+        self._check_race(checks, self._describe_state)
+        await self._send_and_check(ModelRequest("GET", requests[0].key))
 
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
@@ -341,7 +376,13 @@ class HttpTester(Tester):
         equals the original response ``actual``.
 
         The response must stay the same for as long as the cluster retains the idempotency key.
+        Sometimes the value is changed instead, and the request must be rejected.
         """
+        method, target, body, lines = request
+        if method == "PUT" and actual.status < 300 and self._rng.random() < 0.2:
+            if (changed := await self._send(method, target, body + b"!", lines)).status != 422:
+                self._report("reused idempotency key not rejected", f"{request}: got {changed}")
+            return
         replayed = await self._send(*request)
         etag = b"etag"
         if (replayed.status, replayed.headers.get(etag), replayed.body) != (
@@ -367,19 +408,21 @@ class HttpTester(Tester):
         self._recent.append(f"{description} -> {summary}")
         self._cluster.counts["responses checked"] += 1
         compare = partial(check_response, request=request, actual=actual)
-        self._check_reply(
-            compare,
-            lambda: f"expected a response consistent with the modeled keys {self._states[0].keys}",
-        )
+        self._check_reply(compare, self._describe_state)
 
-    async def _send(self, method: str, target: str, body: bytes, lines: list[str]) -> Response:
-        """Send a request to a random node and return the response.
+    def _describe_state(self) -> str:
+        return f"expected a response consistent with the modeled keys {self._states[0].keys}"
+
+    async def _send(
+        self, method: str, target: str, body: bytes, lines: list[str], node: str = ""
+    ) -> Response:
+        """Send a request to ``node``, or to a random node, and return the response.
 
         Raises:
             Rejected: The request was not applied.
             OutcomeUnknown: The outcome is unknown, or an operation of a batch failed.
         """
-        node = self._rng.choice(self._preferred or self._cluster.names)
+        node = node or self._rng.choice(self._preferred or self._cluster.names)
         self._short_timeout = "timeout=" in target
         pool_key = node, method == "HEAD"
         connection = self._connections.get(pool_key)
@@ -429,7 +472,11 @@ class HttpTester(Tester):
 
 
 def _encode(request: ModelRequest) -> EncodedRequest:
-    lines = [f"{name}: {value}" for name, value in request.headers.items()]
+    lines = [
+        f"{name}: {part}"
+        for name, value in request.headers.items()
+        for part in (value.split(",") if " " not in value else [value])  # a list may span lines
+    ]
     if request.method == "BATCH":
         batch = {
             "atomic": request.atomic,
@@ -464,8 +511,9 @@ def _batch_preconditions(single: ModelRequest) -> dict[str, str]:
     """
     return {
         name: value
-        for name, value in single.headers.items()
-        if single.method != "GET" and (value == "*" or (name == "If-Match" and value[0] == '"'))
+        for name, value in [*single.headers.items()][:1]
+        if single.method != "GET"
+        and (value == "*" or (name == "If-Match" and re.fullmatch(r'"\d+"', value)))
     }
 
 

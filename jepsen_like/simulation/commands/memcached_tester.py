@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -38,6 +39,9 @@ PIPELINE_SIZES: Final = (1, 1, 1, 2, 4, 12)
 """Possible numbers of commands per pipeline."""
 CAS_VERBS: Final = (b"set", b"add", b"replace", b"append", b"prepend", b"incr", b"decr", b"delete")
 """Binary commands that accept a CAS token."""
+MULTI_STEP_WRITES: Final = (b"prepend", b"prepend", b"decr", b"ma", b"md", b"ms")
+"""Commands that a node may implement as a read followed by a conditional write."""
+WRITES: Final = (*CAS_VERBS, b"set", b"append", b"cas", b"touch", *MULTI_STEP_WRITES)
 END: Final = TextRequest((b"mn",))
 QUIT: Final = TextRequest((b"quit",))
 
@@ -73,6 +77,8 @@ class MemcachedTester(PipelinedTester):
             await self._recache(key)
         elif roll < 0.39:
             await self._quit(key)
+        elif roll < 0.55:
+            await self._race(key)
         else:
             connection_id = await self._pick_connection()
             await self._send_and_check(connection_id, self._pipeline(_is_binary(connection_id)))
@@ -151,6 +157,41 @@ class MemcachedTester(PipelinedTester):
             await self._send_and_check(
                 await self._text_connection(), [read, follow_up][: rng.randint(1, 2)]
             )
+
+    async def _race(self, key: bytes) -> None:
+        """Send two writes, or two requests for the refresh lease, on different connections."""
+        rng = self._rng
+        store = TextRequest((b"set", key, b"0", rng.choice((b"0", b"100")), b"1"), b"3")
+        setup = store if rng.random() < 0.8 else TextRequest((b"delete", key))
+        first = await self._text_connection()
+        await self._send_and_check(first, [setup, self._verifying_read(False, key)])
+        requests = [self._write(MULTI_STEP_WRITES, key), self._write(WRITES, key)]
+        if rng.random() < 0.2:
+            requests = [TextRequest((b"mg", key, b"v", b"N100", b"R200"))] * 2
+        while _is_binary(second := await self._connect()):
+            self._drop(second)
+        wires, self._sent_at = (self._pool[first], self._pool[second]), self._scheduler.now
+        wires[0].write(requests[0].encode())
+        await asyncio.sleep(rng.choice((0, 0, 1, 3)) * self._cluster.network.latency)
+        wires[1].write(requests[1].encode())
+        checks = []
+        for wire, request in zip(wires, requests, strict=True):
+            (actual,) = await self._read_replies(wire, [request])
+            self._recent.append(f"concurrently {_describe(request)} -> {actual!r:.200}")
+            try:
+                raise_failure(actual)
+            except Rejected as error:
+                raise OutcomeUnknown(f"one of two concurrent commands failed: {error}") from None
+            checks.append(partial(check_reply, request=request, actual=actual))
+        self._drop(second)
+        self._check_race(checks, self._describe_state)
+        await self._send_and_check(first, [TextRequest((b"mg", key, b"v", b"c", b"t", b"f"))])
+
+    def _write(self, names: Sequence[bytes], key: bytes) -> TextRequest:
+        """Generate one of the commands ``names``, in a form that always gets a reply."""
+        name = self._rng.choice(names)
+        request = self._generator.text(name, key, b"I" * (name == b"md"))
+        return self._write(names, key) if noreply(request) or _is_quiet(request) else request
 
     async def _quit(self, key: bytes) -> None:
         """Check that ``quit`` closes the connection after the preceding reply."""

@@ -8,7 +8,7 @@ effect at any later time, so after such a request the tester switches to new key
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Final
 
@@ -123,6 +123,20 @@ class Tester(StrictClient):
             self._report("unexpected reply", expected())
             raise WrongReplyError
         self._states = possible
+
+    def _check_race(
+        self, checks: Sequence[Callable[[KeyspaceState], bool]], expected: Callable[[], str]
+    ) -> None:
+        """Check that two concurrent requests took effect one after the other, in either order."""
+
+        def check(state: KeyspaceState) -> bool:
+            first, second = checks[::-1] if state.maybe() else checks
+            valid = first(state)
+            state.advance_time()
+            return valid and second(state)
+
+        self._cluster.counts["races checked"] += 1
+        self._check_reply(check, expected)
 
 
 class PipelinedTester(Tester, PooledClient):
