@@ -27,6 +27,7 @@ ALWAYS_ENABLED: Final = {
     "vote on an epoch lost": 0.35,
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
+    "key in a pipeline presumed locked": 0.3,
     "wait queues dropped": 0.05,
     "all keys invalidated during a command": 0.03,
     "too many changes to report": 0.005,

@@ -60,6 +60,11 @@ EPOCH_PROBABILITY: Final = 0.8
 """Fraction of the pipelines with two hash tags that end with two cross-group transactions, which
 can share an epoch.
 """
+PLAIN_PROBABILITY: Final = 0.5
+"""Fraction of the pipelines that start with a ``SET`` and a ``GET`` of a key that may be locked.
+
+A leader evaluates such commands together. The simulator checks that the ``SET`` is applied once.
+"""
 MAX_UNITS: Final = 48
 """Number of units after which the clients switch to new keys."""
 TYPES: Final = (b"string", b"list", b"stream")
@@ -242,6 +247,9 @@ class PipelineClient(PooledClient):
         setup: list[Args] = []
         if self._loads_library and any(form == b"FCALL" for _, form in drawn):
             setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
+        if rng.random() < PLAIN_PROBABILITY:
+            value = b"%d" % next(self._workload.numbers)
+            setup += [(b"SET", tags[0] + b"plain", value), (b"GET", tags[0] + b"string")]
         commands = [*setup, *(args for each, _ in requests for args in each)]
         scripts = (args for args in commands if args[0].startswith((b"EVAL", b"FCALL")))
         self._workload.scripted.update(*scripts)

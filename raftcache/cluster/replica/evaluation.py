@@ -500,6 +500,9 @@ class Evaluator:
         deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
         light: tuple[int, Savepoint] | None = None
         evaluate = self._leader.leases.evaluator(overlay)
+        locked_at = -1
+        if start + 1 < pipeline.stop and buggify("key in a pipeline presumed locked"):
+            locked_at = self._runtime.random.randrange(start + 1, pipeline.stop)
         try:
             while index < pipeline.stop:
                 op = ops[index]
@@ -515,6 +518,8 @@ class Evaluator:
                 else:
                     light = None
                 try:
+                    if index == locked_at:
+                        raise KeyLockedError(b"")
                     if serving is not None:
                         serving.admit(op)
                     if type(op) is Packed:
