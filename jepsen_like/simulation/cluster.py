@@ -43,7 +43,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CONFIGURATION, CorruptDataError
+from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CorruptDataError
 from raftcache.raft.member_list import MemberEntry
 from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.transport import peers as raft_peers
@@ -181,6 +181,9 @@ class Observer:
 
     def on_commit(self, node: SimNode, group: int, index: int) -> None:
         """Handle the leader ``node`` advancing its commit index to ``index``."""
+
+    def on_transfer(self, node: SimNode, group: int) -> None:
+        """Handle the leader ``node`` starting a leadership transfer."""
 
     def on_configured(self, node: SimNode, group: int) -> None:
         """Handle ``node`` applying a configuration entry."""
@@ -423,19 +426,21 @@ class SimNode(Node):
         """Wrap the methods of ``raft`` to record proposal times and notify the cluster's
         ``Observer``.
 
-        The observer is notified of commits, configuration changes, new learners and proposals with
-        the outcome ``NOT_APPLIED``. A proposal's time is recorded when the leader appends it to the
-        log, which happens immediately.
+        The observer is notified of commits, configuration changes, new learners, leadership
+        transfers and proposals with the outcome ``NOT_APPLIED``. A proposal's time is recorded when
+        the leader appends it to the log, which happens immediately.
         """
         propose, commit, journal = raft.propose, raft.commit, self.journals[group]
         reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
-        append = journal.append
+        append, transfer = journal.append, raft.transfers.begin
 
         def traced_append(command: bytes, term: int) -> int:
             index = append(command, term)
             if raft.is_leader:
                 self.proposed_at[group, index, term] = self.process.scheduler.now
                 self._sim.leaders[group, term] = self.settings
+            elif self._sim.on_replicated and command[:1] == COMMAND and raft.leader is not None:
+                self._sim.on_replicated.pop()(raft.leader)
             if command[:1] == CONFIGURATION:
                 self._sim.observer.on_configuration(
                     self, group, index, decode_configuration(command)
@@ -446,6 +451,11 @@ class SimNode(Node):
             if raft.is_leader and index > raft.commit_index:
                 self._sim.observer.on_commit(self, group, index)
             commit(index)
+
+        def traced_transfer(target: str | None) -> None:
+            if raft.is_leader and not raft.transfers.active:
+                self._sim.observer.on_transfer(self, group)
+            transfer(target)
 
         def traced_on_applied() -> None:
             applied()
@@ -471,6 +481,7 @@ class SimNode(Node):
 
         journal.append = traced_append  # type: ignore[method-assign]
         journal.configurations.on_applied = traced_on_applied  # type: ignore[method-assign]
+        raft.transfers.begin = traced_transfer  # type: ignore[method-assign]
         raft.commit = traced_commit  # type: ignore[method-assign]
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
@@ -635,6 +646,10 @@ class Cluster:
         """Probability that a Raft message is delivered twice."""
         self.on_snapshot_chunk: Callable[[SimNode, str], None] | None = None
         """Callback invoked with the receiver and the sender of each snapshot chunk."""
+        self.on_replicated: list[Callable[[str], None]] = []
+        """Callbacks, each invoked once with the leader's name when a follower appends a command."""
+        self.zones: dict[str, str] = {}
+        """The ``zone`` setting of the machines that have one."""
         self.apply_faults: list[Callable[[SimNode, int, int], bool]] = []
         """Predicates on (node, group, index) that return True to make applying the entry fail."""
         self.poisoned = False
@@ -772,7 +787,11 @@ class Cluster:
             self.durable_mode,
             self.small_memory,
             self.replication,
-            (*self._settings, *self.setting_overrides[name].items()),
+            (
+                *self._settings,
+                ("zone", self.zones.get(name)),
+                *self.setting_overrides[name].items(),
+            ),
         )
 
     def _boot(self, name: str, runtime: SimRuntime) -> None:

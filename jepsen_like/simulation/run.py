@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import cycle
 from typing import Any, Final, Protocol
 from unittest.mock import patch
 
@@ -36,7 +37,7 @@ from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.clients.keys import evictable
 from jepsen_like.clients.workloads import NEEDS_MEMORY_PRESSURE, supported_workloads
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
-from jepsen_like.faults.schedule import Fault, applicable, schedule
+from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, Fault, applicable, schedule
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.commands.redis_tester import RedisTester
@@ -44,7 +45,7 @@ from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
 from jepsen_like.simulation.faults.injector import Injector
-from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S
+from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S, ZONE_LAYOUTS
 from jepsen_like.simulation.focus import (
     COLLECTIONS,
     FLUSH_TESTERS,
@@ -54,6 +55,7 @@ from jepsen_like.simulation.focus import (
     focus_faults,
 )
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
+from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
@@ -249,6 +251,9 @@ class SimRun:
             settings=settings,
         )
         self.cluster.slow_hardware(options.slowness)
+        if any(fault.family in MEMBERSHIP_FAMILIES for fault in self.faults):
+            zones = scheduler.make_rng("zones").choice(ZONE_LAYOUTS)
+            self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))
         network, rng = self.cluster.network, scheduler.make_rng("network settings")
         network.window, network.quantum = rng.choice(WINDOWS), rng.choice(DELIVERY_QUANTA_S)
         if options.branch is not None:
@@ -349,6 +354,7 @@ class SimRun:
         scheduler.run_until(lambda: not self.invariants.convergence_problems(), scheduler.now + 3.0)
         self.invariants.check()
         self.invariants.state_checker.check()
+        check_plans(cluster)
         self.contention.check()
         self.pipelines.check()
         for problem in self.invariants.convergence_problems():

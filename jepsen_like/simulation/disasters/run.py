@@ -16,6 +16,7 @@ from jepsen_like.simulation.disasters.operator import Operator
 from jepsen_like.simulation.disasters.scenarios import SCENARIOS, SHAPES
 from jepsen_like.simulation.disasters.watch import DisasterWatcher
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.membership import succession_problems
 from jepsen_like.simulation.knobs import restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import Options
@@ -23,6 +24,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
 from raftcache.cache.ops import Result
 from raftcache.cluster.replica.replica import Replica
+from raftcache.raft.configuration import Configuration
 
 MAX_RUN_S: Final = 300.0
 SECOND_DISASTER_PROBABILITY: Final = 0.4
@@ -32,19 +34,30 @@ bootstrap automatically.
 
 Runs that add nodes never enable the setting.
 """
+GROWTH_PROBABILITY: Final = 0.6
+"""Probability that a node joins a cluster that has recovered from a disaster in a new epoch."""
 MAX_SLOWNESS: Final = 5.0
 CONVERGENCE_S: Final = 5.0
 
 
 class SafetyObserver(Observer):
     """Checks the cluster ID and the Log Matching property (Raft paper, Figure 3) for every applied
-    entry.
+    entry, and the version and epoch of every configuration.
     """
 
     def __init__(self, scheduler: Scheduler, operator: Operator) -> None:
         self._scheduler, self._operator = scheduler, operator
         self._cluster_ids: dict[str, None] = {}
         self._checksums: dict[tuple[str, int, int, int | None], int] = {}
+
+    def on_configuration(
+        self, node: SimNode, group: int, index: int, configuration: Configuration
+    ) -> None:
+        before = node.journals[group].configurations.committed
+        if node.hosted[group].raft.is_leader:
+            for problem in succession_problems(before, configuration):
+                details = f"group {group} on {node.name}, index {index}: {problem}"
+                self._scheduler.violation("unsafe configuration change", details)
 
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
@@ -81,6 +94,7 @@ class DisasterRun:
         self._rng = rng = scheduler.make_rng("disaster")
         self._shape = shape = rng.choice(SHAPES[options.disaster])
         fixed = shape.initial_members == shape.nodes and rng.random() < FIXED_MEMBERSHIP_PROBABILITY
+        self._fixed = fixed
         self.cluster = cluster = Cluster(
             scheduler,
             shape.initial_members,
@@ -127,6 +141,10 @@ class DisasterRun:
             await operator.recover()
             self.clients.burst()
             await asyncio.sleep(rng.uniform(1.0, 2.0))
+        cluster = self.cluster
+        forced = cluster.counts["lossy forced recoveries"] and not self._fixed
+        if forced and rng.random() < GROWTH_PROBABILITY:
+            await operator.grow(len(cluster.names) + 1)
         self.clients.stop()
         self._users.stop()
         self._watcher.stop()

@@ -185,6 +185,8 @@ class SimDisk:
         """
         self.failures = 0
         """Number of system calls that failed with EIO."""
+        self.removals = 0
+        """Number of times that a file was renamed or deleted."""
         self.before_change: Callable[[], None] = lambda: None
         """Callback invoked before a system call modifies the disk."""
 
@@ -235,6 +237,7 @@ class SimDisk:
         replaced = self.entries.get(new or old or "")
         if isinstance(replaced, _File) and self.free_bytes is not None:
             self.free_bytes += len(replaced.data)
+        self.removals += old is not None
         change = _DirectoryUpdate(old, new, node)
         change.apply(self.entries)
         self._changes.append(change)

@@ -21,7 +21,6 @@ from jepsen_like.reference.model import RULES
 from jepsen_like.simulation.cluster import DEFAULT_MEMORY, SMALL_MEMORY, Cluster
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.faults.context import POLL_S, FaultAction, FaultContext
-from jepsen_like.simulation.faults.membership import ZONES
 from jepsen_like.simulation.options import SETTINGS
 from raftcache.cache.ops import Result, Set, Status
 from raftcache.config import Settings
@@ -40,7 +39,7 @@ VARIED: Final[Mapping[str, tuple[Any, ...]]] = {
     "election_timeout": (0.3, 0.3, 0.4),
     "max_clock_drift": (0.045, 0.05),
     "max_frame": (64 * MB, 128 * MB),
-    "zone": ZONES,
+    "zone": (None, "a", "b", "c"),
 }
 """Settings that may differ between nodes, and their possible values."""
 VARIED_WITH_EVICTION: Final[Mapping[str, tuple[Any, ...]]] = {

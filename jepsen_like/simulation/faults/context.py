@@ -32,6 +32,8 @@ class FaultContext:
         """Whether a fault is currently isolating a leader to force a new election. Only one such
         fault runs at a time.
         """
+        self.busy_leader: str | None = None
+        """While a fault starts, the leader that has just replicated a command, if any."""
         self.ended = False
         """Whether the fault injection phase has ended. No new fault may start afterward."""
 
@@ -67,8 +69,8 @@ class FaultContext:
         return leader if leader is not None and rng.random() < 0.6 else rng.choice(names)
 
     def leader(self, rng: random.Random) -> str | None:
-        """Return the leader of a random group, or None if that group has none."""
-        return self.cluster.leader(rng.randrange(self.cluster.groups))
+        """Return ``busy_leader``, or else the leader of a random group if that group has one."""
+        return self.busy_leader or self.cluster.leader(rng.randrange(self.cluster.groups))
 
     def others(self, name: str) -> list[str]:
         """Return all nodes except ``name``."""

@@ -34,6 +34,14 @@ ACTIONS: Final[dict[str, FaultAction]] = {
     **membership.ACTIONS,
 }
 """The function that injects each type of fault, by the type's name."""
+FAILOVERS: Final = ("partition-leader", "partition-one-way", "pause", "crash-kill", "crash-power")
+"""Faults that may wait until a follower has appended a command, and then hit its leader.
+
+The command's outcome is then unknown, although it usually commits. At a random time, a leader
+rarely has such a command.
+"""
+WAIT_PROBABILITY: Final = 0.6
+MAX_WAIT_S: Final = 0.2
 
 
 class Injector:
@@ -46,14 +54,32 @@ class Injector:
         self.started = False
         """Whether any fault has been injected."""
         for fault in faults:
-            cluster.scheduler.call_at(fault.start, self._begin, fault)
+            waits = random.Random(~fault.seed).random() < WAIT_PROBABILITY
+            begin = self._await_command if waits and fault.family in FAILOVERS else self._begin
+            cluster.scheduler.call_at(fault.start, begin, fault)
 
-    def _begin(self, fault: Fault) -> None:
+    def _await_command(self, fault: Fault) -> None:
+        scheduler, waiting = self._context.scheduler, self._context.cluster.on_replicated
+
+        def on_replicated(leader: str) -> None:
+            scheduler.call_later(0.0, self._begin, fault, leader)
+
+        def on_timeout() -> None:
+            if on_replicated in waiting:
+                waiting.remove(on_replicated)
+                self._begin(fault)
+
+        waiting.append(on_replicated)
+        scheduler.call_later(MAX_WAIT_S, on_timeout)
+
+    def _begin(self, fault: Fault, leader: str | None = None) -> None:
         if self._context.ended:
             return  # startup outlasted the fault injection phase
         self.started = True
         self._context.cluster.counts[f"fault {fault.family}"] += 1
+        self._context.busy_leader = leader
         ACTIONS[fault.family](self._context, random.Random(fault.seed), fault.seconds)
+        self._context.busy_leader = None
 
     def end(self) -> None:
         """Heal the network and the disks, and restart every node that is not permanently lost."""

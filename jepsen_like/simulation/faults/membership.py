@@ -41,7 +41,8 @@ DEAD_NODE_TIMEOUT_S: Final = (0.3, 1.0, 2.0)
 """Possible values of ``dead_node_timeout`` in runs that include the ``heal`` fault, which kills a
 node permanently.
 """
-ZONES: Final = (None, "a", "b", "c")
+ZONE_LAYOUTS: Final = ("", "", "abc", "abc", "aabc", "ab")
+"""Possible zones, one per letter, that the machines take in turn if a run changes membership."""
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which the simulated operator polls the cluster."""
 
@@ -78,10 +79,7 @@ def _add(context: FaultContext, rng: random.Random) -> None:
     overrides: dict[str, Any] = {}
     if rng.random() < 0.3:
         default_memory = SMALL_MEMORY if cluster.small_memory else DEFAULT_MEMORY
-        overrides = {
-            "max_memory": default_memory * rng.choice((1, 2, 4)),
-            "zone": rng.choice(ZONES),
-        }
+        overrides = {"max_memory": default_memory * rng.choice((1, 2, 4))}
     if cluster.durable_mode and rng.random() < 0.2:
         overrides |= {"leave_on_stop": True, "recovery_grace": 2.0}
     context.log(f"{name} joins with settings {overrides}")

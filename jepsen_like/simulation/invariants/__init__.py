@@ -9,6 +9,7 @@
 - ``rpc_replies``: a restarted node receives no replies to its earlier requests, and a leader
   confirms reads with a quorum.
 - ``membership``: voters change one at a time, and every replica move completes.
+- ``placement``: planned replica moves respect zones, capacity and majorities, and end.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
 - ``timeline``: the states of every key over time, against which clients' observations are checked.
 - ``read_sets``: the keys that a script has read were all current at one instant of its request.

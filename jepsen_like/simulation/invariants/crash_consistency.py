@@ -4,7 +4,8 @@ An actual crash disrupts the run, which has time for only a few dozen of them. T
 side effects. Just before a system call, it copies the disk, simulates a power failure on the copy
 and opens it with the code under test, as in ALICE (Pillai et al., OSDI 2014). The copy must contain
 everything that the node considers durable. Checks run at random, and more often after a disk error,
-because the writes that follow a failed one are the least tested.
+because the writes that follow a failed one are the least tested. They also run more often after a
+file was deleted or recycled, especially by a node that has rebuilt its bookkeeping at a restart.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ more often.
 A check precedes each of these calls with probability ``PROBABILITY_AFTER_ERROR``. While a file is
 being rewritten after a failed sync, the probability is 1.
 """
+CALLS_AFTER_REMOVAL: Final = 3
+"""Like ``CALLS_AFTER_ERROR``, but after a file was renamed or deleted."""
+REMOVAL_SHARES: Final = (0.05, 0.7)
+"""Fraction of the removals that lead to more checks, before and after a node's first restart."""
 MAX_CHECKS_PER_S: Final = 10
 """Maximum average number of crash-consistency checks per simulated second.
 
@@ -51,6 +56,7 @@ class CrashConsistencyChecker:
         self._rng = cluster.scheduler.make_rng("rehearsals")
         self._calls_after_error: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
+        self._removals: Counter[str] = Counter()
         for name, disk in cluster.disks.items():
             disk.before_change = partial(self._before_change, name, disk)
 
@@ -58,6 +64,12 @@ class CrashConsistencyChecker:
         cluster, now = self._cluster, self._scheduler.now
         if self._failures[name] != disk.failures:
             self._failures[name], self._calls_after_error[name] = disk.failures, CALLS_AFTER_ERROR
+        if self._removals[name] != disk.removals:
+            self._removals[name] = disk.removals
+            restarted = len(cluster.settings_history.get(name, ())) > 1
+            if self._rng.random() < REMOVAL_SHARES[restarted]:
+                calls = max(CALLS_AFTER_REMOVAL, self._calls_after_error[name])
+                self._calls_after_error[name] = calls
         self._calls_after_error[name] -= 1
         after_error = self._calls_after_error[name] >= 0
         probability = (

@@ -5,9 +5,14 @@ compares log indexes, because the simulator tracks which entries have been appli
 linearizable read must observe every entry applied before the replica received the read. A
 bounded-staleness read must observe every entry applied at least ``max_staleness`` earlier.
 
-The simulator also sends its own reads where a bug is most likely to show: to a newly elected
-leader, to a deposed leader that has not yet stepped down, and to a leader whose lease has just
-expired. It occasionally reads from a random replica as well.
+Three rules are checked directly, because breaking them rarely causes a stale read. A follower does
+not vote while a lease that it has granted lasts. A leader holds no lease once its successor can be
+elected, and returns a read index only after it has committed an entry in its own term.
+
+The simulator also sends its own reads where a bug is most likely to show: to a newly elected leader
+and its followers, to a leader that starts a transfer, to a deposed leader that has not yet stepped
+down, and to a leader whose lease has just expired. It occasionally reads from a random replica as
+well.
 """
 
 from __future__ import annotations
@@ -21,6 +26,7 @@ from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.ops import Get
 from raftcache.cluster.batches import AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.raft import messages as wire
 
 SLACK_S: Final = 0.002
 """Timing tolerance, because staleness bounds are transmitted in milliseconds."""
@@ -51,6 +57,16 @@ class FreshnessChecker:
         """
         self._min_index: dict[Batch, int] = {}
         """Minimum log index that each pending read must observe."""
+        self._term_starts: list[dict[int, int]] = [{} for _ in range(cluster.groups)]
+        """Index of the first entry of each term that had a leader, by group."""
+        self._requested_in: dict[tuple[str, str, int, int], int] = {}
+        """Term of each unanswered ``ReadIndex``, by (follower, leader, group, request ID)."""
+        self._following: set[tuple[str, int, int]] = set()
+        """Each (node, group, term) in which the node has learned of the leader."""
+        self._transferred = [0] * cluster.groups
+        """The highest term in which a replica has received ``TimeoutNow``, by group."""
+        self._grants: dict[tuple[str, int], tuple[int, float]] = {}
+        """The term and the simulated end time of the latest lease, by (follower, group)."""
 
     def start(self) -> None:
         """Start submitting test reads to random replicas at random intervals."""
@@ -77,7 +93,72 @@ class FreshnessChecker:
         # again.
         submit(BatchKind.READ, lambda *_: submit(BatchKind.STALE_READ))
 
-    def on_lease_granted(self, leader: str, group: int, seconds: float) -> None:
+    def on_elected(self, node: SimNode, group: int) -> None:
+        """Check that no other replica holds a lease now that ``node`` has become the leader."""
+        log = node.journals[group]
+        start = log.last_index + 1
+        while log.term_at(start - 1) == log.term:
+            start -= 1
+        self._term_starts[group][log.term] = start
+        for other, replica in self._cluster.replicas(group):
+            if replica.raft.log.term < log.term and not self._cluster.force_recovering:
+                self._check_no_lease(other.name, group, replica.raft.log.term)
+        self.probe(node, group)
+
+    def on_following(self, node: SimNode, group: int) -> None:
+        """Send test reads to a follower that has just learned of a new leader."""
+        if (key := (node.name, group, node.journals[group].term)) not in self._following:
+            self._following.add(key)
+            self.probe(node, group)
+
+    def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
+        """Check a message about reads or leases that ``node`` has just handled."""
+        group = message.group
+        match message:
+            case wire.LeaderCheck() if message.lease_ms:
+                self._on_lease_granted(sender, group, message.lease_ms / 1000)
+                raft = node.hosted[group].raft if group in node.hosted else None
+                if raft and raft.may_vote and raft.follows(sender, message.term):
+                    until = self._scheduler.now + message.lease_ms / 1000 * (1 - DRIFT)
+                    self._grants[node.name, group] = message.term, until
+            case wire.Vote() | wire.RequestVote():
+                term, until = self._grants.get((sender, group), (0, 0.0))
+                binding = self._transferred[group] < term < message.term
+                if binding and self._scheduler.now < until and not self._cluster.force_recovering:
+                    self._scheduler.violation(
+                        "vote during a lease",
+                        f"group {group}: {sender} voted in term {message.term}, although it has"
+                        f" granted a lease in term {term} until {until:.6f} s",
+                    )
+            case wire.TimeoutNow():
+                self._transferred[group] = max(self._transferred[group], message.term)
+                self._check_no_lease(sender, group, message.term)
+            case wire.LeaderCheckReply() if message.term == self._transferred[group]:
+                self._check_no_lease(node.name, group, message.term)
+            case wire.ReadIndex() if group in node.journals:
+                term = min(message.term, node.journals[group].term)
+                self._requested_in.setdefault((sender, node.name, group, message.id), term)
+            case wire.ReadIndexReply():
+                term = self._requested_in.pop((node.name, sender, group, message.id), 0)
+                starts = (start for x, start in self._term_starts[group].items() if x >= term)
+                if 0 < message.index < (start := min(starts, default=0)):
+                    self._scheduler.violation(
+                        "read index from an earlier term",
+                        f"group {group}: {sender} returned the read index {message.index} in term"
+                        f" {term}, expected at least {start}",
+                    )
+
+    def _check_no_lease(self, name: str, group: int, term: int) -> None:
+        node = self._cluster.nodes.get(name)
+        replica = None if node is None else node.replicas.get(group)
+        if replica and replica.raft.log.term == term and replica.raft.reads.lease_valid():
+            self._scheduler.violation(
+                "lease outlives leadership",
+                f"group {group}: {name} holds a lease in term {term}, although a successor can be"
+                " elected",
+            )
+
+    def _on_lease_granted(self, leader: str, group: int, seconds: float) -> None:
         """With some probability, check that ``leader`` serves no stale data just after its lease
         expires, by scheduling test reads for that time.
 

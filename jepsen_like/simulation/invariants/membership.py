@@ -6,6 +6,7 @@ An unsafe change affects clients only after two or three more faults, so the rul
 - A leader appends a configuration only after committing the previous one and an entry of its own
   term. The new configuration differs by at most one voter, includes the leader, and has a majority
   that holds the group's data.
+- A configuration has a higher version than the previous one, and the same epoch.
 - A group never has fewer replicas than an operator has allowed, even briefly, unless a diskless
   voter is shutting down. Such a node does not exit while a group needs it for a majority.
 - Every replica uses the latest configuration in its log or snapshot.
@@ -71,7 +72,9 @@ class MembershipChecker:
         self, node: SimNode, group: int, before_index: int, before: Configuration
     ) -> Iterator[str]:
         cluster, raft = self._cluster, node.hosted[group].raft
-        voters = self._appended[group][raft.log.last_index, raft.log.term].voters
+        configuration = self._appended[group][raft.log.last_index, raft.log.term]
+        voters = configuration.voters
+        yield from succession_problems(before, configuration)
         if len({*voters} ^ {*before.voters}) > 1:
             yield "more than one voter changed"
         if before_index > raft.commit_index:
@@ -279,6 +282,7 @@ class MembershipChecker:
                 )
             elif name not in staying and "removed" not in str(node.not_ready_reason()):
                 problems.append(f"{name} has not joined")
+        zones = {name: zone for name in staying if (zone := topology.listed[name].profile.zone)}
         for group in range(cluster.groups):
             voters = cluster.committed(group).voters
             hosts = [name for name, node in cluster.nodes.items() if group in node.hosted]
@@ -287,6 +291,10 @@ class MembershipChecker:
                     f"group {group} has voters {voters} and replicas on {hosts}; expected the"
                     f" same {replication} nodes for both"
                 )
+            used = [zones[name] for name in voters if name in zones]
+            unused = {*zones.values()} - {*used}
+            if unused and len({*used}) < len(used) and not cluster.small_memory:
+                problems.append(f"group {group} has replicas in the zones {used}, but not {unused}")
         profiles = {(each.memory_bytes, each.profile.zone) for each in topology.listed.values()}
         hosted = {
             name: len(cluster.nodes[name].hosted) for name in staying if name in cluster.nodes
@@ -333,6 +341,14 @@ class MembershipChecker:
             }
             if budget != min(shares[name] for name in cluster.committed(group).voters)
         ]
+
+
+def succession_problems(before: Configuration, after: Configuration) -> Iterator[str]:
+    """Describe why the version or the epoch of a leader's new configuration is wrong, if it is."""
+    if after.version <= before.version:
+        yield f"the version changed from {before.version} to {after.version}"
+    if after.epoch != before.epoch:
+        yield f"the epoch changed from {before.epoch} to {after.epoch}"
 
 
 def _memory(settings: Settings) -> int:

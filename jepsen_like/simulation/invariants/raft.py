@@ -131,8 +131,7 @@ class InvariantChecker(Observer):
             )
         if type(message) is wire.Vote:
             self._votes.setdefault((node.name, message.group, message.term), set()).add(sender)
-        if type(message) is wire.LeaderCheck and message.lease_ms:
-            self.freshness.on_lease_granted(sender, message.group, message.lease_ms / 1000)
+        self.freshness.on_message(node, sender, message)
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
 
@@ -152,7 +151,7 @@ class InvariantChecker(Observer):
         self._rpc_replies.on_node(node)
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
-        forwarder.send = partial(self._forward, forwarder.send)  # type: ignore[method-assign]
+        forwarder.send = partial(self._forward, node.name, forwarder.send)  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
         self._memory.on_replica(node, group)
@@ -179,6 +178,9 @@ class InvariantChecker(Observer):
                 f"group {group}: {node.name}, leader of term {log.term}, advanced its commit index"
                 f" to entry {index} of term {log.term_at(index)}",
             )
+
+    def on_transfer(self, node: SimNode, group: int) -> None:
+        self.freshness.probe(node, group)
 
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         self.members.on_member_list(node, before)
@@ -207,7 +209,9 @@ class InvariantChecker(Observer):
         self._divergence.on_serve_read(node, group)
         self._rpc_replies.on_serve_read(node, group, batch)
 
-    def _forward(self, send: Callable[[str, Batch], bool], leader: str, batch: Batch) -> bool:
+    def _forward(
+        self, name: str, send: Callable[[str, Batch], bool], leader: str, batch: Batch
+    ) -> bool:
         """Check the ``idempotent`` flag and the deadline of ``batch``, then forward it to
         ``leader`` by calling ``send``.
 
@@ -231,11 +235,16 @@ class InvariantChecker(Observer):
                     f" {batch.deadline - earliest:.3f} s after the deadline of one of its"
                     " requests; expected no later than the earliest request deadline",
                 )
-        return send(leader, batch)
+        sent = send(leader, batch)
+        if sent and batch.in_flight_write and not batch.finished:
+            self._rpc_replies.on_write_forwarded(name, leader, batch)
+        return sent
 
     def on_group_change(self, node: SimNode, group: int) -> None:
         raft = node.hosted[group].raft
         if not raft.is_leader:
+            if raft.leader is not None:
+                self.freshness.on_following(node, group)
             return
         leader = f"{node.settings.node}/{node.process.incarnation}"
         key = (group, raft.log.term)
@@ -244,7 +253,7 @@ class InvariantChecker(Observer):
             self._check_votes(node, group)
             if all(term < key[1] for other, term in self._leaders if other == group):
                 self._check_leader_completeness(node, group)
-            self.freshness.probe(node, group)
+            self.freshness.on_elected(node, group)
             self._elected_at[key] = raft.commit_index
             self._scheduler.log(
                 node.settings.node, f"becomes leader of group {group} in term {key[1]}"

@@ -6,14 +6,18 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.mutants.in_process import mutated_methods
+from jepsen_like.mutants.mutant import load_mutants
+from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants import crash_consistency
+from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from raftcache.cache.ops import Set
 from raftcache.cluster.routing.forwarder import Forwarder
+from raftcache.raft.election import Election
 from raftcache.raft.read_index import LeaderReads
 from raftcache.runtime.disk import DataFile
 
@@ -67,3 +71,69 @@ def test_reply_to_wrong_incarnation_is_detected(
     scheduler.run(4.0)
     found = [violation.kind for violation in scheduler.violations]
     assert found == ["reply delivered to wrong incarnation"]
+
+
+def started_cluster() -> tuple[Cluster, SimNode]:
+    """Return a checked cluster with one group, and its leader."""
+    cluster = Cluster(Scheduler(1), 3, 1, durable_mode=True)
+    InvariantChecker(cluster)
+    cluster.start_all()
+    cluster.scheduler.run(2.0)
+    return cluster, cluster.nodes[cluster.leader(0) or ""]
+
+
+def inject(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
+    for method, code in mutated_methods(load_mutants()[mutant]):
+        monkeypatch.setattr(method, "__code__", code)
+
+
+def kinds_after(cluster: Cluster, seconds: float) -> set[str]:
+    cluster.scheduler.run(cluster.scheduler.now + seconds)
+    return {violation.kind for violation in cluster.scheduler.violations}
+
+
+@pytest.mark.parametrize("mutated", [False, True])
+def test_assumed_outcome_is_detected_although_the_write_is_not_applied(
+    monkeypatch: pytest.MonkeyPatch, mutated: bool
+) -> None:
+    if mutated:
+        inject(monkeypatch, "forwarded-write-to-deposed-leader-retried")
+    cluster, leader = started_cluster()
+    requester = next(node for node in cluster.nodes.values() if node is not leader)
+    leader.process.pause()
+    requester.process.call_soon(requester.write, Set(b"k", b"v"), requester.now() + 5.0)
+    assert kinds_after(cluster, 2.0) == ({"outcome assumed without a reply"} if mutated else set())
+
+
+@pytest.mark.parametrize("mutated", [False, True])
+def test_lease_during_a_transfer_is_detected_without_a_stale_read(
+    monkeypatch: pytest.MonkeyPatch, mutated: bool
+) -> None:
+    if mutated:
+        inject(monkeypatch, "lease-reacquired-during-transfer")
+    cluster, leader = started_cluster()
+    leader.process.call_soon(leader.hosted[0].raft.transfers.begin, None)
+    assert kinds_after(cluster, 0.5) == ({"lease outlives leadership"} if mutated else set())
+
+
+def test_vote_during_a_lease_is_detected_although_the_leader_is_dead(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Election, "promise", lambda self, duration_s: None)
+    cluster, leader = started_cluster()
+    leader.process.call_soon(leader.hosted[0].raft.reads.confirm_by_lease, lambda ok: None)
+    leader.process.call_soon(leader.hosted[0].raft.schedule)
+    assert kinds_after(cluster, 0.01) == set()
+    cluster.crash(leader.name, power=False)
+    assert kinds_after(cluster, 0.5) == {"vote during a lease"}
+
+
+def test_planner_that_ignores_zones_is_detected_in_a_cluster_without_zones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster(Scheduler(1), 5, 4, durable_mode=True, replication=3)
+    check_plans(cluster)
+    assert kinds_after(cluster, 0.0) == set()
+    inject(monkeypatch, "rebalance-ignores-zones")
+    check_plans(cluster)
+    assert kinds_after(cluster, 0.0) == {"wrong rebalancing plan"}
