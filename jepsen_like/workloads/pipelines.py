@@ -61,7 +61,7 @@ EPOCH_PROBABILITY: Final = 0.8
 can share an epoch.
 """
 PLAIN_PROBABILITY: Final = 0.5
-"""Fraction of the pipelines that start with a ``SET`` and a ``GET`` of a key that may be locked.
+"""Fraction of the pipelines that end with a ``SET`` and a ``GET`` of a key that may be locked.
 
 A leader evaluates such commands together. The simulator checks that the ``SET`` is applied once.
 """
@@ -247,10 +247,11 @@ class PipelineClient(PooledClient):
         setup: list[Args] = []
         if self._loads_library and any(form == b"FCALL" for _, form in drawn):
             setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
+        plain: list[Args] = []
         if rng.random() < PLAIN_PROBABILITY:
             value = b"%d" % next(self._workload.numbers)
-            setup += [(b"SET", tags[0] + b"plain", value), (b"GET", tags[0] + b"string")]
-        commands = [*setup, *(args for each, _ in requests for args in each)]
+            plain = [(b"SET", tags[0] + b"plain", value), (b"GET", tags[0] + b"string")]
+        commands = [*setup, *(args for each, _ in requests for args in each), *plain]
         scripts = (args for args in commands if args[0].startswith((b"EVAL", b"FCALL")))
         self._workload.scripted.update(*scripts)
         # Record the units with unknown outcomes first, because the replies may never arrive.
@@ -267,6 +268,8 @@ class PipelineClient(PooledClient):
                 for index, (sent, sizes) in enumerate(requests, first):
                     replies = [await wire.reply(len(units)) for _ in sent]
                     keys.history[index] = self._completed(keys.history[index], sizes, replies)
+                for _ in plain:
+                    await wire.reply(len(units))
         except OutcomeUnknown:
             self._drop(connection)
             raise

@@ -502,7 +502,8 @@ class Evaluator:
         evaluate = self._leader.leases.evaluator(overlay)
         locked_at = -1
         if start + 1 < pipeline.stop and buggify("key in a pipeline presumed locked"):
-            locked_at = self._runtime.random.randrange(start + 1, pipeline.stop)
+            last_or_any = pipeline.stop - 1, self._runtime.random.randrange(start, pipeline.stop)
+            locked_at = self._runtime.random.choice(last_or_any)
         try:
             while index < pipeline.stop:
                 op = ops[index]
