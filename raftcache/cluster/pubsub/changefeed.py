@@ -87,6 +87,8 @@ class _Feed:
     """The kinds of changes (key invalidations, keyspace notifications) that ``source``, a local
     replica or a remote node, has agreed to send on this feed.
     """
+    flags: str = ""
+    """The ``notify_keyspace_events`` value that ``source`` last reported."""
 
 
 @dataclass(slots=True)
@@ -202,7 +204,7 @@ class ChangeFeeds:
             feed = self._feeds.get(group)
             if feed is not None and not (interest and self._is_healthy(group, feed)):
                 del self._feeds[group]
-                self._on_gap(group)
+                self._on_gap(group, feed.flags)
             if interest and (due or group not in self._feeds):
                 self._subscribe(group)
         for replica in [*self._followers]:
@@ -274,7 +276,8 @@ class ChangeFeeds:
             return
         feed.received_at, feed.granted = self._now(), changes.interest
         if changes.gap:
-            self._on_gap(changes.group, changes.flags)
+            self._on_gap(changes.group, feed.flags + changes.flags)
+        feed.flags = changes.flags
         self._deliver(changes, dict(zip(changes.keys, changes.versions, strict=False)).__getitem__)
         self._on_fresh(feed, changes.fresh_at, True)
         if self._waiting:
@@ -296,7 +299,7 @@ class ChangeFeeds:
         to keyspace notifications.
 
         Subscribers are disconnected only if notifications are enabled, either in the group's last
-        report or in ``source_flags``, which may be more recent.
+        known settings or in ``source_flags``, the source's flags before and after the gap.
         """
         if self.key_listeners or self._subscriptions.keyspace_subscribers:
             mark("node missed key changes from a group")
@@ -323,12 +326,12 @@ class ChangeFeeds:
         Notifications that were already collected are kept, because the replica may have partly
         applied a log entry.
         """
-        interest = self._requested if self._is_source(replica) else _NO_INTEREST
+        interest, flags = _NO_INTEREST, replica.machine.settings.events
+        if self._is_source(replica):
+            interest, self._feeds[replica.id].flags = self._requested, flags
         for follower in self._followers[replica].values():
             interest |= follower.request.interest
-        collect_events = Interest.EVENTS in interest and notifications_enabled(
-            replica.machine.settings.events
-        )
+        collect_events = Interest.EVENTS in interest and notifications_enabled(flags)
         table = replica.machine.cache.table
         table.events = (table.events or []) if collect_events else None
         if interest or self._followers[replica]:
@@ -379,7 +382,7 @@ class ChangeFeeds:
         to ``replica``; those nodes detect the gap when they renew.
         """
         if self._is_source(replica):
-            self._on_gap(replica.id)
+            self._on_gap(replica.id, self._feeds[replica.id].flags)
         self._followers[replica] = {}  # followers learn of the gap when they renew
         replica.machine.cache.table.events = None
         self._collect(replica)
@@ -415,9 +418,8 @@ class ChangeFeeds:
 
         def confirmed(fresh: bool) -> None:
             if fresh and self._followers.get(replica, {}).get(node) is follower:
-                changes = Changes(
-                    request.group, request.feed, follower.request.interest, fresh_at=request.sent
-                )
+                changes = Changes(request.group, request.feed, follower.request.interest)
+                changes.flags, changes.fresh_at = replica.machine.settings.events, request.sent
                 self._peers.send(node, payload(changes))
 
         if Interest.KEYS in request.interest:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.raft.log_trimming import abandon_followers
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
 from tests.support.resp.server import Served
@@ -111,6 +112,26 @@ def test_subscribers_are_disconnected_after_gap_despite_outdated_flags() -> None
     stage.node(node).feeds.flags = lambda group: ""  # type: ignore[method-assign]
     stage.cluster.crash(stage.leader(0), power=False)
     stage.until(lambda: client.closed)
+
+
+@pytest.mark.parametrize("has_replica", [True, False])
+def test_subscribers_are_disconnected_if_flags_are_cleared_during_gap(has_replica: bool) -> None:
+    stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
+    leader = stage.leader(0)
+    others = (name for name in stage.cluster.names if name != leader)
+    node = next(name for name in others if bool(stage.node(name).replicas) is has_replica)
+    client, writer = subscribe(stage, node), Client(stage, leader)
+    if not has_replica:  # as if a report with the new flags had overtaken the feed
+        stage.node(node).feeds.flags = lambda group: ""  # type: ignore[method-assign]
+    stage.cluster.network.partition([[leader], [node]])
+    writer.pipeline(("SET", "missed", "v"))
+    writer.pipeline(("CONFIG", "SET", "notify-keyspace-events", ""))
+    stage.until(lambda: not stage.node(leader).peers.connected(node), 10.0)
+    writer.pipeline(("SET", "k", "v"))
+    abandon_followers(stage.node(leader).replicas[0].raft, 0)
+    stage.cluster.network.heal()
+    stage.wait(2.0)
+    assert client.closed
 
 
 def test_event_collection_stops_without_subscribers() -> None:
