@@ -1,4 +1,4 @@
-"""redis-py's cluster client: topology discovery; the application repeats a write after UNCERTAIN."""
+"""redis-py's cluster client: topology discovery, with a retry after UNCERTAIN."""
 
 from concurrent.futures import ThreadPoolExecutor
 
