@@ -44,13 +44,15 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     """Handle ``get key*``, ``gets key*``, ``gat exptime key*`` and ``gats exptime key*``."""
     verb, *names = command.args
     expiration = parse_expiry(names.pop(0), BAD_EXPTIME) if verb.startswith(b"gat") else None
+    for name in names:  # before any key is touched
+        validate_key(name)
     if len(names) > CHUNK_KEYS:
         yield EXCLUSIVE
     reply: list[bytes] = []
     size = 0
     for start in range(0, len(names), CHUNK_KEYS):
         chunk = names[start : start + CHUNK_KEYS]
-        results = yield [read_operation(validate_key(name), expiration) for name in chunk]
+        results = yield [read_operation(name, expiration) for name in chunk]
         if expiration is not None:
             results = mark_indeterminate(results, partially_applied=start > 0)
         for name, result in zip(chunk, results, strict=True):
