@@ -347,6 +347,45 @@ def test_blocking_pop_applies_once_across_leader_crash(
     assert cluster.call(f"LRANGE {cluster.a} 0 -1") == resp_array("y")
 
 
+@pytest.mark.parametrize("replicated", [False, True])
+def test_pop_served_with_push_survives_leader_crash(
+    cluster: BlockingCluster, replicated: bool
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    worker = cluster.blocked_client(f"BRPOP {cluster.a} {cluster.a2} 0")
+    logs = [stage.node(x).replicas[0].raft.log for x in (("n2", "n3") if replicated else ("n1",))]
+    before = logs[0].last_index
+    if not replicated:
+        stage.cluster.network.block_all([("n1", "n2"), ("n1", "n3")])
+    cluster.client("n1").send(("LPUSH", cluster.a, "first"))
+    stage.until(lambda: all(log.last_index > before for log in logs))
+    assert worker.unread == b""
+    stage.cluster.crash("n1", power=True)
+    stage.wait(3.0)
+    assert cluster.call(f"LPUSH {cluster.a} second") == integer(1)
+    assert worker.replies(1) == [resp_array(cluster.a, "first" if replicated else "second")]
+    assert cluster.call(f"LLEN {cluster.a}") == integer(replicated)
+
+
+def test_transaction_after_pop_is_uncertain_if_leader_crashes(cluster: BlockingCluster) -> None:
+    """Celery loses a job in this way, because it does not repeat the transaction."""
+    stage, queue, unacked = cluster.stage, cluster.a, cluster.a2
+    stage.lead(0, "n1")
+    worker = cluster.blocked_client(f"BRPOP {queue} 0")
+    cluster.call(f"LPUSH {queue} job")
+    assert worker.replies(1) == [resp_array(queue, "job")]
+    log = stage.node("n1").replicas[0].raft.log
+    before, save = log.last_index, (("MULTI",), ("HSET", unacked, "tag", "job"), ("EXEC",))
+    stage.cluster.network.block_all([("n1", "n2"), ("n1", "n3")])
+    worker.send(*save)
+    stage.until(lambda: log.last_index > before)
+    stage.cluster.crash("n1", power=True)
+    assert worker.replies(3)[-1].startswith(b"-UNCERTAIN")
+    assert cluster.call(f"EXISTS {queue} {unacked}") == integer(0)
+    assert worker.pipeline(*save)[-1] == resp_array(integer(1))
+
+
 def test_blocking_command_survives_replica_move() -> None:
     cluster = BlockingCluster(size=4, replication=3)
     stage = cluster.stage
