@@ -114,7 +114,9 @@ MORE_COMMANDS: Final = {
         *("XCLAIM A g W 0 I I RETRYCOUNT N", "XAUTOCLAIM A g W 0 I COUNT S JUSTID"),
     ),
 }
-"""Further command templates, which are too many for the workloads of the linearizability checker.
+"""Additional command templates.
+
+The linearizability workloads omit them, because there are too many.
 
 ``D`` stands for one of 3 members, ``S`` for a number from 1 to 3, ``Z`` for one from -3 to 3, and
 ``L`` and ``H`` for the bounds of a range of scores. ``x|y`` is either ``x`` or ``y``.

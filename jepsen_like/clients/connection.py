@@ -62,7 +62,7 @@ class PipelinedConnection(asyncio.Protocol):
         self.node = node
         self.lost = False
         self.idle = False
-        """Whether no reply is expected, so that any received data closes the connection."""
+        """Whether no reply is expected. If data arrives nevertheless, the connection is closed."""
         self.replies: deque[Any] = deque()
         self.transport: asyncio.Transport
         self._parser = parser

@@ -86,7 +86,9 @@ class KeyKind(enum.Enum):
     types.
     """
     NEAR = ("near", 3)
-    """A register whose prefix is listed in the ``near_cache_prefixes`` setting."""
+    """A register (a key with a single value) whose prefix is listed in the ``near_cache_prefixes``
+    setting.
+    """
 
     def __init__(self, prefix: str, in_use: int) -> None:
         self.prefix: Final = prefix

@@ -86,7 +86,7 @@ SHARES: Final = {
 }
 """Relative probability with which a request accesses each kind of key."""
 NEAR_SHARE: Final = 0.5
-"""Fraction of a Python worker's requests that read a key which its near cache may hold."""
+"""Fraction of a Python client worker's requests that read a key in ``near_cache_prefixes``."""
 TTLS_MS: Final = (50, 100, 300, 1000, 3000)
 COUNTER_DELTAS: Final = (1, 1, 1, 5, -2)
 """Deltas for counter increments."""

@@ -49,7 +49,9 @@ SOAK_DEFAULTS: Final = {
 }
 """The defaults that ``--soak`` uses instead of ``DEFAULTS``."""
 SOAK_SETTINGS: Final = {"idempotency_key_ttl": "60s"}
-"""Node settings that make bounded state reach its final size early in a soak test."""
+"""Node settings that make caches and logs reach their maximum size early in a soak test, so that
+their growth does not look like a leak.
+"""
 FAULT_FREE_S: Final = 3.0
 """How long the built-in clients keep running after the last fault."""
 GC_INTERVAL_S: Final = 0.2

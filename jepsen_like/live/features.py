@@ -36,7 +36,8 @@ _NAMESPACE: Final = re.compile(r"~\d+~")
 
 
 class LiveHost(ClientHost):
-    """The ``ClientHost`` of the workloads of one round.
+    """The environment (``ClientHost``) in which one round of the feature workloads runs against a
+    real cluster.
 
     Args:
         now: Function that returns the nanoseconds since the start of the run.

@@ -43,7 +43,10 @@ class Injector:
         self._context = context
         self._episodes = group_episodes(faults)
         self.between_episodes = asyncio.Lock()
-        """Lock that is held during each episode. Holding it therefore delays the next faults."""
+        """A lock that is held while a set of overlapping faults is active.
+
+        Acquire it to delay the next faults.
+        """
 
     async def run(self, clock: float) -> None:
         """Inject the scheduled faults until none remain or the fault injection phase ends.

@@ -73,7 +73,9 @@ class FaultKind(enum.StrEnum):
 
 
 FEATURES: Final = "features"
-"""The entry in ``System.operations`` of a system that implements ``Featured``."""
+"""The capability in ``System.operations`` that shows that a system supports the feature workloads
+(see ``Featured``).
+"""
 ANY_NODE: Final = ""
 """Wildcard for the ``source`` argument of ``Network.reach``.
 

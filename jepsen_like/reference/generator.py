@@ -81,11 +81,16 @@ picked at random for each entry.
 """
 SERIES_PROBABILITY: Final = 0.2
 SERIES_COMMANDS: Final = 8
-"""Number of commands on collections of one type with which a log entry may start."""
+"""Number of random commands in a series on one type of collection.
+
+Such a series may start a generated log entry.
+"""
 SCENARIO_PROBABILITY: Final = 0.2
 """Probability that a log entry starts a scenario of several entries, if none is in progress."""
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
-"""Key names that are evictable, or protected by a configured prefix, or by a built-in rule."""
+"""Key names of three kinds: evictable, protected by a configured prefix, and protected by a
+built-in rule.
+"""
 # The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
 _NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
@@ -110,7 +115,10 @@ class EntryGenerator:
         self.series_keys = [f"series-{name}" for name in KEYS]
         """The keys of the collections that the longer series of commands access."""
         self._scenario: Iterator[Sequence[Op]] = iter(())
-        """The operations that the scenario in progress adds to each of the next log entries."""
+        """The remaining steps of the scenario in progress.
+
+        Each step is the operations for one log entry.
+        """
 
     def command(self) -> LogCommand:
         """Generate the next log entry."""
@@ -140,9 +148,10 @@ class EntryGenerator:
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
-        """Generate valid commands on collections of one type, which no other operation accesses.
+        """Generate a series of valid commands on dedicated collections of one type.
 
-        These collections reach states that take several commands to build, such as pending entries.
+        No other operation accesses these collections, so they reach states that take several
+        commands to build, such as a stream with pending entries.
         """
         rng, kind, keys = self._rng, self._kind, self.series_keys
         existing = sum(key.encode() in self._model.entries for key in keys)
@@ -173,13 +182,17 @@ class EntryGenerator:
         return ops
 
     def _prepare(self, ops: Sequence[Any]) -> Prepare:
-        """Generate the part of a cross-group transaction, which a later log entry decides."""
+        """Wrap ``ops`` in the ``Prepare`` of a cross-group transaction, which a later log entry
+        commits or aborts.
+        """
         until_ms = self._model.time_ms + 2000
         part = Atomic(tuple(ops), independent=True)
         return Prepare(b"txn%d" % self._rng.getrandbits(32), ((0, until_ms),), until_ms, part)
 
     def _race(self) -> Iterator[Sequence[Op]]:
-        """Yield steps in which a key changes between a command's evaluation and its log entry."""
+        """Yield the log entries of a scenario in which a key changes after a command on it was
+        evaluated, but before its effects are applied.
+        """
         rng = self._rng
         key, other = (b"race%d" % rng.getrandbits(32) for _ in range(2))
         store, delete = Set(key, b"1", rng.choice((0, 0, 50))), Delete(key)
@@ -199,8 +212,10 @@ class EntryGenerator:
         yield *rng.choice(changes), self._prepare([command]) if rng.random() < 0.6 else command
 
     def _memory_pressure(self) -> Iterator[Sequence[Op]]:
-        """Yield steps that fill the memory with keys of several databases, some of them protected,
-        and that retry the writes after the memory budget has grown again.
+        """Yield the log entries of a scenario that lowers the memory budget and fills it with keys,
+        some of them protected.
+
+        The scenario then restores the budget and retries some of the writes.
         """
         rng, model = self._rng, self._model
         before = model.settings
@@ -232,8 +247,10 @@ class EntryGenerator:
         yield replace(settings, budget_bytes=before.budget_bytes), *writes[-3:]
 
     def _recipe(self, token: int) -> Sequence[Op]:
-        """Generate the steps of a lock, a rate limit, a recomputation or a partial overwrite, which
-        independent random operations rarely produce.
+        """Generate a typical sequence of operations, which independent random operations rarely
+        produce.
+
+        The sequence uses a lock, a rate limit, a refresh lease or partial overwrites.
 
         Args:
             token: The version that the group will assign next, which becomes the token of the lock

@@ -131,7 +131,9 @@ _EVENTS: Final[dict[type, str]] = {
     Append: "append",
     Restore: "restore",
 }
-"""The keyspace notification for each key that an operation of these types stores."""
+"""The keyspace notification event that each of these operation types emits for a key that it
+writes.
+"""
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire)
@@ -183,12 +185,12 @@ class Step(NamedTuple):
     entries: dict[bytes, ReferenceEntry | None]
     """The new entry of each changed key, or None if the key was removed."""
     events: Sequence[Event]
-    """The keyspace notifications of all event classes.
+    """The keyspace notifications for the change, before filtering by event class.
 
     For an ``Effects`` or a commit, this is empty unless notifications are enabled.
     """
     position: int
-    """Number of the log entry's operations that were complete before the change."""
+    """Number of operations of the log entry that were applied before this change."""
     unix_ms: int
     """The Unix time at which the change was made or evaluated."""
 
@@ -338,9 +340,9 @@ class ReferenceModel:
         """
         self._victims: Iterator[bytes] = iter(())
         self._entries_before: int | None = None
-        """The number of keys before the log entry removed expired ones.
+        """The number of keys before the current log entry removed the expired ones.
 
-        It is set only during the entry's first operation.
+        It is None except during the entry's first operation.
         """
         self.staged: list[Stage] = []
         self._evaluated: set[bytes] | None = None
@@ -449,7 +451,9 @@ class ReferenceModel:
         return Result(Status.OK if follows else Status.PRECONDITION_FAILED)
 
     def assembled(self, command: LogCommand) -> LogCommand:
-        """Return ``command``, completed with the effects in the preceding ``Stage`` entries."""
+        """Return ``command`` with any large effects reassembled from the preceding ``Stage`` log
+        entries.
+        """
         ops, staged = [*command.ops], self.staged
         for index, op in enumerate(ops if staged else ()):
             effects = effects_in(op)
@@ -1353,7 +1357,11 @@ class ReferenceModel:
                 self._store(key, value)
 
     def _restore(self, op: Restore) -> Result:
-        """Store the backup records in ``op``. ``semantics.check_backup`` checks their methods."""
+        """Store the backup records in ``op``.
+
+        This uses the server's own methods for the records, which ``semantics.check_backup``
+        verifies.
+        """
         now_ms, skipped = self.time_ms + self.epoch_ms, 0
         restored: dict[bytes, tuple[Any, Record]] = {}
         try:

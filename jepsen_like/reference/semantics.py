@@ -28,7 +28,10 @@ Event = tuple[str, bytes]
 """The name of a keyspace notification, and its key."""
 
 _MODELED_ERRORS: Final = ("WRONGTYPE", "NOGROUP", "BUSYGROUP")
-"""Errors that only the state of the keys can cause. The model does not validate all arguments."""
+"""The error codes that the independent model predicts, which depend only on the state of the keys.
+
+It does not predict errors for invalid arguments.
+"""
 
 
 class SemanticsError(Exception):
@@ -81,7 +84,9 @@ def _plain_stream(stream: Any) -> dict[str, Any]:
 
 
 def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
-    """Return the part of ``value`` that the independent model predicts at a given Unix time."""
+    """Return ``value`` without what the independent model does not predict: expired hash fields and
+    the ``entries-read`` counters of streams.
+    """
     if value is None:
         return None
     kind, data = without_expired(value, now_ms)

@@ -76,8 +76,8 @@ ABORT_RESTART_S: Final = 0.05
 SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
 CLAIMED_BYTES: Final = 320 * 1024
-"""Bytes of a ``SMALL_MEMORY`` node's capacity that are set aside for groups that must never evict
-keys.
+"""Memory in bytes that is reserved on a node with ``SMALL_MEMORY`` for the groups that must never
+evict keys.
 """
 DEFAULT_MEMORY: Final = 256 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
@@ -249,9 +249,10 @@ class SimReplica(Replica):
     observer: Observer
 
     def claim_memory(self, size: int) -> None:
-        """Report at least ``size`` bytes of non-evictable data to the controller.
+        """Make the group report at least ``size`` bytes of non-evictable data to the controller.
 
-        The group then never has to evict keys for another group, which most workloads rely on.
+        The controller then never takes that memory for another group. Most workloads rely on their
+        keys not being evicted.
         """
         report = self.demand.report
 

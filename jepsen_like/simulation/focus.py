@@ -41,7 +41,7 @@ CYCLE: Final = 30
 TRIGGER_PROBABILITY: Final = 0.7
 """Fraction of runs that inject faults at the coverage marks in the code of their focus."""
 REPEATS: Final = (2, 2, 4)
-"""Possible numbers of times that a run injects the main fault of a topic."""
+"""Possible numbers of times that a run injects the main fault of its focus (see ``TOPICS``)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
         settings=near.SETTINGS,
     ),
 }
-"""Clients that check one feature each, in addition to the workers."""
+"""The focuses that add a tester: clients that check one feature, in addition to the workers."""
 
 TOPICS: Final[Mapping[str, Focus]] = {
     "elections": Focus(
@@ -267,9 +267,10 @@ TOPICS: Final[Mapping[str, Focus]] = {
         faults=("reconfigure", "misconfigure", "force-recovery", "stop", "replication"),
     ),
 }
-"""Parts of the cluster, which the requests of any client exercise.
+"""The focuses on a part of the cluster, such as elections, that the requests of any client
+exercise.
 
-The first item of ``faults`` is the main fault, which every run with the topic injects.
+The first item of ``faults`` is the main fault, which every run with that focus injects.
 """
 
 COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
@@ -279,7 +280,9 @@ COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
         faults=("snapshot", "crash-all", "crash-kill"),
     ),
 )
-"""Workloads on one type of collection, which the workers run instead of those on strings."""
+"""The focuses on one type of collection, whose workload the workers run instead of those on
+strings.
+"""
 
 SPECIAL: Final[Mapping[str, Focus]] = {
     "single-node": Focus(options={"nodes": (1,)}),
@@ -289,17 +292,19 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         faults=("partition-one", "snapshot"), options={"nodes": (5,), "replication": (3,)}
     ),
 }
-"""Runs with one node, without workers, or with nodes that lack a replica of some group.
+"""The focuses for runs with one node, without workers, or with nodes that lack a replica of some
+group.
 
 Without workers, the only testers are ``FLUSH_TESTERS`` if the run has ``near``, and otherwise
 ``redis``. They can then send commands that flush or count all keys.
 """
 FLUSH_TESTERS: Final = ("near", "tracking", "watch")
 _FORWARDED: Final = frozenset(("pubsub", "tracking", "watch"))
-"""The testers of features that take another code path on a node without a replica."""
+"""The testers whose feature takes a different code path on a node that has no replica of the group.
+"""
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
-"""All declarations by name. If their ``options`` conflict, the earlier one takes precedence."""
+"""Every focus by name. If the ``options`` of two conflict, the earlier one takes precedence."""
 
 _FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
@@ -309,11 +314,16 @@ _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
     (*TOPICS,),
     (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
 )
-"""Sequences from each of which a run takes the next item, a space-separated list of names."""
+"""The lists through which consecutive seeds rotate.
+
+A run takes one item from each list. An item is one or more focus names, separated by spaces.
+"""
 
 
 def select_focus(number: int, rng: random.Random) -> set[str]:
-    """Return the names in ``FOCUSES`` for the ``number``-th seed that has a fault schedule."""
+    """Return the names of the focuses (keys of ``FOCUSES``) for the ``number``-th seed that is not
+    a disaster run.
+    """
     # Each rotation repeats an item at its own interval, so that all combinations occur eventually.
     items = [
         rotation[(number - number // (CYCLE + 7 * index)) % len(rotation)]
@@ -326,14 +336,14 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
 
 
 def code_of(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules and packages that the named declarations test."""
+    """Return the modules and packages that the named focuses test."""
     return tuple(module for name in names for module in FOCUSES[name].code)
 
 
 def focus_faults(
     rng: random.Random, names: Sequence[str], seconds: float, families: Sequence[str]
 ) -> list[Fault]:
-    """Return faults for the named declarations, in a run that injects faults for ``seconds``.
+    """Return the faults for the named focuses, in a run that injects faults for ``seconds``.
 
     Args:
         families: The fault families that may be used.

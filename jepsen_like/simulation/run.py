@@ -106,7 +106,8 @@ PAUSE_PROBABILITY: Final = 0.9
 Without the pause, simulating the requests of that phase takes a third of a run's total time.
 """
 MAX_QUIET_CALLBACKS: Final = 12_000
-"""Number of callbacks up to which the testers keep running while the workers pause.
+"""Maximum number of event-loop callbacks in a run so far for which the testers keep running while
+the workers pause for recovery.
 
 A run with so few callbacks has spent most of its time waiting for failed nodes, and its testers
 have checked little.
@@ -129,7 +130,8 @@ With 0, data is delivered as soon as it arrives. With a positive interval, reque
 clients arrive together and share batches.
 """
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
-"""Possible fractions of a random fault schedule that a run injects besides the faults of its focus.
+"""Possible fractions of a random fault schedule that a run injects in addition to the faults for
+the feature under test.
 
 Many faults expose bugs in recovery, but few faults let the clients complete more requests.
 """
@@ -210,7 +212,7 @@ class SimWorkload(Protocol):
 
 
 class SimRun:
-    """A simulated run in progress. The declarations in ``focus`` create its testers."""
+    """A simulated run in progress. The ``focus`` module determines which testers it has."""
 
     options: Options
     marks: Marks

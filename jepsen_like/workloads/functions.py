@@ -25,7 +25,9 @@ class FunctionClient(SelfCheckingClient):
         self._name, self._versions = f"version_{name}", count(1)
         self._acknowledged = 0
         self._unknown: set[int] = set()
-        """The versions whose load may take effect at any time."""
+        """The library versions whose ``FUNCTION LOAD`` had an unknown outcome, and so may take
+        effect at any time.
+        """
 
     async def _step(self) -> None:
         with suppress(Rejected, OutcomeUnknown):

@@ -48,17 +48,17 @@ CLIENTS: Final = 3
 ROUND_S: Final = 0.3
 """Seconds between rounds. All clients send a pipeline at nearly the same time in each round."""
 DEPTHS: Final = (1, 2, 4, 8)
-"""Possible numbers of units in a pipeline."""
+"""Possible numbers of units (commands, scripts or transactions) in a pipeline."""
 RACE_PROBABILITY: Final = 0.4
 """Fraction of rounds in which the clients try to provoke an anomaly."""
 ONE_TAG_PROBABILITY: Final = 0.6
-"""Fraction of the other rounds in which all units use the same hash tag.
+"""Fraction of the ordinary rounds in which all commands use the same hash tag.
 
 The leader of that group then evaluates the pipelines. Most other pipelines go to the sequencer.
 """
 EPOCH_PROBABILITY: Final = 0.8
 """Fraction of the pipelines with two hash tags that end with two cross-group transactions, which
-can share an epoch.
+the sequencer can commit together.
 """
 PLAIN_PROBABILITY: Final = 0.5
 """Fraction of the pipelines that end with a ``SET`` and a ``GET`` of a key that may be locked.
@@ -66,11 +66,15 @@ PLAIN_PROBABILITY: Final = 0.5
 A leader evaluates such commands together. The simulator checks that the ``SET`` is applied once.
 """
 MAX_UNITS: Final = 48
-"""Number of units after which the clients switch to new keys."""
+"""Number of units (commands, scripts or transactions) after which the clients switch to new keys.
+"""
 TYPES: Final = (b"string", b"list", b"stream")
 """The data types of the keys. A key's name ends with its type."""
 EXPIRES_MS: Final = 4 * 10**12
-"""Unix time to which a script adds the number of a token, to obtain an expiration time."""
+"""Base of the expiration times that the scripts set, as a Unix time in milliseconds.
+
+A script adds the number of the token that it appends.
+"""
 
 _BODY: Final = b"""local replies = {}
 for first = 1, #ARGV, 2 do
@@ -105,12 +109,16 @@ _WATCHED_READ: Final = -1
 _SCRIPT_FORMS: Final = (b"EVAL", b"EVALSHA", b"FCALL", b"undeclared")
 
 Unit = tuple[list[MicroOp], bytes]
-"""The accesses of a unit, and the form in which it is sent (see ``_encode_unit``)."""
+"""The reads and appends of one command, script or transaction, and the form in which it is sent
+(see ``_encode_unit``).
+"""
 
 
 @dataclass
 class KeySet:
-    """The keys of two hash tags, and the history of the units that accessed them."""
+    """The keys under two hash tags, and the history of the commands, scripts and transactions that
+    accessed them.
+    """
 
     tags: Sequence[bytes]
     units: int = 0
@@ -144,7 +152,8 @@ class KeySet:
 
 
 def _positions(unit: Operation, longest: dict[str, str]) -> Iterator[tuple[str, float]]:
-    """Yield the key of each access by ``unit``, and its position in the order of that key.
+    """Yield the key of each read or append in ``unit``, and its position among all accesses to that
+    key.
 
     An append that no read has observed comes after everything else.
 
@@ -171,8 +180,12 @@ class PipelineWorkload:
         self._key_sets: list[KeySet] = []
         candidates = (f"{{unwritten-{number}}}string" for number in range(64))
         self.unwritten = [*islice(filter(host.evicts, candidates), 1)]
-        """A key that is never written, if a group evicts and therefore has no other keys of this
-        workload. Reading it involves that group in a transaction.
+        """A list with one key that is never written, in a group that evicts keys.
+
+        It is empty if no group does.
+
+        Such a group has no other keys of this workload, so reading this key is how a transaction
+        involves it.
         """
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
@@ -277,7 +290,9 @@ class PipelineClient(PooledClient):
     def _completed(
         self, unit: Operation, sizes: Sequence[int], replies: Sequence[Any]
     ) -> Operation:
-        """Return ``unit`` with the outcome that ``replies`` report. See ``_results``."""
+        """Return the history operation ``unit``, completed with the outcome that ``replies``
+        report.
+        """
         try:
             results = self._results(unit.args, sizes, replies)
         except (Rejected, OutcomeUnknown) as error:
@@ -292,7 +307,7 @@ class PipelineClient(PooledClient):
         return "append", key, f"<{next(self._workload.numbers)}>"
 
     def _draw_unit(self, tags: Sequence[bytes]) -> Unit:
-        """Return a random unit on keys with some of the hash ``tags``."""
+        """Return a random command, script or transaction on keys with some of the hash ``tags``."""
         rng = self._rng
         tags = tags if rng.random() < 0.4 else [rng.choice(tags)]
         kinds = TYPES[:1] if rng.random() < 0.3 else TYPES

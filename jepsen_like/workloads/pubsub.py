@@ -86,7 +86,10 @@ class Publication(NamedTuple):
     commands.
     """
     published: bool
-    """Whether the message is known to be published. A script succeeds even if it is not."""
+    """Whether the message is known to have been published.
+
+    A script can succeed although its message is lost.
+    """
 
 
 @dataclass(slots=True)
@@ -96,7 +99,10 @@ class ReceivedMessages:
     numbers: dict[bytes, list[int]] = field(default_factory=dict)
     events: Counter[bytes] = field(default_factory=Counter)
     subscribed: bool = False
-    """Whether the subscriptions are final. Until then, a message may match two of them in turn."""
+    """Whether the client has finished changing its subscriptions.
+
+    Until then, it may receive a message through two of them.
+    """
 
 
 class PubSubWorkload(PushClient):

@@ -36,13 +36,13 @@ Many are close to the latency of a pop, so that the timeout races with the pop's
 REPLY_MARGIN_S: Final = 4 * REQUEST_TIMEOUT_S
 """Time that a consumer waits for a reply beyond the command's own timeout."""
 EXTRA_WAKEUPS: Final = 3
-"""Number of further consumers without a timeout that are woken after each round."""
+"""Number of additional times per round that consumers block without a timeout and must be woken."""
 PROBES: Final = 6
 PROBE_INTERVAL_S: Final = 0.15
 """Seconds between checks that a blocked consumer has been woken by a push to its queue.
 
-Each check writes another key of the same group, and finds that the consumer could proceed. The
-consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
+A check succeeds if a write to another key of the same group succeeds while the consumer could
+proceed. The consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
 """
 COUNTERS: Final = {
     "list": "list elements pushed",
@@ -55,7 +55,10 @@ _TRANSFERS: Final = {
     "zset": ("RENAME {a} {b}", "COPY {a} {b} REPLACE", "ZUNIONSTORE {b} 1 {a}"),
     "stream": ("RENAME {a} {b}", "COPY {a} {b} REPLACE"),
 }
-"""Commands that fill the queue ``b`` from the key ``a``. A stream loses its consumer group."""
+"""Templates of the commands that fill the queue ``b`` from the key ``a``, by type.
+
+A stream loses its consumer group in the process.
+"""
 _SCRIPT: Final = "return redis.call(unpack(ARGV))"
 _GROUP: Final = ("XREADGROUP", "GROUP", "g", "c")
 
@@ -427,7 +430,7 @@ class QueueWorkload(SelfCheckingClient):
         """
 
     async def _wake(self, key: str) -> None:
-        """Change ``key`` in one of the ways that must end the wait of two blocked clients."""
+        """Make a random change to ``key`` that must unblock the two clients blocked on it."""
         rng, roll = self._random, self._random.random()
         commands: list[tuple[str, ...]]
         if self._kind == "stream" and key not in self._plain_readers and roll < 0.5:

@@ -28,8 +28,10 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
 MAX_PAGES_PER_SIZE: Final = 16
-"""Maximum number of pages after which a scan doubles its ``COUNT``, so that it also ends in a large
-keyspace. The first scans, which have few keys to find, double it sooner.
+"""Maximum number of pages after which a scan doubles its ``COUNT``, so that it finishes even in a
+large keyspace.
+
+A scan that expects fewer keys than this doubles it sooner.
 """
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6

@@ -32,13 +32,15 @@ from raftcache.cache.databases import database_of
 from raftcache.cluster.slots import SlotMap
 
 CONNECTED_S: Final = (0.1, 0.1, 0.3, 0.3, 0.3, 1.5, 4.0)
-"""Possible times for which a stream stays on one node."""
+"""Possible durations, in seconds, for which a watch stream stays connected to one node."""
 EARLIER_CURSORS: Final = 20
-"""Number of past events from which a stream sometimes resumes, so that the node replays more."""
+"""Number of past cursors from which a stream sometimes resumes, so that the node has to replay more
+changes.
+"""
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
-"""Number of attempts to resume from a cursor of at most ``RECENT_CURSOR_S`` of which one must
-succeed.
+"""Number of attempts to resume a stream from a recent cursor (see ``RECENT_CURSOR_S``) after which
+at least one must have succeeded.
 
 This applies if the history is large and no gaps are injected.
 """
@@ -107,7 +109,9 @@ class WatchWorkload(SelfCheckingClient):
         self._list = next(self._names)
         self._creations: list[_Creation] = []
         self._created_before: dict[bytes, int] = {}
-        """For each key that the writer creates, the length of ``_creations`` at that time."""
+        """For each key that the writer creates, the number of creations that were acknowledged
+        before its request was sent.
+        """
         self._attempts = self._resumed = 0
 
     # -- what clients can know about the nodes; the simulator overrides these methods
@@ -122,7 +126,9 @@ class WatchWorkload(SelfCheckingClient):
         return True
 
     def _track_node(self, node: str) -> Callable[[], bool]:
-        """Return a predicate for whether ``node`` has kept serving since this call."""
+        """Return a function that tests whether ``node`` has been serving without interruption since
+        this call.
+        """
         return partial(self._host.is_healthy, node, self._host.time_s)
 
     def _holds_read(self, node: str, since: float) -> bool:
@@ -258,7 +264,9 @@ class WatchWorkload(SelfCheckingClient):
                 await self._race(key, node)
 
     async def _race(self, key: str, node: str) -> None:
-        """Send a blocking read of the new ``key`` to ``node``, and usually change the key."""
+        """Send a blocking read of the new ``key`` to ``node``, usually change the key concurrently,
+        and check the response.
+        """
         action = self._random.choice(self._actions)
         path, headers = f"/v1/keys/{key}", b""
         if action not in ("create", "none"):
@@ -298,7 +306,9 @@ class WatchWorkload(SelfCheckingClient):
     async def _await_response(
         self, reading: asyncio.Task[Response | None], node: str, target: str, began: float
     ) -> None:
-        """Wait for the response to a read whose key has changed, while the node may send one."""
+        """Wait for the response to a blocking read whose key has changed, and report a violation if
+        a healthy node never sends it.
+        """
         timeout_s = WAKEUP_TIMEOUT_S
         while not (await asyncio.wait([reading], timeout=POLL_INTERVAL_S))[0]:
             if not self._holds_read(node, began):

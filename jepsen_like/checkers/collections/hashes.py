@@ -21,7 +21,7 @@ from jepsen_like.checkers.collections.keyspace import (
 )
 
 _TIMES: Final = {"EX": 1, "PX": 1, "EXAT": 1, "PXAT": 1}
-"""The options that specify an expiration, each with its number of values."""
+"""The options that specify an expiration time, each with the number of arguments that it takes."""
 
 
 @command("HSET")
@@ -97,7 +97,9 @@ def _split(args: Sequence[str], per_field: int = 1) -> tuple[Sequence[str], Sequ
 
 
 def _unit(keys: Keyspace, option: str) -> tuple[int, int]:
-    """Return the milliseconds per unit of a time option, and the Unix time from which it counts."""
+    """Return how to interpret an option such as ``EX`` or ``PXAT``: the milliseconds per unit, and
+    the Unix time to which the value is added.
+    """
     return 1 if option.startswith("P") else 1000, 0 if option.endswith("AT") else keys.now_ms
 
 
@@ -111,8 +113,8 @@ def _expiration(keys: Keyspace, options: dict[str, Sequence[str]]) -> int | None
 
 
 def _expire(keys: Keyspace, fields: dict[str, Any], name: str, at_ms: int) -> int:
-    """Set the expiration time of a field and return 1. If that time has passed, delete the field
-    and return 2.
+    """Set the expiration time of a hash field, and return the reply code of ``HEXPIRE``: 1, or 2 if
+    that time has passed and the field was deleted.
     """
     if at_ms <= keys.now_ms:
         del fields[name]

@@ -113,7 +113,10 @@ def integer(text: str, minimum: float = -float("inf")) -> int:
 
 
 def parse_options(args: Sequence[str], **arities: int) -> dict[str, Sequence[str]]:
-    """Return the values of each option in ``args``, given the number of values that each takes."""
+    """Parse ``args`` into a dictionary of options.
+
+    ``arities`` gives the number of arguments that each option takes.
+    """
     options: dict[str, Sequence[str]] = {}
     while args:
         name, end = args[0], 1 + arities[args[0]]

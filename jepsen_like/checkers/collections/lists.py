@@ -15,7 +15,7 @@ from jepsen_like.checkers.collections.keyspace import (
 )
 
 _PREFIXES: Final = {"LEFT": "l", "RIGHT": "r"}
-"""The first letter of the keyspace notifications for each end of a list."""
+"""The prefix of the event names for each end of a list, as in ``lpush`` and ``rpop``."""
 
 
 @command("LPUSH", "LEFT")

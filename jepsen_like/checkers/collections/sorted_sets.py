@@ -132,7 +132,7 @@ def _zmpop(keys: Keyspace, skipped: int, *args: str) -> Any:
 
 
 def _within(value: Any, low: tuple[Any, bool], high: tuple[Any, bool]) -> bool:
-    """Return whether ``value`` is between two bounds, each with a flag for being exclusive."""
+    """Return whether ``value`` is between two bounds, each inclusive or exclusive."""
     return bool(low[0] <= value <= high[0] and (value, True) not in (low, high))
 
 

@@ -78,9 +78,9 @@ class PythonClient:
         raise ValueError(f"the Python client does not support {op}")
 
     async def _compare_and_set(self, key: str, expected: str | None, new: str) -> bool:
-        """Compare and set by version.
+        """Compare and set by value, using the key's version as the condition.
 
-        No value is written twice, so a different version implies a different value.
+        The test never writes a value twice, so a different version implies a different value.
         """
         if expected is None:
             return await self.library.add(key, new)

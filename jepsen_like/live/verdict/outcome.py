@@ -44,7 +44,9 @@ class RunPlan:
     soak: bool = False
     """Whether to sample the nodes' resource usage and require that it levels off."""
     round_s: float = 60.0
-    """Minimum duration of a round of the feature workloads. The cluster must then recover."""
+    """Minimum duration of a round of the feature workloads, after which faults pause until the
+    cluster has recovered.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,11 +23,17 @@ RESTART_SHARE: Final = 2 / 3
 MIN_PHASE_S: Final = 480.0
 """Minimum duration of a phase for it to be checked. Bounded buffers take minutes to fill."""
 MIN_SAMPLES: Final = 5
-"""Minimum number of samples of a node in each quarter of a phase for the node to be checked."""
+"""Minimum number of resource samples in each quarter of a soak phase.
+
+A node with fewer is not checked.
+"""
 GROWTH: Final = 0.03
-"""Fraction by which usage may grow during the second half of a phase, plus ``Resource.slack``."""
+"""Fraction by which resource usage may grow during the second half of a soak phase, in addition to
+``Resource.slack``.
+"""
 HARNESS: Final = "harness"
-"""The name under which the process of the clients is sampled. It is reported but not checked."""
+"""The name under which the harness's own process is sampled. Its usage is reported but not checked.
+"""
 
 
 class Resource(NamedTuple):
@@ -36,7 +42,7 @@ class Resource(NamedTuple):
     name: str
     unit: str
     scale: int
-    """Size of ``unit`` in the unit of the measurement."""
+    """Divisor that converts a raw measurement, such as bytes, to ``unit``."""
     slack: float
     """Growth that is always tolerated, in ``unit``."""
 
@@ -67,9 +73,9 @@ class Trend(NamedTuple):
 def keeps_growing(quarters: Sequence[Sequence[float]], slack: float) -> bool:
     """Return whether the samples of three consecutive periods show sustained growth.
 
-    The median must rise by comparable amounts in both steps, which a single change such as a new
-    replica or script worker does not cause. It must also end above the peak of the first period,
-    which fluctuation does not cause.
+    The median must rise by comparable amounts from each period to the next, which rules out a
+    single jump such as a new replica or script worker. It must also end above the peak of the first
+    period, which rules out fluctuation.
     """
     first, second, third = map(median, quarters)
     tolerance = GROWTH * first + slack

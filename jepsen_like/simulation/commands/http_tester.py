@@ -70,8 +70,7 @@ class HttpTester(Tester):
         self._completed: deque[tuple[EncodedRequest, Response]] = deque(maxlen=5)
         """Recent requests with an ``Idempotency-Key``, and their responses."""
         self._sequenced: deque[tuple[EncodedRequest, Response]] = deque(maxlen=2)
-        """The last requests on the current keys with an ``Idempotency-Sequence``, and their
-        responses.
+        """The last two requests that had an ``Idempotency-Sequence`` header, with their responses.
         """
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
@@ -395,7 +394,11 @@ class HttpTester(Tester):
             )
 
     async def _repeat_sequenced(self, index: int) -> None:
-        """Resend the request at ``index`` of ``_sequenced``. All but the last one are outdated."""
+        """Resend an earlier request with a sequence number, and check the response.
+
+        The latest request must return its original response. An older one must be rejected as
+        outdated.
+        """
         request, actual = self._sequenced[index]
         if index == len(self._sequenced) - 1:
             await self._repeat(request, actual)

@@ -35,7 +35,7 @@ bootstrap automatically.
 Runs that add nodes never enable the setting.
 """
 GROWTH_PROBABILITY: Final = 0.6
-"""Probability that a node joins a cluster that has recovered from a disaster in a new epoch."""
+"""Probability that a new node joins the cluster after a forced recovery."""
 MAX_SLOWNESS: Final = 5.0
 CONVERGENCE_S: Final = 5.0
 

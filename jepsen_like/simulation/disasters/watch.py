@@ -17,7 +17,7 @@ from raftcache.cluster.slots import SlotMap
 PREFIX: Final = "watched-"
 WRITE_INTERVAL_S: Final = 0.5
 CONNECTED_S: Final = (1.0, 30.0, 30.0)
-"""Possible times for which the stream stays on one node."""
+"""Possible durations, in seconds, for which the watch stream stays connected to one node."""
 RECONNECT_S: Final = 0.2
 EVENT_TIMEOUT_S: Final = 3.0
 
@@ -81,7 +81,9 @@ class DisasterWatcher:
             self._versions = {} if event.kind == "resync" else self._versions | event.changes
 
     def differences(self) -> dict[bytes, tuple[int, int]]:
-        """Return the reported and the stored version of each key for which they differ."""
+        """Return the keys whose last version in the watch stream differs from the stored one, with
+        both versions.
+        """
         differences = {}
         for key, reported in self._versions.items():
             for _, replica in self._cluster.replicas(self._slots.group_of(key)):

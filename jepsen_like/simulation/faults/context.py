@@ -33,7 +33,11 @@ class FaultContext:
         fault runs at a time.
         """
         self.busy_leader: str | None = None
-        """While a fault starts, the leader that has just replicated a command, if any."""
+        """The leader that has just replicated a command, if the fault that is starting has waited
+        for that event.
+
+        The fault then targets this node.
+        """
         self.ended = False
         """Whether the fault injection phase has ended. No new fault may start afterward."""
 

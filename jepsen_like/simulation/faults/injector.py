@@ -35,10 +35,11 @@ ACTIONS: Final[dict[str, FaultAction]] = {
 }
 """The function that injects each type of fault, by the type's name."""
 FAILOVERS: Final = ("partition-leader", "partition-one-way", "pause", "crash-kill", "crash-power")
-"""Faults that may wait until a follower has appended a command, and then hit its leader.
+"""The faults that may be delayed until a follower has appended a command, and then target that
+command's leader.
 
-The command's outcome is then unknown, although it usually commits. At a random time, a leader
-rarely has such a command.
+The client's outcome is then unknown, although the command usually commits. A fault at a random time
+rarely finds a command in that state.
 """
 WAIT_PROBABILITY: Final = 0.6
 MAX_WAIT_S: Final = 0.2

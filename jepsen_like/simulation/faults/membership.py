@@ -42,7 +42,10 @@ DEAD_NODE_TIMEOUT_S: Final = (0.3, 1.0, 2.0)
 node permanently.
 """
 ZONE_LAYOUTS: Final = ("", "", "abc", "abc", "aabc", "ab")
-"""Possible zones, one per letter, that the machines take in turn if a run changes membership."""
+"""Possible assignments of zones to machines in a run with membership changes.
+
+Each letter is a zone, and the machines get them round-robin. An empty string means no zones.
+"""
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which the simulated operator polls the cluster."""
 
@@ -174,7 +177,10 @@ def _replace(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _move(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Make replicas move, as soon as a membership change is allowed."""
+    """Add a node and remove another, so that replicas move.
+
+    Wait first until a membership change is allowed.
+    """
     if not _begin_change(context, rng, seconds, triggers=False):
         context.after(POLL_INTERVAL_S, lambda: _move(context, rng, seconds))
         return

@@ -25,7 +25,10 @@ Isolation is listed several times to make it more likely, because it leaves the 
 unreplicated log entries.
 """
 DEPOSED_S: Final = (0.8, 1.5)
-"""Possible durations of the kind ``depose``. They exceed the election timeout."""
+"""Possible durations for which a ``depose`` fault isolates or pauses a leader.
+
+They exceed the election timeout.
+"""
 MAX_FOCUS_FAULTS: Final = 3
 """Maximum number of faults that one ``triggered-focus`` fault injects."""
 
@@ -124,9 +127,9 @@ def arm_trigger(
 
 
 def _arm_focus(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Arm half of the coverage marks in the code that the run concentrates on.
+    """Make a random half of the coverage marks in the code under test trigger faults.
 
-    With all of them armed, the most frequent ones would trigger every fault.
+    If all of them did, the most frequently reached marks would trigger every fault.
     """
     only = [name for name in all_marks() if context.marks.in_focus(name) and rng.random() < 0.5]
     arm_trigger(context, rng, seconds, only, (*FAULT_KINDS, "depose"), MAX_FOCUS_FAULTS)

@@ -73,7 +73,9 @@ class CommitTracker:
             self._notify(change)
 
     def is_unanimous(self, vote_id: bytes) -> bool:
-        """Return whether all groups have voted yes on the transaction of the vote ``vote_id``."""
+        """Return whether all groups have voted yes on the cross-group transaction to which
+        ``vote_id`` belongs.
+        """
         return self._transaction(vote_id).unanimous
 
     def _transaction(self, vote_id: bytes) -> _Transaction:

@@ -37,9 +37,13 @@ A check precedes each of these calls with probability ``PROBABILITY_AFTER_ERROR`
 being rewritten after a failed sync, the probability is 1.
 """
 CALLS_AFTER_REMOVAL: Final = 3
-"""Like ``CALLS_AFTER_ERROR``, but after a file was renamed or deleted."""
+"""Number of system calls for which crash checks are more frequent after a file was renamed or
+deleted.
+"""
 REMOVAL_SHARES: Final = (0.05, 0.7)
-"""Fraction of the removals that lead to more checks, before and after a node's first restart."""
+"""Probability that renaming or deleting a file triggers extra crash checks, before and after a
+node's first restart.
+"""
 MAX_CHECKS_PER_S: Final = 10
 """Maximum average number of crash-consistency checks per simulated second.
 

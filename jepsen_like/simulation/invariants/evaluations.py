@@ -72,23 +72,31 @@ class Evaluation(list[tuple[Any, Result]]):
 
 @dataclass
 class _CrossGroupEvaluation:
-    """An evaluation at a sequencer, and what the groups have done with its parts so far."""
+    """A cross-group evaluation at the sequencer, and the parts of its effects that the groups have
+    validated so far.
+    """
 
     evaluation: Evaluation
     unix_ms: int
     read: dict[bytes, tuple[int, int] | None]
-    """The deadline and date of each entry that the overlay has read, both as Unix times."""
+    """The expiration time of each entry that the evaluation has read (``Entry.deadline`` and
+    ``Entry.date``, both as Unix times), or None for a missing key.
+    """
     remaining: int
-    """Number of parts that have not been validated yet."""
+    """Number of parts of the effects that their groups have not validated yet."""
     keys: dict[bytes, tuple[ReferenceEntry | None, ReferenceEntry | None, int]] = field(
         default_factory=dict
     )
-    """Each key's entry before and after the installation of its part, and the group's time."""
+    """For each key: its entry before and after its group installed the effects, and that group's
+    clock at the time.
+    """
     events: list[Event] = field(default_factory=list)
 
     def add(self, model: ReferenceModel, part: Effects) -> str:
-        """Record that ``part`` is valid in ``model``. If it is the last part, describe how the
-        effects differ from a replay, if they do.
+        """Record that a group has validated its ``part`` of the effects, in the state ``model``.
+
+        After the last part, replay the operations on the reference model. Return a description of
+        any difference, or an empty string.
         """
         installed = model.copy()
         installed.on_valid_effects = None
@@ -139,10 +147,14 @@ class Evaluations:
     def __init__(self) -> None:
         self._pending: dict[Any, list[Evaluation]] = {}
         self._parts: dict[Any, list[_CrossGroupEvaluation]] = {}
-        """The evaluations over several groups, by the identity of each unvalidated part."""
+        """The pending cross-group evaluations, indexed by each part of their effects that is not
+        validated yet.
+        """
         self.on_read_set: Callable[[Any, dict[bytes, int]], None] = lambda op, versions: None
-        """Called with each script and each operation that was evaluated over several groups, and
-        the versions of the stored keys that its overlay has used so far.
+        """A callback for each evaluated script or cross-group operation.
+
+        It receives the operation, and the versions of the stored keys that the evaluation has used
+        so far.
         """
 
     @contextlib.contextmanager
@@ -239,7 +251,9 @@ class Evaluations:
         return _replay(aborted, evaluation, effects) or _replay(committed, evaluation, effects)
 
     def take(self, op: Any, result: Result) -> list[tuple[Any, Result]]:
-        """Return the evaluated operations that took effect when ``op`` was applied."""
+        """Return the original operations, with their results, whose effects were applied by the
+        logged operation ``op``.
+        """
         effects = effects_in(op)
         waiting = None if effects is None else self._pending.get(_identity(effects))
         if effects is None or not waiting:
@@ -281,7 +295,9 @@ def as_logged(
 
 
 def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> str:
-    """Describe how ``effects`` differs from ``evaluation`` on a copy of ``model``, if it does."""
+    """Replay ``evaluation`` on a copy of ``model``, and describe any difference from the logged
+    ``effects``.
+    """
     replayed, installed = model.copy(), model.copy()
     replayed.on_valid_effects = installed.on_valid_effects = None
     for op, result in evaluation:
@@ -308,7 +324,7 @@ def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
     """Return a copy of ``model`` in which no key is locked. Idempotency sessions remain locked.
 
     Args:
-        commit: Whether the keys have the values that the undecided transactions would write.
+        commit: Whether to apply the writes of the undecided transactions to the copy.
     """
     other = model.copy()
     for txn, transaction in model.prepared.items():

@@ -124,7 +124,9 @@ def _new_keys(node: SimNode, table: Any) -> float:
 
 
 def _engine_nodes(node: SimNode, _: Any) -> int:
-    """Return the number of members plus 1, for the engine's voter that always abstains."""
+    """Return the maximum number of nodes that PySyncObj tracks: the members, plus the dummy voter
+    that never responds.
+    """
     return _members(node, _) + 1
 
 
@@ -138,7 +140,9 @@ def _open_segments(node: SimNode, _: Any) -> int:
 
 
 def _lease_sessions(node: SimNode, leases: Any) -> int:
-    """Return the number of near cache sessions that have not been idle for too long."""
+    """Return the number of near cache sessions that a leader may still keep, because they have not
+    been idle for too long.
+    """
     idle_s = (near_leases.IDLE_LEASES + 2) * node.settings.near_cache_lease
     return sum(node.now() < each.until + idle_s for each in leases.sessions.values())
 
@@ -150,7 +154,9 @@ def _reusable_segments(node: Any, wal_segments: segments.Segments) -> int:
 
 
 def _recent_samples(_: SimNode, window: Any) -> int:
-    """Return the number of counter samples within ``RECENT_S`` of the latest one."""
+    """Return the number of samples that a sliding window may keep: those within ``RECENT_S`` of the
+    latest one.
+    """
     times = [at for at, _ in window._samples]
     return sum(at >= times[-1] - RECENT_S for at in times)
 

@@ -32,10 +32,16 @@ class MemoryChecker:
         self._capacities: Counter[str] = Counter()
         """The highest memory capacity that each node has had. A budget may predate a reduction."""
         self._untracked: set[str] = set()
-        """Nodes whose replicas may hold memory that a controller has counted as released."""
+        """The nodes whose status reports were missing or outdated when the controller planned the
+        budgets.
+
+        Their replicas may still hold memory that the controller has counted as released.
+        """
 
     def on_node(self, node: SimNode) -> None:
-        """Make ``node`` record which nodes it disregards when it plans as the controller."""
+        """Instrument ``node`` to record the peers whose reports are missing or outdated when it
+        plans the memory budgets.
+        """
         plan, reports = node.budgets._plan, node.reports
 
         def traced_plan(group_zero: Replica) -> None:

@@ -87,8 +87,8 @@ class RpcReplyChecker:
             )
 
     def on_write_forwarded(self, name: str, leader: str, batch: Batch) -> None:
-        """Check that the attempt to execute ``batch`` on ``leader`` has an unknown outcome, unless
-        a reply ends it.
+        """Check that a write forwarded to ``leader`` ends with an unknown outcome unless that
+        leader replies.
         """
         attempt_ended = batch._attempt_ended
 

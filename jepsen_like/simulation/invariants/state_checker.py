@@ -81,13 +81,17 @@ COMPARE_INTERVAL: Final = 50
 RANDOM_ENTRIES: Final = 20
 """Number of random log entries used to test a restored snapshot against the reference model."""
 LATE_EFFECTS_PROBABILITY: Final = 0.3
-"""Fraction of the random log entries whose effects follow other writes, which may outdate them."""
+"""Fraction of the random log entries in which the effects follow other writes, which can make them
+fail validation.
+"""
 RESTORE_PROBABILITIES: Final = (0.03, 0.3)
-"""Probability that a random log entry is followed by a snapshot and a restore, without and with an
-undecided transaction.
+"""Probability that the state machine is restored from a snapshot after a random log entry.
+
+The second value applies while a cross-group transaction holds locks, and the first one otherwise.
 """
 NOTIFY_PROBABILITY: Final = 0.3
-"""Fraction of the restored state machines whose keyspace notifications are checked."""
+"""Fraction of the state machines restored from a snapshot whose keyspace notifications are checked.
+"""
 _NOTIFY: Final = ConfigOverride(events="KEAn")
 MAX_KEYS: Final = 1000
 """Maximum size of a restored state machine that is tested with random log entries.
@@ -207,7 +211,9 @@ class StateChecker:
             listener(node)
 
     def _block(self, begin: Callable[..., Any], *args: Any) -> Any:
-        """Count a blocked client's pop as submitted, because a leader may execute it."""
+        """Wrap the registration of a blocked client, and count its pop as submitted, because a
+        leader may execute it.
+        """
         _, _, _, ops, _ = args
         self._at_most_once.on_submitted([*ops.values()])
         return begin(*args)
@@ -337,7 +343,9 @@ class _GroupChecker:
     ) -> None:
         self._evaluations = evaluations
         self._replayed = ""
-        """A mismatch between an evaluation in the last log entry and its replay on the model."""
+        """A description of how the effects in the last log entry differ from a replay on the
+        reference model, or an empty string.
+        """
         self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -373,7 +381,7 @@ class _GroupChecker:
         set.
         """
         self._evaluated_reads: set[tuple[Any, int, bytes | None]] = set()
-        """The reads among the operations whose effects were installed, in the form of ``_replies``.
+        """The reads that were evaluated together with writes, as (operation, version, reply).
 
         Such a read may return a version that a later operation replaced before it was stored, so
         ``Evaluations`` checks it instead. The reply is None if its encoding was deferred.
@@ -895,7 +903,10 @@ def has_majority_settings(cluster: Cluster, found: Configure) -> bool:
 
 
 def restored_copy(machine: Machine) -> Machine:
-    """Restore a snapshot of ``machine`` into the other implementation, C or pure Python."""
+    """Return a copy of ``machine``, restored from its snapshot.
+
+    A C state machine is restored in pure Python, and vice versa.
+    """
     restoring = SnapshotRestorer(Table if machine.native else DEFAULT_TABLE)
     for chunk in machine.snapshot():
         restoring.add(chunk)

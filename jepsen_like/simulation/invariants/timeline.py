@@ -26,8 +26,8 @@ _POSITION: Final = attrgetter("position")
 
 @dataclass(slots=True)
 class KeyState:
-    """The value, version and expiration time that a key had from ``position`` until its next
-    state.
+    """The value, version and expiration time of a key, from the timeline position ``position``
+    until the key's next change.
     """
 
     entry: ReferenceEntry | None
@@ -39,9 +39,13 @@ class KeyState:
     installed_at: float = math.inf
     """Simulated time at which that log entry was first applied, or infinity until then."""
     voted: bool = False
-    """Whether the state took effect at a vote, before it was installed."""
+    """Whether the state took effect at the last vote of a cross-group transaction, before its group
+    installed it.
+    """
     lapsed: bool = False
-    """Whether the key or some of its fields expired, were evicted or were flushed in that entry."""
+    """Whether the log entry that installed this state expired, evicted or flushed the key or some
+    of its fields.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,22 +69,26 @@ class Timeline:
         self.states: dict[bytes, list[KeyState]] = {}
         """The states of each key that has ever existed. The first is the initial absence."""
         self.notifications: dict[bytes, list[Notification]] = {}
-        """The events of each key, in all classes, while notifications were enabled."""
+        """The keyspace notifications of each key, of all event classes, from the time when
+        notifications were enabled.
+        """
         self.changed_keys: list[bytes] = []
         """The key of each change, in order."""
         self.unix_ms = 0
         """The highest Unix time that any group has reached."""
         self._times: list[float] = []
         self._uninstalled: dict[bytes, tuple[int, ReferenceEntry | None]] = {}
-        """The group and the new entry of each key with a committed write that awaits its second
-        phase.
+        """The writes of committed cross-group transactions that are not installed yet: the group
+        and the new entry, by key.
         """
         self._flags = [""] * len(models)
         self._steps: list[list[Step] | None] = [None] * len(models)
 
     @property
     def position(self) -> int:
-        """The current position."""
+        """The current position on the timeline: the number of log entries applied so far in all
+        groups.
+        """
         return len(self._times)
 
     def position_at(self, time_s: float) -> int:
@@ -126,7 +134,9 @@ class Timeline:
         }
 
     def _record(self, key: bytes, group: int, entry: ReferenceEntry | None) -> KeyState:
-        """Return the current state of ``key``, which is a new one unless it holds ``entry``."""
+        """Record that ``key`` now holds ``entry``, unless it already did, and return the key's
+        current state.
+        """
         if key not in self.states:
             self.states[key] = [KeyState(None, group=group, installed_at=0.0)]
         states = self.states[key]
@@ -152,10 +162,11 @@ class Timeline:
         first: int,
         last: int,
     ) -> bytes | None:
-        """Check that all ``keys`` had a matching state at one position from ``first`` to ``last``.
+        """Check that there is one timeline position from ``first`` to ``last`` at which all
+        ``keys`` had a matching state.
 
-        Returns:
-            The first key that rules out all remaining positions, or None if there is such a cut.
+        Return None if there is. Otherwise, return the first key that rules out all remaining
+        positions.
         """
         possible = (1 << (last - first + 1)) - 1  # one bit per position
         for key in keys:

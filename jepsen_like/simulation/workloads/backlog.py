@@ -14,9 +14,12 @@ from jepsen_like.workloads.self_checking import Filler
 
 VALUE_BYTES: Final = 20_000
 MAX_VALUES: Final = 7
-"""Maximum number of values in a backlog. They fill most of the memory outside ``CLAIMED_BYTES``."""
+"""Maximum number of large values that the client stores at a time.
+
+They fill most of the memory beyond ``CLAIMED_BYTES``.
+"""
 TTL_MS: Final = 1500
-"""Time after which a backlog expires if the client could not delete it."""
+"""TTL of the stored values, in case the client cannot delete them."""
 
 
 class Backlog(Filler):

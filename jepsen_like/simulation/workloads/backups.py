@@ -62,8 +62,10 @@ class SimBackupWorkload(BackupWorkload):
         super().__init__(target)
         self._cluster, self._timeline, self._marks = cluster, timeline, marks
         self._epochs: list[set[int]] = []
-        """For each group, the offsets between its clock and Unix time that its leaders have had
-        while they took the current backup. A leader's offset may not be in the log yet.
+        """For each group, the offsets from its group clock to Unix time that its leaders used
+        during the current backup.
+
+        They are recorded here because a leader's offset may not be in the log yet.
         """
         self._unrestored: dict[bytes, list[Record]] = {}
         self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))

@@ -22,7 +22,10 @@ _BY_TYPE: Final = (
         "XGROUP CREATE {a} g 0 MKSTREAM; XREADGROUP GROUP g c STREAMS {a} >",
     ),
 )
-"""Pipelines on the two keys of each type."""
+"""Templates of write commands for each data type.
+
+``{a}`` and ``{b}`` stand for two keys of that type.
+"""
 _ANY_TYPE: Final = (
     "DEL {a}",
     "PEXPIRE {a} {ttl}",

@@ -49,7 +49,10 @@ SETTINGS: Final = {
 }
 """Possible values of the node settings for a run with this workload."""
 CLOCK_RATES: Final = (0.975, 0.975, 1.02)
-"""Possible clock rates of a holder. They are within ``MIN_DRIFT`` of the rate of any node."""
+"""Possible clock rates of a near cache client.
+
+They are within ``MIN_DRIFT`` of the rate of any node.
+"""
 MIN_DRIFT: Final = 0.045
 """The lowest ``max_clock_drift`` that a simulated node uses."""
 CLOCK_BOOTTIME: Final = 7
@@ -61,8 +64,9 @@ MAX_UNKNOWN: Final = 3
 remains cheap to check. The same happens after ``MAX_KEY_OPERATIONS`` operations.
 """
 MAX_READS_WITHOUT_HIT: Final = 60
-"""Number of requests for a lease, without a failed request or a change of the settings in between,
-after which some read must have been served from memory.
+"""Number of lease requests after which at least one read must have been a near cache hit.
+
+A failed request or a change of the settings resets the count.
 """
 FIRST_PROCESS: Final = 10**7
 """The history's process ID of the first operation. Each operation has an ID of its own."""
@@ -74,7 +78,10 @@ OTHER_WRITES: Final = (
     *("MULTI; GET {a}; INCR {b}; EXEC", "MULTI; DEL {a}; RPUSH {a} x; PEXPIRE {a} 50; EXEC"),
     *("DELETE /v1/keys?prefix={a}", "POST /v1/keys/{a}/incr", "POST /v1/keys/{a}/expire?ttl=1s"),
 )
-"""Writes to two further keys that holders cache. Only the invariants check these keys."""
+"""Write commands on two additional keys that near cache clients hold.
+
+These keys are checked by the invariants, but not for linearizability.
+"""
 OTHER_KEYS: Final = (f"{PREFIX}:a", f"{PREFIX}:b")
 
 
@@ -124,7 +131,7 @@ class _Holder:
 
 
 class NearWorkload(SelfCheckingClient):
-    """A writer and several holders.
+    """A workload with one writer and several clients that have near caches.
 
     Args:
         alone: Whether no other client is running, so that the writer may flush all keys.
@@ -159,9 +166,11 @@ class NearWorkload(SelfCheckingClient):
             for deaf in (False, alone or rng.random() < 0.5)
         ]
         self._late = rng.choice((0.1, 0.3))
-        """Probability that a holder processes a response or a revocation late."""
+        """Probability that a near cache client processes a response or a revocation late."""
         self._grantors: dict[int, tuple[str, int]] = {}
-        """The node and the term of the leader that created each session, by session ID."""
+        """The node and the term of the leader that created each near cache lease session, by
+        session ID.
+        """
         checker.entry_listeners.append(self._on_entry)
 
     def _replace_keys(self) -> None:
@@ -287,7 +296,9 @@ class NearWorkload(SelfCheckingClient):
     # -- holders
 
     async def _run_when_awake(self, holder: _Holder) -> None:
-        """Wait until the holder handles an event, which it sometimes does late."""
+        """Wait until a near cache client can handle an event: sometimes for a random delay, and for
+        as long as the client is paused.
+        """
         if self._random.random() < self._late:
             await asyncio.sleep(self._random.choice((0.1, 0.3, 1.2)) * self._lease_s)
         if (frozen_s := holder.frozen_until - self._scheduler.now) > 0:
@@ -445,7 +456,10 @@ class NearWorkload(SelfCheckingClient):
     def _check_session(
         self, holder: _Holder, stored: Copy, node: SimNode, replica: Replica, session: Any
     ) -> None:
-        """Compare a copy, which may be awaiting a renewal, with its session at the leader."""
+        """Check a cached copy against the leader's record of the client's lease.
+
+        The copy's lease may have expired and be awaiting renewal.
+        """
         violation, key = self._scheduler.violation, stored.key
         if key not in session.keys and key not in session.revoked:
             violation("near cache copy unknown to the leader", f"{key!r} on {node.name}")

@@ -43,7 +43,9 @@ _SINGLE: Final = {"set": "$", "expired": "x", "evicted": "e", "new": "n"}
 
 
 def _is_published(notification: Notification, form: str) -> bool:
-    """Return whether an event is published in ``form``, which is ``K`` or ``E``."""
+    """Return whether a notification is published on the keyspace (``K``) or keyevent (``E``)
+    channel that ``form`` selects.
+    """
     event, flags = notification.event, notification.flags.replace("A", "g$lshzxet")
     letter = _SINGLE.get(event) or next(x for x, y in _CLASSES.items() if event.startswith(y))
     return form in flags and letter in flags
@@ -64,9 +66,12 @@ class _Subscription:
     disconnected: bool = False
     expected: dict[bytes, list[Notification]] = field(default_factory=dict)
     examined: Counter[bytes] = field(default_factory=Counter)
-    """Number of the timeline's events that have been filtered into ``expected``, by key."""
+    """For each key, the number of its events in the timeline that have already been considered for
+    ``expected``.
+    """
     cursors: dict[bytes, list[int]] = field(default_factory=dict)
-    """The possible offsets of each key's next event in ``expected``, in ascending order.
+    """For each key, the possible indexes in ``expected`` of the next event to arrive, in ascending
+    order.
 
     There may be several, because a lagging replica also reports events that precede the
     subscription.
@@ -90,7 +95,9 @@ class NotificationWorkload(PushClient):
         self._received: Counter[str] = Counter()
         """Number of those batches that each node's current process has received."""
         self._excused_at: dict[str, float] = {}
-        """Simulated time at which each node last found that it had missed something."""
+        """Simulated time at which each node last detected that it had missed events, which allows
+        it to disconnect subscribers.
+        """
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
 
@@ -150,7 +157,9 @@ class NotificationWorkload(PushClient):
     def _events(
         self, subscription: _Subscription, key: bytes
     ) -> tuple[list[Notification], list[int]]:
-        """Return the published events of ``key`` so far, and the cursors into them."""
+        """Return the expected events of ``key`` so far, and the possible indexes of the next one to
+        arrive.
+        """
         events = self._timeline.notifications.get(key, [])
         expected = subscription.expected.setdefault(key, [])
         new, subscription.examined[key] = events[subscription.examined[key] :], len(events)
@@ -181,7 +190,9 @@ class NotificationWorkload(PushClient):
             )
 
     def _reached(self, subscription: _Subscription) -> list[int]:
-        """Return for each group a log index up to which the node has sent events."""
+        """Return, for each group, the log index of the latest event that the subscriber has
+        certainly received.
+        """
         indexes = [0] * self._cluster.groups
         for key, cursors in subscription.cursors.items():
             last = subscription.expected[key][cursors[0] - 1]
@@ -189,7 +200,11 @@ class NotificationWorkload(PushClient):
         return indexes
 
     def _missing(self, subscription: _Subscription, ends: list[int]) -> str:
-        """Describe an event below its group's log index in ``ends`` that has not arrived."""
+        """Describe an event that the subscriber has not received although it precedes its group's
+        log index in ``ends``.
+
+        Return an empty string if there is none.
+        """
         for key in self._timeline.notifications if subscription.committed else ():
             expected, cursors = self._events(subscription, key)
             for each in expected[cursors[-1] :]:

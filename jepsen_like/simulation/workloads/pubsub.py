@@ -1,7 +1,7 @@
 """The Pub/Sub workload, with a record of the path of each message through the nodes.
 
-A client does not learn whether the messages of its script were published. This record shows it, and
-also whether the reply to ``PUBLISH`` was true.
+A client cannot observe whether its script's messages were published. The record shows that, and
+also whether the reply to ``PUBLISH`` was correct.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftcache.cluster.messages import Publication, PublishRequest
 
 ENDLESS_SCRIPT: Final = b"redis.call('PUBLISH', ARGV[1], ARGV[2]) while true do end"
 ABORTED: Final = b"aborted 0"
-"""The message of a script that exceeds a limit."""
+"""The message that a script publishes before it exceeds a limit. It must never be delivered."""
 
 
 class SimPubSubWorkload(PubSubWorkload):
@@ -34,7 +34,9 @@ class SimPubSubWorkload(PubSubWorkload):
         """The result of each message that a node has tried to publish."""
         self._receivers: defaultdict[bytes, set[str]] = defaultdict(set)
         self._batches: Counter[tuple[str, int]] = Counter()
-        """The highest sequence number that each node and incarnation has sent."""
+        """The sequence number of the last batch of Pub/Sub messages that each node has sent, by
+        (node, incarnation).
+        """
         checker.node_listeners.append(self._on_node)
 
     def _commands(self, key: bytes, number: int) -> list[Args]:

@@ -17,7 +17,9 @@ from jepsen_like.workloads.queues import QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
 
 MAX_SILENCE_S: Final = 0.3
-"""The documented silence of a node after which a leader pops nothing for its clients."""
+"""The documented time without a message from a node after which a leader stops popping elements for
+that node's blocked clients.
+"""
 
 
 class SimQueueWorkload(QueueWorkload):
@@ -29,7 +31,9 @@ class SimQueueWorkload(QueueWorkload):
         super().__init__(target)
         self._cluster = cluster
         self._silent = self._random.choice(("", *cluster.names))
-        """A node that the leaders' wait queues regard as silent for half of every second."""
+        """A node that the leaders' wait queues treat as unresponsive for half of every second, or
+        an empty string.
+        """
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
         self._evaluated: set[Any] = set()

@@ -160,8 +160,8 @@ class SimTarget(ClientHost):
             raise
 
     def _may_be_extended(self) -> bool:
-        """Return whether a large command made progress so recently that a timeout that it extended
-        may not have expired yet. Timeouts restart for up to ``BUSY_S`` after each of its stages.
+        """Return whether a request's timeout may still be extended because a large command has
+        recently made progress.
         """
         marks = (
             "long evaluation proposes a stage",

@@ -43,7 +43,7 @@ _PING: Final = (b"PING",)
 
 
 class _Copy(NamedTuple):
-    """A cached reply, whose request was in flight at the positions ``first`` to ``last``."""
+    """A cached reply, whose request lasted from timeline position ``first`` to ``last``."""
 
     command: Args
     reply: Any
@@ -61,11 +61,11 @@ class _Cache:
     """The connection that receives the invalidations."""
     copies: dict[bytes, _Copy] = field(default_factory=dict)
     requests: deque[tuple[Args, int, bool] | None] = field(default_factory=deque)
-    """For each pending reply: the read to cache, the position at which it was sent, and whether its
-    reply is the last element of an array.
+    """For each pending reply: the read to cache, the timeline position at which it was sent, and
+    whether its reply is the last element of an array.
     """
     overtaken: set[bytes | None] = field(default_factory=set)
-    """The keys that were invalidated since the last request, with None for all keys."""
+    """The keys that were invalidated since the last request was sent. None stands for all keys."""
 
 
 def _kind(entry: ReferenceEntry | None) -> str:
@@ -224,7 +224,9 @@ class SimTrackingWorkload(PushClient):
         self._check(cache, began - self._bound_s(cache))
 
     async def _block(self, cache: _Cache) -> None:
-        """Block, if possible on a cached stream, and check the cache before the reply arrives."""
+        """Send a blocking command, if possible on a cached stream, and check the client's cache
+        while it is blocked.
+        """
         streams = [key for key, copy in cache.copies.items() if copy.command[0] == b"XRANGE"]
         key = self._random.choice(streams or [self._empty_key])
         began, block_s = self._host.time_s, self._bound_s(cache) + MAX_DEFERRAL_S + 0.4
@@ -247,7 +249,9 @@ class SimTrackingWorkload(PushClient):
         await self._wait(cache)
 
     def _check(self, cache: _Cache, before: float) -> None:
-        """Report the copies that a change outdated before the simulated time ``before``."""
+        """Report a violation for each cached reply whose key changed before the simulated time
+        ``before``.
+        """
         self._host.counts["client cache entries checked"] += len(cache.copies)
         for key, copy in [*cache.copies.items()]:
             change = self._first_change(key, copy, before)
@@ -261,7 +265,9 @@ class SimTrackingWorkload(PushClient):
                 )
 
     def _first_change(self, key: bytes, copy: _Copy, before: float) -> KeyState | None:
-        """Return the first state that replaced the one in ``copy`` and was installed in time."""
+        """Return the first change of ``key`` after the cached read, if it was installed before the
+        simulated time ``before``.
+        """
         states = self._timeline.during(key, copy.first, self._timeline.position)
         if all(state.installed_at >= before for state in states[1:]):
             return None

@@ -1,4 +1,7 @@
-"""The TTL workload, which can also detect a TTL that is too high if the term is known."""
+"""The TTL workload for the simulator.
+
+It knows each group's Raft term, so it can also detect a TTL that is too high.
+"""
 
 from __future__ import annotations
 

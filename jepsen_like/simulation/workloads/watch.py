@@ -35,11 +35,13 @@ class _EntryChanges(NamedTuple):
     """The effect of a log entry on the reference model."""
 
     required: dict[bytes, int]
-    """The versions of the keys that the entry wrote, and 0 for each key that it removed, even if
-    the same entry had created the key.
+    """The changes that a watch event must report: the new version of each written key, and 0 for
+    each removed key, even if the same log entry had created it.
     """
     allowed: dict[bytes, int]
-    """The keys in ``required``, and those that a new eviction policy has reclassified."""
+    """The keys that a watch event may report: those in ``required``, and those that a new eviction
+    policy has reclassified.
+    """
     cleared: bool
     applied_at: float
     """Simulated time at which the first replica applied the entry."""
@@ -67,7 +69,9 @@ class SimWatchWorkload(WatchWorkload):
         self._versions: dict[bytes, int] = {}
         self._cleared = [0] * cluster.groups
         self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
-        """New records, each with its node, its group and the index at which the history ended."""
+        """The change history records that have not been checked yet, each with its node, its group
+        and the log index that precedes it.
+        """
         checker.entry_listeners.append(self._on_entry)
         checker.node_listeners.append(self._on_node)
         marks.boosted |= BOOSTED_POINTS
@@ -110,7 +114,9 @@ class SimWatchWorkload(WatchWorkload):
         self._unchecked.clear()
 
     def _set_fresh(self, node: SimNode, set_fresh: Any, recording: Any, fresh_at: float) -> None:
-        """Check that a history has every change that was committed before ``fresh_at``."""
+        """Wrap a node's confirmation that a change history is up to date, and check that it has
+        every change committed before ``fresh_at``.
+        """
         before = self._host.time_s - (node.now() - fresh_at) * (1 + DRIFT)
         for index, entry in reversed(self._log[recording.group].items()):
             if index <= recording.history.end.index:

@@ -27,11 +27,13 @@ from raftcache.cluster.metadata.users import ACK_TIMEOUT_S, GROUP, NO_USERS, Use
 from raftcache.server.acl.rules import unpack_all
 
 TOKEN: Final = re.compile(r"token\d+x")
-"""The unique value of a write."""
+"""The pattern of the unique value that each write stores, by which its effect can be recognized."""
 
 
 class _Table(NamedTuple):
-    """A user table, and the simulated time at which a node or the log obtained it."""
+    """A version of the ACL user table, and the simulated time at which it reached a node or the
+    log.
+    """
 
     since: float
     version: int
@@ -45,15 +47,15 @@ class PermissionChecker:
     def __init__(self, cluster: Cluster, checker: StateChecker) -> None:
         self._cluster, self._scheduler = cluster, cluster.scheduler
         self.rules = [Rules()]
-        """All definitions of the user that were sent, by number."""
+        """Every set of ACL rules that was sent for the test user, indexed by its number."""
         self.written_at: dict[tuple[bytes, int], float] = {}
         """The simulated time of each write to the user's keys, by key and version."""
         self._logged: list[_Table] = []
         self._last = UserTable()
         self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
         self._self_renewed_at: defaultdict[str, float] = defaultdict(float)
-        """The simulated time until which each node may have renewed its own lease, because it did
-        not know of any users.
+        """For each node, the simulated time until which it knew of no users, and so could renew its
+        ACL lease without confirmation.
         """
         self._stored_tokens: set[str] = set()
         self._denied_tokens: set[str] = set()
@@ -101,7 +103,9 @@ class PermissionChecker:
         adopt(table)
 
     def _usable_until(self, node: str, version: int) -> float:
-        """Return the simulated time at which the lease of ``node`` on a table must have ended."""
+        """Return the latest simulated time at which ``node`` may still use ``version`` of the user
+        table.
+        """
         replaced_at = next((x.since for x in self._logged if x.version > version), math.inf)
         return max(replaced_at, self._self_renewed_at[node]) + LEASE_S * CLOCK_MARGIN
 
@@ -115,7 +119,11 @@ class PermissionChecker:
                 self._scheduler.violation("ACL lease too long", details)
 
     def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
-        """Return a function to call once ``node`` has acknowledged the change to ``rules``."""
+        """Record the start of an ACL change to ``rules`` on ``node``, and return a function to call
+        on its acknowledgment.
+
+        That function checks that the connected nodes have already adopted the change.
+        """
         nodes, began, first = self._cluster.nodes, self._scheduler.now, len(self._logged)
         is_change = rules.number or (self._logged and self._logged[-1].rules.number)
         if (server := nodes.get(node)) is None or not is_change:
@@ -147,7 +155,9 @@ class PermissionChecker:
     def check(
         self, node: str, since: float, needs: Sequence[Need], permitted: bool, request: object
     ) -> None:
-        """Check a decision that ``node`` has made on ``request`` since the time ``since``."""
+        """Check that ``node`` was right to permit or deny ``request``, according to a user table
+        that it has had since the time ``since``.
+        """
         tables = self._tables(node, since)
         self._cluster.counts["ACL decisions checked"] += 1
         if permitted:
@@ -163,14 +173,18 @@ class PermissionChecker:
             )
 
     def check_connection(self, node: str, logged_in_at: float, sent_at: float) -> None:
-        """Check a connection that has served a request, which was sent at ``sent_at``."""
+        """Report a violation if a connection has served a request although its user was deleted
+        between the login and ``sent_at``.
+        """
         for each in self._tables(node, logged_in_at):
             if logged_in_at < each.since < sent_at and not each.rules.number:
                 details = f"{node} deleted the user at {each.since:.6f} s"
                 self._scheduler.violation("connection outlived its user", details)
 
     def on_denied(self, tokens: Iterable[str]) -> None:
-        """Record that the writes of ``tokens`` must have no effect."""
+        """Record that the writes with the unique values ``tokens`` were denied, and so must have no
+        effect.
+        """
         self._denied_tokens.update(tokens)
         self._check_tokens()
 

@@ -68,7 +68,7 @@ _HTTP: Final = (
     ("DELETE /v1/keys?prefix=<W>t", "scan del"),
     ("POST /v1/flush", "flushall"),
 )
-"""Requests with their equivalent commands."""
+"""Templates of HTTP requests, each with the Redis commands whose permissions it needs."""
 _BATCH: Final = (
     ('{"op":"get","key":"<R>s"}', "get"),
     ('{"op":"set","key":"<W>s","value":"$"}', "set"),
@@ -84,7 +84,9 @@ _MEMCACHED: Final = (
     ("<W>s", "expire", 0x1C, struct.pack("!I", 60)),
     ("<RW>s", "getex", 0x1D, struct.pack("!I", 60)),
 )
-"""Binary requests with their equivalent commands, opcodes and extras."""
+"""Templates of memcached binary requests, each with the Redis command whose permissions it needs,
+its opcode and its extras.
+"""
 _SASL, _AUTH_ERROR = 0x21, 0x20
 _DENIABLE: Final = sorted(
     {each.split()[0].lower() for each in _COMMANDS}
@@ -107,7 +109,7 @@ BOOSTED_POINTS: Final = {"user lease not confirmed": 0.2}
 
 
 class _Request(NamedTuple):
-    """An instance of a template."""
+    """A request that was generated from a template, with the permissions that it needs."""
 
     text: str
     needs: list[Need]
@@ -115,7 +117,10 @@ class _Request(NamedTuple):
 
 
 class PermissionWorkload(SelfCheckingClient):
-    """The administrator, who also writes and publishes under all prefixes, and the clients."""
+    """A workload with an administrator that changes a user's ACL rules, and that user's clients.
+
+    The administrator also writes and publishes under all prefixes.
+    """
 
     prefix = PREFIX
 
@@ -125,7 +130,7 @@ class PermissionWorkload(SelfCheckingClient):
         super().__init__(target)
         self._checker, self._marks = PermissionChecker(cluster, checker), marks
         self._rules = Rules()
-        """The latest rules that were acknowledged."""
+        """The user's latest ACL rules whose change was acknowledged."""
         self._tokens = count()
 
     def start(self) -> None:
@@ -176,7 +181,11 @@ class PermissionWorkload(SelfCheckingClient):
     # -- requests
 
     async def _keep_using(self, use: Callable[[str, list[Any]], Awaitable[None]]) -> None:
-        """Call ``use`` with one node after another. It lists the connections that it opens."""
+        """Call ``use`` repeatedly, each time with a random node, until the workload stops.
+
+        ``use`` adds the connections that it opens to its list argument, and they are closed
+        afterward.
+        """
         while not self._stopped:
             await self._pause()
             opened: list[PipelinedConnection] = []
@@ -192,8 +201,9 @@ class PermissionWorkload(SelfCheckingClient):
         return not self._stopped and self._random.random() < 0.92
 
     def _request(self, template: str, commands: str, database: int = 0) -> _Request:
-        """Fill in ``template``. Most of its keys are accessible, so that few denials have more than
-        one reason.
+        """Generate a request from ``template``.
+
+        The user may access most of its keys, so that a denial rarely has more than one reason.
         """
         keys: list[tuple[str, str]] = []
         channel = ""
@@ -222,7 +232,9 @@ class PermissionWorkload(SelfCheckingClient):
         return self._request(template, template.split()[0].lower(), database)
 
     def _check_names(self, node: str, since: float, need: Need, reply: object) -> None:
-        """Check that the user may access each key in ``reply`` in the mode of ``need``."""
+        """Check that ``reply`` reveals only the names of keys on which the user has the permission
+        ``need``.
+        """
         if names := NAME.findall(str(reply)):
             needs = [need._replace(keys=[(need.keys[0][0], name)]) for name in names]
             self._checker.check(node, since, needs, True, f"a reply with the keys {names}")
@@ -243,7 +255,7 @@ class PermissionWorkload(SelfCheckingClient):
         return _Request(f"{name} {outer.text} {select!r} {inner.text}", needs, args)
 
     def _check_reply(self, node: str, since: float, request: _Request, reply: Any) -> bool:
-        """Check the decision that ``reply`` reveals, and return whether the command has run."""
+        """Check that a command was correctly permitted or denied. Return whether it succeeded."""
         denied = isinstance(reply, Error) and _DENIED.search(reply.text)
         if denied or not isinstance(reply, Error) or _EXECUTED.match(reply.text):
             self._checker.check(node, since, request.needs, not denied, request.text)
@@ -292,7 +304,9 @@ class PermissionWorkload(SelfCheckingClient):
                     database = 1 - database if request.args[0] == b"SELECT" else database
 
     def _after_wait(self, since: float, timed_out: bool) -> float:
-        """Return a time until which a request was still waiting, and so needed its permissions."""
+        """Return the time as of which a blocking request needed its permissions: near the end of
+        its wait if it timed out, otherwise ``since``.
+        """
         waited_until = since + 0.9 * BLOCK_S
         return waited_until if timed_out and waited_until < self._host.time_s else since
 
@@ -362,7 +376,10 @@ class PermissionWorkload(SelfCheckingClient):
     async def _exchange(
         self, connection: PipelinedConnection, text: str, password: str, headers: str = ""
     ) -> Response:
-        """Send the request ``text``, as the default user if ``password`` is empty."""
+        """Send the HTTP request ``text`` and return the response.
+
+        An empty ``password`` selects the default user.
+        """
         method, target, body = (*text.split(" ", 2), "")[:3]
         if password:
             credentials = b64encode(f"{USER}:{password}".encode()).decode()

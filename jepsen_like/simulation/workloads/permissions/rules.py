@@ -15,7 +15,10 @@ AREAS: Final = tuple(f"{PREFIX}{letter}:" for letter in "abcd")
 NAME: Final = re.compile(rf"{PREFIX}[a-d]:\w+")
 KEYSPACE_PATTERN: Final = f"__keyspace@0__:{PREFIX}*"
 MARKER: Final = "rules"
-"""Prefix of a key pattern that matches no key, and contains the number of the rules."""
+"""Prefix of a key pattern that matches no key.
+
+The pattern ends with a number that identifies the set of rules.
+"""
 
 
 class Need(NamedTuple):
@@ -27,7 +30,7 @@ class Need(NamedTuple):
     databases: Sequence[int] = ()
     channel: str = ""
     password: str = ""
-    """If set, the only need is to log in with this password."""
+    """If not empty, the request only has to authenticate with this password."""
 
 
 class ModelSelector(NamedTuple):
@@ -39,7 +42,7 @@ class ModelSelector(NamedTuple):
     channels: Sequence[str]
     databases: Sequence[int]
     wildcard: str
-    """The end of each key pattern. The C fast path supports only ``*``."""
+    """The wildcard with which each key pattern ends. The C fast path supports only ``*``."""
 
     @classmethod
     def random(cls, rng: random.Random, commands: Sequence[str]) -> ModelSelector:
@@ -75,7 +78,10 @@ class ModelSelector(NamedTuple):
 
 
 class Rules(NamedTuple):
-    """One definition of ``USER``. The default instance stands for a user that does not exist."""
+    """One version of the test user's ACL rules.
+
+    The default instance stands for a user that does not exist.
+    """
 
     number: int = 0
     enabled: bool = False
@@ -83,7 +89,7 @@ class Rules(NamedTuple):
     selectors: Sequence[ModelSelector] = ()
 
     def command(self) -> tuple[str, ...]:
-        """Return the command that establishes this definition."""
+        """Return the ``ACL`` command that gives the user these rules, or deletes the user."""
         if not self.number:
             return "ACL", "DELUSER", USER
         root, *others = (selector.encode() for selector in self.selectors)
