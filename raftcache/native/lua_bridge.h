@@ -1,4 +1,5 @@
-/* C versions of the Lua functions that most scripts spend their time in, for the node's process.
+/* C implementations of the Lua API functions in which most scripts spend their time. Only scripts that run in the
+ * node's process use them.
  *
  * ``server.resp.scripting.lua`` defines their behavior. Each function handles only the common, small
  * case, and otherwise calls the Python version before it has had any effect.
@@ -21,7 +22,7 @@ enum {
     BRIDGE_MAX_BYTES = 16384,
 };
 
-/* The Lua types that ``lua_watchdog.h`` does not need. */
+/* The Lua type tags that ``lua_watchdog.h`` does not define. */
 enum { BRIDGE_NIL = 0, BRIDGE_BOOLEAN = 1, BRIDGE_NUMBER = 3, BRIDGE_TABLE = 5 };
 
 typedef struct {
@@ -35,7 +36,8 @@ typedef struct {
     char client_resp3, script_resp3;
 } LuaBridge;
 
-/* Return the bridge of the running function. Its first two upvalues are those of ``watchdog_dispatch``. */
+/* Return the ``LuaBridge`` of the running C closure, which is its third upvalue. The first two are the Python fallbacks
+ * that ``watchdog_dispatch`` calls. */
 static LuaBridge *bridge_of(lua_State *state)
 {
     return lua.touserdata(state, LUA_GLOBALSINDEX - 3);
@@ -73,14 +75,15 @@ static int bridge_do_nothing(lua_State *state)
     return 0;
 }
 
-/* Raise an error that moves the script to a worker. */
+/* Raise a Lua error that aborts the script, so that it is run again in a worker process. */
 static int bridge_isolate(lua_State *state, LuaWatchdog *watchdog)
 {
     watchdog->exceeded = 1;
     return lua.error(state);
 }
 
-/* Push the Lua value for the next RESP2 value of ``input``, like ``Interpreter._to_lua``. ``pushed`` counts the values. */
+/* Convert the next RESP2 value of ``input`` to a Lua value and push it, like ``Interpreter._to_lua``. ``pushed`` counts
+ * the values. */
 static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *input, size_t *pushed)
 {
     const uint8_t *line = input->pos, *end = memchr(line, '\r', (size_t)(input->end - line));
@@ -121,7 +124,8 @@ invalid:
     bridge_isolate(state, watchdog);
 }
 
-/* Call ``call_node``, and store the reply in ``bridge->reply``, or NULL if the script must stop. */
+/* Run a Redis command through the Python callback ``call_node``. Store its reply in ``bridge->reply``, or NULL if the
+ * script must stop. */
 static void bridge_run_command(LuaBridge *bridge, const Span *args, int count)
 {
     PyGILState_STATE gil = PyGILState_Ensure();
@@ -195,8 +199,9 @@ static int bridge_pcall(lua_State *state)
 
 /* -- ``cmsgpack.unpack`` */
 
-/* Push the next MessagePack value of ``input``, and subtract the number of values from ``budget``. Returns false,
- * with any values left on the stack, if the value is invalid, unusual or too large. */
+/* Decode the next MessagePack value of ``input``, push it onto the Lua stack, and subtract the number of decoded values
+ * from ``budget``. Returns false if the value is invalid, unsupported or too large. Values may then remain on the
+ * stack. */
 static int bridge_push_packed(lua_State *state, Input *input, int depth, int *budget)
 {
     static const uint8_t STRING_MARKERS[] = {0xd9, 0xda, 0, 0}, MAP_MARKERS[] = {0, 0xde, 0, 0};
@@ -293,8 +298,8 @@ static int bridge_has_field(lua_State *state, const char *name)
     return found;
 }
 
-/* Append the value on top of the stack, like ``flatten`` in ``sandbox.lua``. Returns false, with any values left on the
- * stack, if the value is unusual or too large. */
+/* Append the value on top of the Lua stack to the script's RESP reply. Returns false if the value is unsupported or too
+ * large. Values may then remain on the stack. ``flatten`` in ``sandbox.lua`` defines the conversion. */
 static int bridge_put_value(lua_State *state, BridgeReply *out, int depth)
 {
     static const char *const TYPED[] = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set"};
@@ -357,8 +362,8 @@ static const struct {
     {"encode_reply", bridge_encode_reply},
 };
 
-/* Return a closure of one of ``BRIDGE_FUNCTIONS``, given the arguments of ``dispatch_by_count``. The upvalues of this
- * function are the bridge and the index of the function. */
+/* Create a Lua closure for one of ``BRIDGE_FUNCTIONS``. The two Lua arguments are the Python fallbacks for short and
+ * for long argument lists. This function's own upvalues are the bridge and the index in ``BRIDGE_FUNCTIONS``. */
 static int bridge_new_closure(lua_State *state)
 {
     lua.settop(state, 2);

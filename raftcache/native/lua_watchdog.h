@@ -140,7 +140,7 @@ static int64_t watchdog_read(clockid_t clock)
     return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-/* Return a number that changes every 2 to 4 ms, or a constant in the simulator. */
+/* Read a coarse clock, whose value changes every 2 to 4 ms. In the simulator, the value is constant. */
 static int64_t watchdog_tick(const LuaWatchdog *watchdog)
 {
     return watchdog->timed ? watchdog_read(WATCHDOG_CLOCK) >> 21 : 0;
@@ -205,7 +205,8 @@ static void watchdog_hook(lua_State *state, lua_Debug *event)
     watchdog->busy_since = 0;
 }
 
-/* Return whether Lua has used too much CPU time without running the hook. */
+/* Return whether a script has used too much CPU time since Lua last ran the watchdog's hook, as in a slow library
+ * function. */
 static int watchdog_busy_too_long(LuaWatchdog *watchdog)
 {
     int64_t tick = watchdog_tick(watchdog);
@@ -220,15 +221,16 @@ static int watchdog_busy_too_long(LuaWatchdog *watchdog)
     return now - watchdog->busy_since > WATCHDOG_MAX_BUSY_NS;
 }
 
-/* Return whether a new block of this size could be the hash part of a table with too many keys. */
+/* Return whether an allocation of this size could be the hash part of a Lua table with too many keys. */
 static int watchdog_is_large_hash(size_t size)
 {
     size_t nodes = size / LUA_NODE_BYTES;
     return nodes > WATCHDOG_MAX_NODES && size % LUA_NODE_BYTES == 0 && (nodes & (nodes - 1)) == 0;
 }
 
-/* Record the cost of looking up a string in a hash chain: 1 for each string, and 1 for each KB that
- * may have to be compared. Lua's hash function has no seed and skips most bytes of a long string. */
+/* Measure one hash chain of Lua's string table, and record its lookup cost if that is the highest so far. The cost is 1
+ * per string, plus 1 per KB that may have to be compared. Chains can be long because Lua's hash function has no seed
+ * and skips most bytes of a long string. */
 static void watchdog_weigh_chain(LuaWatchdog *watchdog, const LuaString *string)
 {
     int weight = 0;
@@ -237,7 +239,7 @@ static void watchdog_weigh_chain(LuaWatchdog *watchdog, const LuaString *string)
     watchdog->longest_chain = Py_MAX(watchdog->longest_chain, weight);
 }
 
-/* Weigh the hash chains that have grown since the previous call of the allocator. */
+/* Measure the hash chains of Lua's string table that have grown since the previous call of the allocator. */
 static void watchdog_weigh_chains(LuaWatchdog *watchdog)
 {
     const LuaGlobals *globals = watchdog->globals;
@@ -250,7 +252,8 @@ static void watchdog_weigh_chains(LuaWatchdog *watchdog)
     watchdog->chain_count = globals->chain_count;
 }
 
-/* Return whether earlier scripts have left so much behind that it could stop the next script. */
+/* Return whether earlier scripts have left so much garbage, or such long hash chains, that the next script could exceed
+ * a limit unless the garbage is collected. */
 static int watchdog_needs_collection(const LuaWatchdog *watchdog)
 {
     return watchdog->used > watchdog->collected + WATCHDOG_MAX_GARBAGE_BYTES
@@ -290,7 +293,8 @@ static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t 
     return result;
 }
 
-/* The Lua function ``attach_watchdog``, which takes over the current hook of the main thread. */
+/* The Lua function ``attach_watchdog``. It installs the watchdog's hook on the main Lua thread, and saves the previous
+ * hook so that the watchdog can call it. */
 static int watchdog_attach(lua_State *state)
 {
     void *data;
@@ -302,9 +306,9 @@ static int watchdog_attach(lua_State *state)
     return 0;
 }
 
-/* Call the first upvalue if there are few arguments, and the second one otherwise. lupa needs
- * quadratic time for the arguments of a Python function, so long lists are passed in chunks. This
- * is not written in Lua, because a tail call of a Lua function would lose the caller's line. */
+/* Forward a Lua call to one of two Python functions: the first upvalue if there are few arguments, otherwise the
+ * second, which receives them in chunks. lupa needs quadratic time to pass a long argument list. This is not written in
+ * Lua, because a tail call of a Lua function would lose the caller's line number. */
 static int watchdog_dispatch(lua_State *state)
 {
     int count = lua.gettop(state);
@@ -314,7 +318,8 @@ static int watchdog_dispatch(lua_State *state)
     return lua.gettop(state);
 }
 
-/* The Lua function ``dispatch_by_count(few, many)``, which returns a ``watchdog_dispatch``. */
+/* The Lua function ``dispatch_by_count(few, many)``. It returns a closure that calls ``few`` or ``many``, depending on
+ * the number of arguments (see ``watchdog_dispatch``). */
 static int watchdog_new_dispatch(lua_State *state)
 {
     lua.pushcclosure(state, watchdog_dispatch, 2);

@@ -22,11 +22,11 @@
 #define MAX_SIZE_CLASSES 160
 /* Number of empty slabs whose memory is kept for reuse. */
 #define SPARE_SLABS 32
-/* Defragmentation ranks slabs by their occupancy in this many steps. */
+/* Number of occupancy levels by which defragmentation ranks slabs, to find the emptiest ones. */
 #define OCCUPANCY_STEPS 8
-/* Size of the header that stores the size of a block outside the slabs. */
+/* Size of the header in front of a block from ``malloc``, which stores the block's size. */
 #define LARGE_HEADER_BYTES 16
-/* Typical memory per entry in the index, an eviction queue and a deadline heap. */
+/* Typical memory that each entry uses in the hash index, an eviction queue and an expiration heap. */
 #define INDEXED_BYTES 40
 
 typedef struct Slab {
@@ -58,7 +58,7 @@ static struct {
     size_t other_bytes, entries;
 } heap;
 
-/* One bit for each possible arena address. Only the few pages that are written become resident. */
+/* Bitmap of the addresses at which arenas are mapped. Only the few pages of it that are written become resident. */
 static uint8_t arena_bits[(size_t)1 << (ADDRESS_BITS - ARENA_SHIFT - 3)];
 
 /* Define the size classes: multiples of 8 bytes up to 256, of 16 up to 1 KB, and then the sizes that fill a slab. */
@@ -103,7 +103,7 @@ static inline void unlink_slab(Slab *slab)
     slab->link = NULL;
 }
 
-/* Map an arena and add its slabs to ``heap.released``. Returns false if out of memory. */
+/* Map a new arena, and add its slabs to the list of unused slabs. Returns false if out of memory. */
 static int add_arena(void)
 {
     char *mapped = mmap(NULL, 2 * ARENA_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -210,7 +210,8 @@ static inline int should_move(const void *block)
     return (slab != NULL && slab->draining) || !knobs.move_only_sparse;
 }
 
-/* Move a block to a slab that is not draining, and return its new address. If out of memory, the block stays. */
+/* Move a block out of a slab that is being emptied, and return its new address. If out of memory, returns the old
+ * address. */
 static void *move_block(void *block)
 {
     const Slab *slab = slab_of(block);
@@ -223,7 +224,8 @@ static void *move_block(void *block)
     return moved;
 }
 
-/* Mark the sparsest slabs of a size class as draining, as many as the free blocks of the others can absorb. */
+/* Select the emptiest slabs of a size class for defragmentation (draining). Only as many are selected as the free space
+ * of that class can absorb. */
 static void drain_sparsest(SizeClass *kind)
 {
     size_t count = kind->free_blocks / (SLAB_BYTES / kind->block_bytes);
@@ -238,7 +240,8 @@ static void drain_sparsest(SizeClass *kind)
         }
 }
 
-/* ``drain_slabs(enabled)``: end the current defragmentation pass, and begin a new one if ``enabled``. */
+/* ``drain_slabs(enabled)``: end the current defragmentation pass. If ``enabled``, begin a new one by selecting the
+ * slabs to empty. */
 static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
 {
     for (Slab *slab; (slab = heap.draining) != NULL;) {

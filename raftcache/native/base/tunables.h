@@ -20,7 +20,8 @@
 #define REMOVAL_CELLS 4096
 #define MAX_OPERATIONS 1024
 #define FANOUT 32
-/* Maximum number of keys of a script's command such as ``DEL``, which checks the script's limits only at its end. */
+/* Maximum number of keys in a multi-key command such as ``DEL`` that C runs for a script. The script's limits are
+ * checked only after the whole command. */
 #define MAX_CALLED_KEYS 16
 
 /* X macro that lists the tunable limits. Each ``KNOB`` call gives a limit's name, its default,

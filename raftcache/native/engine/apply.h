@@ -255,9 +255,9 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
     }
 }
 
-/* -- collection commands that read (see ``execute.query``) */
+/* -- read-only collection commands (see ``execute.query``) */
 
-/* Initialize ``call``, the execution state of a collection command.
+/* Initialize ``call``, the execution state of a hash, list, set, sorted set or stream command.
  *
  * The command will run on the value of ``entry``, or on an empty collection if ``entry`` is
  * NULL. ``view`` must remain valid until the command ends. Returns false if the command must fall back to Python. */
@@ -311,7 +311,7 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
              && !has_member_ttls(value_storage(entry)));
 }
 
-/* Return whether ``leases``, which is ``RefreshLeases.table``, has a lease for ``key``. An error counts as a lease. */
+/* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */
 static int may_have_refresh_lease(PyObject *leases, Span key)
 {
     if (PyDict_GET_SIZE(leases) == 0)
@@ -324,7 +324,8 @@ static int may_have_refresh_lease(PyObject *leases, Span key)
     return found != 0;
 }
 
-/* Return whether a command may end a refresh lease, which only Python does (see ``refresh_leases.py``). */
+/* Return whether a command writes a key that may have a refresh lease. Such a command falls back to Python, which ends
+ * the lease (see ``refresh_leases.py``). */
 static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
     if (record->code == ATOMIC || record->code == SET_MANY) {

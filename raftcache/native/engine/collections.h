@@ -1,5 +1,6 @@
-/* Access to the collection values that ``engine/commands.h`` operates on. They are instances of
- * ``cache.types.collection.Collection`` whose slots hold ``Elements``. Stored collections are immutable, so a command modifies a copy. */
+/* Access to the hashes, lists, sets, sorted sets and streams that ``engine/commands.h`` operates on. Each is an
+ * instance of ``cache.types.collection.Collection`` whose attributes are B+ trees (``Elements``). Stored collections
+ * are immutable, so a command modifies a copy. */
 
 #pragma once
 
@@ -15,7 +16,7 @@ typedef struct {
 
 static CollectionType collection_types[TYPE_COUNT];
 
-/* Memory overheads. Must match ``collection.py``. */
+/* Memory overheads of a collection and its elements, in bytes. Must match ``collection.py``. */
 #define ELEMENT_BYTES 4
 #define PART_BYTES 4
 #define LEAF_PART_BYTES 512
@@ -32,7 +33,8 @@ static inline Elements *part_of(PyObject *collection, const CollectionType *kind
     return (Elements *)*slot_in(collection, kind, index);
 }
 
-/* Return the type of ``value`` if it is a collection whose parts are all implemented in C, and otherwise NULL. */
+/* Return the collection type of ``value``, or NULL unless it is a collection whose containers are all implemented in
+ * C. */
 static const CollectionType *kind_of(PyObject *value)
 {
     const CollectionType *kind = collection_types + HASH_TYPE, *end = collection_types + TYPE_COUNT;
@@ -44,8 +46,8 @@ static const CollectionType *kind_of(PyObject *value)
     return kind < end ? kind : NULL;
 }
 
-/* Return a copy of the collection ``old``, or an empty collection if ``old`` is NULL. Unless ``origin`` is NULL, the
- * copy starts to record its changes. Returns NULL on a Python error. */
+/* Return a copy of the collection ``old``, or an empty collection if ``old`` is NULL. If ``origin``, the collection's
+ * key, is not NULL, the copy records its changes for replication. Returns NULL on a Python error. */
 static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin)
 {
     PyObject *copy = kind->type->tp_alloc(kind->type, 0);
@@ -59,7 +61,7 @@ static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject 
     return copy;
 }
 
-/* Return true if it is certain that the collection has content to store (``Collection.exists``). */
+/* Return true if the collection is certainly not empty. If this returns false, ``Collection.exists`` must decide. */
 static int has_members(PyObject *collection, const CollectionType *kind)
 {
     size_t first = part_of(collection, kind, 0)->tree.count, type = (size_t)(kind - collection_types);
@@ -236,7 +238,8 @@ static int has_no_member_ttls(PyObject *collection)
         || (bind_parts(&call, hash, collection) && is_supported_value(&call, HASH_TYPE));
 }
 
-/* Return the item of ``CALLS`` for the command with the lowercase ``name``, or NULL. */
+/* Return the specification of the collection command with the lowercase ``name``, or NULL if C does not implement
+ * it. */
 static const CallSpec *find_call(const char *name)
 {
     for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)

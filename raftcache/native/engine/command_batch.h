@@ -398,8 +398,8 @@ static inline Span span_of_chunk(PyObject *chunk)
     return (Span){(const uint8_t *)PyBytes_AS_STRING(chunk), (size_t)PyBytes_GET_SIZE(chunk)};
 }
 
-/* Return the contents of ``buffer`` as a bytes object, with the chunks from ``gather_records`` inserted at ``offset``.
- * Each value is thus copied only once. Frees ``buffer`` and ``chunks``.
+/* Return the contents of ``buffer`` as a bytes object, with the encoded operations in ``chunks`` inserted at
+ * ``offset``. Each value is thus copied only once. Frees ``buffer`` and ``chunks``.
  *
  * ``ok`` is false if filling either of them failed. In that case, returns NULL with a Python error set. */
 static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, int ok)

@@ -88,7 +88,8 @@ static Span hashed_key(Call *call, Span member)
     return prefixed_key(call, hash, sizeof hash, member);
 }
 
-/* Like ``splice_elements``, for the ``Elements`` that contains the tree ``part``. */
+/* Replace the elements of ``part`` in [start, stop) with ``new``, or delete them if ``new`` is NULL, and record the
+ * change for replication. Returns false on a Python error. */
 static int splice_part(Tree *part, size_t start, size_t stop, const Element *new)
 {
     Elements *owner = (Elements *)((char *)part - offsetof(Elements, tree));
@@ -130,7 +131,7 @@ static int remove_key(Call *call, Tree *part, Span key)
     return splice_part(part, rank, rank + 1, NULL) ? 1 : FAILED;
 }
 
-/* Append an integer, or the header of an aggregate, whose RESP type is ``marker``. */
+/* Append a RESP integer or aggregate header to the reply. ``marker`` is the RESP type prefix, such as ``*``. */
 static int reply_header(Call *call, const char *marker, size_t number)
 {
     return put_text(&call->reply, marker) && put_decimal(&call->reply, number) && put_text(&call->reply, "\r\n");
@@ -178,7 +179,8 @@ enum { SMALL_PART, LARGE_PART, DEADLINES_PART, NUMBERS_PART = DEADLINES_PART };
 #define MAX_SMALL_MEMBERS knobs.max_small_members
 #define MAX_INTSET_MEMBERS knobs.max_intset_members
 
-/* Return the rank of ``member`` in ``part``, or -1, like ``Elements.find``. */
+/* Search ``part`` linearly for ``member``, and return its rank or -1. The first ``skip`` bytes of each stored key are
+ * ignored. */
 static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t skip)
 {
     Py_ssize_t found = find_in_tree(part, member, 0, part->count, 0, skip);
@@ -273,7 +275,8 @@ static int call_hmget(Call *call)
     return ok;
 }
 
-/* Return whether the reply to ``HMGET`` is certain to be short. The command may repeat a field. */
+/* Return whether the reply to ``HMGET`` is certainly small enough for C to build, even if the command repeats a
+ * field. */
 static int is_short_hmget(const Call *call)
 {
     size_t bytes = call->parts[SMALL_PART]->bytes + call->parts[LARGE_PART]->bytes;
@@ -425,7 +428,8 @@ static int parse_ranks(const Call *call, size_t *start, size_t *stop)
     return 1;
 }
 
-/* Return whether C may process the elements of a list or sorted set that have the ranks from ``start`` to ``stop``. */
+/* Return whether the elements of a list or sorted set with ranks in [start, stop) are few and small enough for C to
+ * process. */
 static int is_short_span(const Call *call, size_t start, size_t stop)
 {
     size_t bytes = 0;
@@ -442,8 +446,8 @@ static int is_short_range(const Call *call)
     return parse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
 }
 
-/* Reply with the elements of a list or sorted set that have the ranks from ``start`` to ``stop``. The first ``skip``
- * bytes of each tree key are not part of the element. */
+/* Reply with the elements of a list or sorted set with ranks in [start, stop). The first ``skip`` bytes of each stored
+ * key, such as the score, are omitted. */
 static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
 {
     int ok = reply_header(call, "*", stop - start);
@@ -452,7 +456,8 @@ static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
     return ok;
 }
 
-/* Like ``reply_span``, for a range that satisfies ``is_short_range``. */
+/* Reply with the elements that the command's ``start stop`` arguments select, omitting the first ``skip`` bytes of each
+ * stored key. The caller must have checked ``is_short_range``. */
 static int reply_range(Call *call, size_t skip)
 {
     size_t start, stop;
@@ -594,7 +599,7 @@ static int pack_score(Span arg, uint8_t packed[SCORE_BYTES])
     return score != -1.0 || !PyErr_Occurred();
 }
 
-/* The options of ``ZADD`` that C supports, one at a time. */
+/* The options of ``ZADD`` that C supports. A command with several options falls back to Python. */
 enum { ZADD_ALWAYS, ZADD_NX, ZADD_XX, ZADD_GT, ZADD_LT };
 
 /* Return the ``ZADD_*`` value for the first argument of ``ZADD``. */
@@ -607,8 +612,8 @@ static int zadd_option(const Call *call)
     return ZADD_ALWAYS;
 }
 
-/* Return whether a ``ZADD`` option prevents the change from the encoded score ``old`` to ``new``. The ``data`` of
- * ``old`` is NULL for a new member. */
+/* Return whether the ``ZADD`` option ``NX``, ``XX``, ``GT`` or ``LT`` prevents changing a member's encoded score from
+ * ``old`` to ``new``. ``old.data`` is NULL for a new member. */
 static int is_prevented(int option, Span old, Span new)
 {
     if (old.data == NULL)
@@ -617,7 +622,8 @@ static int is_prevented(int option, Span old, Span new)
         || (option == ZADD_LT && compare_spans(new, old) >= 0);
 }
 
-/* Add all members of a sorted set to its empty index by name, like ``SortedSet._build_index``. */
+/* Build the index from member names to scores of a sorted set, like ``SortedSet._build_index``. The index must be
+ * empty. */
 static int build_index(Call *call)
 {
     const Tree *order = call->parts[ORDER_PART];
@@ -631,7 +637,9 @@ static int build_index(Call *call)
     return 1;
 }
 
-/* Like ``set_score``, for a sorted set without an index by name. ``rank`` is the member's rank, or -1. */
+/* Set a member's score in a small sorted set that has no index by name, or remove the member if ``packed`` is NULL.
+ * ``rank`` is the member's rank, or -1 if it is absent. Returns whether a member was added or removed, or
+ * ``FAILED``. */
 static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, int option)
 {
     Tree *order = call->parts[ORDER_PART];
@@ -706,7 +714,7 @@ static int call_zrem(Call *call)
     return reply_sum(call, 1, remove_scored);
 }
 
-/* Decode the score at the start of a key of ``ORDER_PART``, like ``unpack_score`` in Python. */
+/* Decode the score at the start of a sorted set's (score, member) key, like ``unpack_score`` in Python. */
 static double unpack_score(Span key)
 {
     uint64_t bits = prefix_of(key);
@@ -715,14 +723,15 @@ static double unpack_score(Span key)
     return memcpy(&score, &bits, sizeof score), score;
 }
 
-/* Return whether ``reply_score`` can format ``score``. Other scores may need an exponent. */
+/* Return whether ``score`` can be formatted without an exponent, which ``reply_score`` requires. */
 static int is_ordinary_score(double score)
 {
     double magnitude = score < 0 ? -score : score;
     return magnitude == 0 || (magnitude >= 1e-3 && magnitude < 1e15);
 }
 
-/* Append a score that satisfies ``is_ordinary_score``, like ``format_double`` in Python. */
+/* Append a score to the reply, like ``format_double`` in Python. The score must not need an exponent (see
+ * ``is_ordinary_score``). */
 static int reply_score(Call *call, double score)
 {
     Buffer *text = &call->scratch;
@@ -752,7 +761,8 @@ static int is_short_zrange(const Call *call)
     return ok;
 }
 
-/* Like ``parse_ranks``, for ranks that count from the highest score. */
+/* Convert the arguments ``start stop``, which count from the highest score, to a half-open range of ascending ranks.
+ * Returns false if they are not integers. */
 static int parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     size_t first, end, count = call->parts[ORDER_PART]->count;
@@ -774,14 +784,14 @@ static int call_zrevrange(Call *call)
     return ok;
 }
 
-/* Return whether ``arg`` is the lowercase ``word``, in any case. */
+/* Return whether ``arg`` equals the lowercase ``word``, ignoring case. */
 static inline int is_word(Span arg, const char *word)
 {
     return arg.length == strlen(word) && PyOS_strnicmp((const char *)arg.data, word, (Py_ssize_t)arg.length) == 0;
 }
 
-/* Set ``rank`` to the number of members before the minimum of a range of scores, or up to its maximum. Returns false
- * if the bound has an unsupported form. */
+/* Convert one bound of a score range to a rank: that of the first member in the range, or of the first member after it
+ * if ``is_maximum`` is set. Returns false if C does not support the bound's syntax. */
 static int parse_score_bound(const Call *call, Span arg, int is_maximum, size_t *rank)
 {
     int exclusive = arg.length > 0 && arg.data[0] == '(';
@@ -820,7 +830,7 @@ static int call_zrangebyscore(Call *call)
     return parse_scores(call, &start, &stop) && reply_span(call, start, stop, SCORE_BYTES);
 }
 
-/* Remove the members that have the ranks from ``start`` to ``stop``, and reply with their number. */
+/* Remove the members of a sorted set with ranks in [start, stop), and reply with their number. */
 static int remove_span(Call *call, size_t start, size_t stop)
 {
     Tree *order = call->parts[ORDER_PART];
@@ -881,7 +891,7 @@ static inline int is_char(Span arg, uint8_t character)
     return arg.length == 1 && arg.data[0] == character;
 }
 
-/* Parse ``MAXLEN [~] number`` if the arguments start with it. */
+/* Parse the ``XADD`` option ``MAXLEN [~] number`` if the arguments start with it. */
 static XaddOptions parse_maxlen(const Call *call)
 {
     const Span *args = call->args;

@@ -1,18 +1,18 @@
 /* Incremental relocation of a table's entries and tree nodes out of sparse slabs (``base/slabs.h``), like the active
  * defragmentation of Redis. Only addresses change, so Python has no equivalent and replicas need not agree.
  *
- * A block stays if anything but the table may point to it: an entry that a snapshot has yet to read, or a shared tree
- * node and its descendants. */
+ * A block is not moved if anything other than the table may point to it. This applies to entries that a snapshot has
+ * yet to read, and to shared tree nodes and their descendants. */
 
 #pragma once
 
 #include "packed.h"
 
-/* Cost of reading or moving a block, in visits of an index slot. */
+/* Cost of reading or moving one block during defragmentation. The unit is the cost of visiting one hash table slot. */
 #define BLOCK_WORK 16
 
-/* Move the nodes of ``tree`` that hold the elements from ``*rank`` onward, until ``*work`` is used up. Returns whether
- * the end of the tree was reached. If not, ``*rank`` is where to resume. */
+/* Move the nodes of ``tree`` out of sparse slabs, starting at the element ``*rank``, until the budget ``*work`` is used
+ * up. Returns whether the end of the tree was reached. If not, ``*rank`` is where to resume. */
 static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
 {
     *work -= BLOCK_WORK;
@@ -33,7 +33,8 @@ static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
     return 1;
 }
 
-/* Move the tree nodes of a packed collection, starting at ``cursor``. Returns whether all have been visited. */
+/* Move the tree nodes of a stored collection out of sparse slabs, starting at ``cursor``, until the budget ``*work`` is
+ * used up. Returns whether all nodes have been visited. */
 static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
 {
     for (size_t offset; (offset = PACKED_HEADER_BYTES + cursor->part * sizeof(Tree)) < inline_offset(packed);) {
@@ -48,7 +49,7 @@ static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
     return 1;
 }
 
-/* Move the entry in the index slot ``slot``, and update all pointers to it. */
+/* Move the entry in the hash table slot ``slot`` to a new address, and update all pointers to it. */
 static void move_entry(Table *table, Slot *slot)
 {
     Entry *entry = move_block(entry_in(*slot));
@@ -59,8 +60,8 @@ static void move_entry(Table *table, Slot *slot)
         deadlines_of(table, entry)->items[entry->heap_index].entry = entry;
 }
 
-/* ``Table.defragment(work)``: continue a pass over the entries, and return whether it is unfinished. A pass can miss
- * entries while the index is being resized. */
+/* ``Table.defragment(work)``: continue a defragmentation pass over the entries, and return whether work remains. A pass
+ * can miss entries while the hash table is being resized. */
 static PyObject *table_defragment(Table *table, PyObject *argument)
 {
     int64_t work = PyLong_AsLongLong(argument);
@@ -89,8 +90,9 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
     Py_RETURN_FALSE;
 }
 
-/* ``Table.shrink(limit)``: release memory that the index and the deadline heaps no longer need, for about the cost of
- * freeing ``limit`` entries. Insertions also resize the index, but a few large values can replace millions of keys. */
+/* ``Table.shrink(limit)``: release memory that the hash table and the expiration heaps no longer need, at about the
+ * cost of freeing ``limit`` entries. Resizing on insertion is not enough, because a few large values can evict millions
+ * of keys. */
 static PyObject *table_shrink(Table *table, PyObject *argument)
 {
     int64_t limit = PyLong_AsLongLong(argument);

@@ -1,10 +1,12 @@
-/* Validation of ``Effects`` and construction of their new entries. ``cache.engine.effects`` defines the behavior. */
+/* Validation of the logged effects of Redis commands and scripts (``Effects``), and construction of their new entries.
+ * ``cache.engine.effects`` defines the behavior. */
 
 #pragma once
 
 #include "transaction.h"
 
-/* Limits on the effects that C handles. Python can suspend the installation of larger ones. */
+/* Size limits on the effects that C installs. Larger effects fall back to Python, which can let the event loop run in
+ * between. */
 #define MAX_EFFECTS_KEYS 4096
 #define MAX_EFFECTS_SPLICE_BYTES (1024 * 1024)
 
@@ -28,7 +30,7 @@ enum {
 static PyObject *change_type;
 static Py_ssize_t change_offsets[CHANGE_FIELDS];
 
-/* ``set_change_type(type)``: register ``ops.Change``. */
+/* ``set_change_type(type)``: register the Python class ``ops.Change``, so that C can read its fields directly. */
 static PyObject *set_change_type(PyObject *module, PyObject *type)
 {
     static const char *const names[] = {"before", "step", "ttl_ms", "kind",   "at_ms",   "flags",
@@ -57,8 +59,8 @@ static int has_version(Table *table, PyObject *key, int64_t expected)
     return (entry == NULL ? 0 : entry->version) == (uint64_t)expected;
 }
 
-/* Return the collection that results from applying ``splices`` to the value of ``old``, or to an empty collection if
- * ``old`` is NULL. Adds the size of the splices to ``bytes``. Returns NULL if Python must handle the change, and on a
+/* Apply the logged changes ``splices`` to the collection in ``old``, or to an empty collection if ``old`` is NULL, and
+ * return the new collection. Adds the size of the changes to ``bytes``. Returns NULL to fall back to Python, and on a
  * Python error. */
 static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObject *splices, size_t *bytes)
 {
@@ -83,8 +85,8 @@ static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObje
     return value;
 }
 
-/* Validate a ``Change``, and return the fields of its new entry as a tuple, or None for a deletion. Returns NULL if the
- * change is outdated or Python must handle it, and on a Python error. */
+/* Validate the logged change of one key (``ops.Change``), and return the fields of its new entry as a tuple, or None
+ * for a deletion. Returns NULL if the change is outdated or Python must handle it, and on a Python error. */
 static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size_t *splice_bytes)
 {
     int64_t numbers[CHANGE_NUMBERS];
@@ -128,8 +130,8 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
 /* ``Table.build(changes, reads, steps)``: validate the keys of an ``Effects`` that was evaluated at the table's current
  * time and version, and build its new entries without modifying the table.
  *
- * Returns the entries in the format of ``Table.commit``, and the total size of the splices in bytes. Returns None if
- * validation fails or the effects require Python. */
+ * Returns the entries in the format of ``Table.commit``, and the total size of the logged collection changes in bytes.
+ * Returns None if validation fails or the effects require Python. */
 static PyObject *table_build(Table *table, PyObject *args)
 {
     PyObject *changes, *reads;

@@ -1,19 +1,21 @@
 /* Evaluation of common operations on an ``Overlay``. ``cache.engine.overlay`` defines the behavior, and owns the state.
  *
- * One operation, or all operations of an ``Atomic``, are evaluated into a ``Step``. The overlay changes only once all
- * of them have succeeded. In any other case Python evaluates them, and only the read set has grown. */
+ * A ``Step`` buffers the changes of one operation, or of all operations of an ``Atomic``. They are applied to the
+ * overlay only if every operation succeeds. Otherwise, Python evaluates the operations again, and the only trace of the
+ * attempt is that their keys are in the overlay's read set. */
 
 #pragma once
 
 #include "effects.h"
 
-/* Maximum number of operations in an ``Atomic`` that C evaluates as a whole. Python passes on those of a longer one
- * individually. */
+/* Maximum number of operations in an ``Atomic`` that C evaluates as a whole. For a longer one, Python calls C once per
+ * operation. */
 #define MAX_STEP_OPERATIONS 64
-/* Must match ``overlay.py``. */
+/* Minimum length of a string that the log refers to instead of repeating it, and the encoded size of a key's metadata.
+ * Must match ``overlay.py``. */
 #define MIN_SHARED_BYTES ((Py_ssize_t)knobs.min_shared_bytes)
 #define CHANGE_BYTES 32
-/* Must match ``execute.py``. */
+/* CPU cost of accessing one key, in work steps of about 1 us each. Must match ``execute.py``. */
 #define KEY_STEPS 3
 #define MAX_VALUE_BYTES ((size_t)1 << 30)
 
@@ -22,7 +24,8 @@
 #define SLOT_ENUM(constant, name) constant,
 #define SLOT_NAME(constant, name) name,
 
-/* The slots of ``Overlay``. Those before ``OVERLAY_NATIVE`` are integers. */
+/* The attributes (``__slots__``) of the Python class ``Overlay`` that C accesses. Those before ``OVERLAY_NATIVE`` are
+ * integers. */
 #define OVERLAY_SLOTS(SLOT) \
     SLOT(OVERLAY_VERSION, "_version") \
     SLOT(OVERLAY_OPERATION_BASE, "_operation_base") \
@@ -46,7 +49,7 @@
     SLOT(OVERLAY_PINNED_BYTES, "_pinned_bytes")
 enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_NATIVE };
 
-/* The fields of all supported operation types. */
+/* The attributes that C reads from Python operation objects. Each operation type has a subset of them. */
 #define OP_FIELDS(SLOT) \
     SLOT(OP_KEY, "key") \
     SLOT(OP_VALUE, "value") \
@@ -66,7 +69,7 @@ enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_N
     SLOT(OP_MAX_REPLY_BYTES, "max_reply_bytes")
 enum { OP_FIELDS(SLOT_ENUM) OP_FIELD_COUNT };
 
-/* The fields of ``_Pending`` and of ``Entry``, and the items of ``Overlay._native``. */
+/* Field indexes of the Python types ``_Pending`` and ``Entry``, and of the tuple ``Overlay._native``. */
 enum { PENDING_ENTRY, PENDING_COST, PENDING_SOURCE, PENDING_EDITS, PENDING_KEEPS_LEASE, PENDING_FIELDS };
 enum { ENTRY_VALUE, ENTRY_VERSION, ENTRY_DEADLINE, ENTRY_FLAGS, ENTRY_DATE, ENTRY_TOKEN, ENTRY_FIELDS };
 enum {
@@ -246,7 +249,8 @@ static inline PyObject *native_item(const Step *step, int item)
     return PyTuple_GET_ITEM(step->native, item);
 }
 
-/* Return a borrowed reference to the ``_Pending`` of ``key`` among the changes of ``step``, or NULL. */
+/* Return the uncommitted state (``_Pending``) that ``step`` has buffered for ``key`` as a borrowed reference, or NULL
+ * if there is none. */
 static PyObject *state_in_step(const Step *step, PyObject *key)
 {
     for (size_t i = step->count; i-- > 0;)
@@ -256,14 +260,16 @@ static PyObject *state_in_step(const Step *step, PyObject *key)
     return NULL;
 }
 
-/* Return a borrowed reference to the current ``_Pending`` of ``key``, or NULL if the key is unchanged. */
+/* Return the latest uncommitted state (``_Pending``) of ``key`` as a borrowed reference, or NULL if the key is
+ * unchanged. */
 static PyObject *current_state(const Step *step, PyObject *key)
 {
     PyObject *state = state_in_step(step, key);
     return state != NULL ? state : PyDict_GetItem(overlay_slot(step->overlay, OVERLAY_PENDING), key);
 }
 
-/* Add a key to the read set, and return its stored entry, like ``Overlay.live`` for a key that has not been used. */
+/* Return the committed entry of a key that the evaluation uses for the first time, and add the key to the overlay's
+ * read set. */
 static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
 {
     PyObject *overlay = step->overlay, *owns = native_item(step, NATIVE_OWNS), *value = NULL;
@@ -316,7 +322,8 @@ static PyObject *live_entry(Step *step, PyObject *key, Span name)
     return PyObject_CallMethodOneArg(overlay, live_name, key);
 }
 
-/* Return a ``Result``. ``value`` may be NULL. The trailing fields are those of ``entry`` unless that is NULL. */
+/* Return a new Python ``Result``. ``value`` may be NULL. If ``entry`` is NULL, only the status, version and value are
+ * set. Otherwise, the TTL and fencing token come from ``entry``. */
 static PyObject *new_result(Step *step, int status, int64_t version, PyObject *value, const Fields *entry,
                             int64_t flags, int64_t number)
 {
@@ -336,8 +343,8 @@ static inline PyObject *short_result(Step *step, int status, int64_t version, Py
     return new_result(step, status, version, value, NULL, 0, 0);
 }
 
-/* Give ``new`` the next version, and make it the entry of ``key``. ``source`` and ``keeps_lease`` are the fields of
- * ``_Pending``. */
+/* Buffer ``new`` in ``step`` as the new entry of ``key``, and assign it the next version. ``source`` and
+ * ``keeps_lease`` are stored in the key's uncommitted state (``_Pending``). */
 static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source, int keeps_lease)
 {
     int64_t *counters = step->counters, cost = 0, old_cost = 0, own_cost = 0;
@@ -372,7 +379,7 @@ static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source,
     return state != NULL;
 }
 
-/* Evaluate an ``Execute`` or a ``Query`` of a command in ``CALLS``. */
+/* Evaluate a collection command that C implements, given as an ``Execute`` or ``Query`` operation. */
 static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec *spec, PyObject *op, PyObject *key,
                               Fields entry)
 {
@@ -402,7 +409,8 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
     return result;
 }
 
-/* Run the list command ``name`` on ``entry``, make the outcome the entry of ``key``, and return the reply. */
+/* Run the list command ``name`` on ``entry``, buffer the resulting list as the new value of ``key``, and return the
+ * reply. */
 static PyObject *step_list_command(Step *step, const char *name, PyObject *args, PyObject *key, Fields *entry)
 {
     Call call;
@@ -428,7 +436,8 @@ static int list_end(PyObject *args, Py_ssize_t index)
                                                         : -1;
 }
 
-/* Evaluate an ``ExecuteMany`` of ``RPOPLPUSH`` or ``LMOVE`` from an existing list to another key of database 0. */
+/* Evaluate ``RPOPLPUSH`` or ``LMOVE`` (an ``ExecuteMany`` operation) from an existing list to another key of database
+ * 0. */
 static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, Span name, Fields source)
 {
     const char *command = command_name(op_field(layout, op, OP_NAME));
@@ -476,7 +485,7 @@ static PyObject *step_read(Step *step, const Fields *entry, int is_inspect)
                       is_inspect ? PyBytes_GET_SIZE(value) : entry->flags, expires_ms);
 }
 
-/* Store the entry ``new`` for a ``Set``, ``Incr`` or ``Expire``, and return the operation's result. */
+/* Buffer the entry ``new`` that a ``Set``, ``Incr`` or ``Expire`` writes, and return the operation's result. */
 static PyObject *step_write(Step *step, PyObject *key, const Fields *old, Fields *new, int64_t number, PyObject *source,
                             int keeps_lease)
 {
@@ -604,7 +613,8 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
     return construct(result_type, args, Py_ARRAY_LENGTH(args));
 }
 
-/* Return whether all changes fit in memory even if none is evictable, like ``Overlay._is_memory_ample``. */
+/* Return whether the uncommitted changes fit the memory budget even if none of them is evictable, like
+ * ``Overlay._is_memory_ample``. */
 static int is_memory_ample(const Step *step)
 {
     const Table *table = step->table;
@@ -615,8 +625,8 @@ static int is_memory_ample(const Step *step)
             && pinned + step->counters[OVERLAY_TOTAL_COST] <= table->budget);
 }
 
-/* Charge the CPU cost of ``step`` to the overlay's meter, which may suspend the evaluation. Falls back to Python if the
- * cost may exceed the limit. */
+/* Count the CPU cost of ``step`` toward the evaluation's limit. The event loop may run in the meantime. Returns false
+ * to fall back to Python if the limit would be exceeded. */
 static int charge_step(const Step *step, int running)
 {
     if (step->cost.steps == 0 && step->cost.bytes == 0)
@@ -639,7 +649,8 @@ static int charge_step(const Step *step, int running)
     return ok;
 }
 
-/* Make ``state`` the state of ``key``, like ``Overlay._put``. ``undo`` is that of the latest savepoint, or NULL. */
+/* Set the uncommitted state of ``key`` in the overlay, like ``Overlay._put``. The previous state is saved in ``undo``,
+ * the undo log of the latest savepoint, unless that is NULL. */
 static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject *state)
 {
     PyObject *pending = overlay_slot(overlay, OVERLAY_PENDING), *changed = overlay_slot(overlay, OVERLAY_CHANGED);
@@ -650,8 +661,8 @@ static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject 
         && (changed == Py_None || PyList_Append(changed, key) == 0);
 }
 
-/* Apply ``step`` to the overlay. ``before`` holds the counters as they were at its start. Returns false only on a
- * Python error. */
+/* Apply the changes buffered in ``step`` to the overlay. ``before`` holds the overlay's counters at the start of the
+ * step. Returns false only on a Python error. */
 static int commit_step(const Step *step, const int64_t *before)
 {
     PyObject *overlay = step->overlay, *savepoint = overlay_slot(overlay, OVERLAY_SAVEPOINT);
@@ -667,7 +678,8 @@ static int commit_step(const Step *step, const int64_t *before)
     return ok;
 }
 
-/* ``evaluate(overlay, op)``: do the work of ``Overlay.evaluate``. Returns None if the operation requires Python. */
+/* ``evaluate(overlay, op)``: evaluate an operation like ``Overlay.evaluate``, and return its result. Returns None if
+ * the operation requires Python. */
 static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     if (!check_arg_count(2, count))
@@ -710,9 +722,9 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
     return result != NULL || PyErr_Occurred() ? result : Py_NewRef(Py_None);
 }
 
-/* ``change_of(key, stored, pending, base, time_ms)``: do the work of ``Overlay._change_of`` on the overlay of one
- * group. Returns None for a deletion, for a string that refers to a stored value or has edits, and for a long
- * collection. */
+/* ``change_of(key, stored, pending, base, time_ms)``: build the ``ops.Change`` that logs a key's uncommitted state,
+ * like ``Overlay._change_of``. Only the overlay of a single group may use this. Returns None to fall back to Python:
+ * for a deletion, a string that is partly overwritten or refers to a stored value, and a large collection. */
 static PyObject *change_of(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     if (!check_arg_count(5, count))

@@ -1,7 +1,8 @@
 /* The form in which an entry stores a collection. ``cache/types/packed.py`` describes the layout.
  *
- * A small part is copied into the entry, in nearly the format of a leaf. For a larger part, the entry holds a ``Tree``
- * with a reference to the root. These precede the inline parts. Nothing in an entry is aligned. */
+ * A collection consists of several B+ trees, its "parts". A small part is copied into the entry (inline), in nearly the
+ * format of a leaf. For a larger part, the entry holds a ``Tree`` with a reference to the root. The ``Tree`` structures
+ * precede the inline parts. No field in an entry is aligned. */
 
 #pragma once
 
@@ -13,7 +14,8 @@ typedef struct {
     uint16_t count, bytes;
 } InlineHeader;
 
-/* The parts of a packed collection. The trees are borrowed from the entry, and must only be read. */
+/* The B+ trees (parts) of a collection that is stored in an entry. They are borrowed from the entry, and are
+ * read-only. */
 typedef struct {
     Tree trees[MAX_SLOTS];
     uint32_t leaves[MAX_SLOTS][(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
@@ -24,7 +26,7 @@ static inline int fits_inline(const Tree *tree)
     return leaf_bytes_for(tree->count, tree->bytes) <= knobs.inline_part_bytes;
 }
 
-/* Return the offset of the first inline part. */
+/* Return the offset in a stored collection at which its inline parts (the small trees) begin. */
 static inline size_t inline_offset(const uint8_t *packed)
 {
     size_t offset = PACKED_HEADER_BYTES;
@@ -49,7 +51,7 @@ static size_t packed_bytes(PyObject *collection)
     return bytes;
 }
 
-/* Write a part that ``fits_inline`` to ``out``, and return the end of the output. */
+/* Serialize a small tree (see ``fits_inline``) to ``out``, and return the end of the output. */
 static uint8_t *pack_part(const Tree *tree, uint8_t *out)
 {
     uint32_t storage[(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
@@ -102,8 +104,9 @@ static void release_packed(const uint8_t *packed)
 
 /* -- unpacking */
 
-/* Set ``trees`` to the parts of a packed collection. The inline parts are copied into ``view``, and the other parts are
- * borrowed. If ``view`` is NULL, each tree instead holds a reference to its root. Returns false if out of memory. */
+/* Set ``trees`` to the B+ trees of a stored collection. Small trees that are stored inline are copied into ``view``,
+ * and the others are borrowed. If ``view`` is NULL, each tree instead owns a reference to its root. Returns false if
+ * out of memory. */
 static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView *view)
 {
     const uint8_t *next_tree = packed + PACKED_HEADER_BYTES, *next_inline = packed + inline_offset(packed);
@@ -160,8 +163,8 @@ static inline int has_member_ttls(const uint8_t *packed)
         && (packed[PACKED_INLINE_PARTS] | packed[PACKED_TREE_PARTS]) >> DEADLINES_PART & 1;
 }
 
-/* Point ``call->parts`` at the parts of the packed collection in ``entry``, or at empty parts if ``entry`` is NULL.
- * They are valid as long as both ``entry`` and ``view``. */
+/* Point ``call->parts`` at the trees of the collection in ``entry``, or at empty trees if ``entry`` is NULL. The
+ * pointers are valid as long as both ``entry`` and ``view`` are. */
 static void view_parts(Call *call, const CollectionType *kind, Entry *entry, PartsView *view)
 {
     for (size_t i = 0; i < kind->slots; i++)
@@ -170,7 +173,8 @@ static void view_parts(Call *call, const CollectionType *kind, Entry *entry, Par
         unpack_parts_to(value_storage(entry), call->parts, view);
 }
 
-/* ``inline_form(collection)``: return ``Packed.data`` as C computes it, for comparison with Python. */
+/* ``inline_form(collection)``: return the bytes in which C stores a collection, so that tests can compare them with
+ * ``Packed.data`` from Python. */
 static PyObject *inline_form(PyObject *module, PyObject *collection)
 {
     size_t bytes = packed_bytes(collection);

@@ -4,10 +4,12 @@
 
 #include "transaction.h"
 
-/* Maximum number of operations in a ``Prepare`` that C evaluates. Positions in a ``KeyList`` have 16 bits. */
+/* Maximum number of operations in a ``Prepare`` that C evaluates. The limit exists because positions in a ``KeyList``
+ * have 16 bits. */
 #define MAX_PREPARED_PARTS 8192
 
-/* Decode the operations in ``batch->data`` into ``batch->parts``. Returns false if C does not support one of them. */
+/* Decode the operations of a transaction from ``batch->data`` into ``batch->parts``. Returns false if C does not
+ * support one of them. */
 static int unpack_parts(CommandBatch *batch)
 {
     const uint8_t *begin = batch_data(batch);
@@ -25,7 +27,7 @@ static int unpack_parts(CommandBatch *batch)
     return 1;
 }
 
-/* Return a buffered change as an instance of ``entry_type``, or None for a deletion. */
+/* Convert a transaction's buffered write to a Python entry of the class ``entry_type``, or to None for a deletion. */
 static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type)
 {
     const Content *content = &change->content;
@@ -121,8 +123,9 @@ end:
     return vote != NULL || PyErr_Occurred() ? vote : PyErr_NoMemory();
 }
 
-/* Buffer a (key, entry) pair of ``PreparedTransaction.changes``. An entry that has expired since the vote is deleted.
- * Returns false if the pair holds a collection that C does not support, and on a Python error. */
+/* Add one write of a prepared transaction, a (key, entry) pair, to ``transaction``. An entry that has expired since the
+ * vote becomes a deletion. Returns false if the entry holds a collection that C does not support, and on a Python
+ * error. */
 static int stage_prepared(Transaction *transaction, PyObject *pair)
 {
     Change *change = &transaction->changes[transaction->changed.count];

@@ -19,7 +19,8 @@ static int matches_prefix(Span text, PyObject *prefixes, int anywhere)
     return 0;
 }
 
-/* Return whether an operation writes a key with one of ``prefixes``, or may do so because only Python knows its keys. */
+/* Return whether an operation may write a key with one of ``prefixes``. Also returns true if only Python can determine
+ * the operation's keys. */
 static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const Record *record)
 {
     if (reads_keys(record->code))

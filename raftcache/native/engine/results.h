@@ -167,7 +167,7 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
                (unsigned long long)res->token);
 }
 
-/* The fields of ``ops.Result``, and the offset of each in the object. */
+/* Field indexes of the Python class ``ops.Result``, and the memory offset of each field in an instance. */
 enum {
     STATUS_FIELD,
     VERSION_FIELD,
@@ -181,7 +181,7 @@ enum {
 };
 static Py_ssize_t result_offsets[RESULT_FIELDS];
 
-/* Fill ``result_offsets`` from ``result_type``. Returns false on a Python error. */
+/* Look up the memory offsets of the fields of ``ops.Result``. Returns false on a Python error. */
 static int find_result_offsets(void)
 {
     static const char *const names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};

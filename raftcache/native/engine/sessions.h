@@ -1,21 +1,24 @@
-/* ``Idempotent`` single-key writes. ``cache.engine.sessions`` defines the behavior and the format of the records. */
+/* Single-key writes with an idempotency key (``Idempotent``). ``cache.engine.sessions`` defines the behavior and the
+ * format of the stored results. */
 
 #pragma once
 
 #include "apply.h"
 
-/* These must match ``sessions.py``. */
+/* Limits on idempotency sessions: the size of a cheap record, and the number of sessions that are dropped at a time.
+ * Must match ``sessions.py``. */
 #define SMALL_RECORD_BYTES 256
 #define MAX_SESSION_DROPS 1024
 
-/* The start of a session's record, which is followed by the encoded result. */
+/* The header of an idempotency session's record, which is followed by the encoded result. */
 typedef struct {
     int64_t seq;
     Hash128 fingerprint;
 } RecordHead;
 
-/* Compute the hash of the single-key operation in ``record``, like ``sessions.fingerprint``. The operation is encoded
- * again, because the log may hold it in a longer form. Returns false if out of memory. */
+/* Compute the hash by which a retry of the single-key operation in ``record`` is recognized, like
+ * ``sessions.fingerprint``. The operation is encoded again first, because its encoding in the log may not be the
+ * shortest one. Returns false if out of memory. */
 static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *scratch, Hash128 *hash)
 {
     Operation op = operation_of(batch, record);
@@ -26,7 +29,8 @@ static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *
     return 1;
 }
 
-/* Store a record, and mark its session as the most recently used. Returns false on a Python error. */
+/* Store the record of an idempotency session, and mark the session as the most recently used. Returns false on a Python
+ * error. */
 static int store_session(const Sessions *sessions, Span name, Span record, int64_t now_ms)
 {
     return store_content(sessions->table, name, &(Content){.value = record, .version = (uint64_t)now_ms}, 0, 1) >= 0;
@@ -38,8 +42,8 @@ static int is_over_limit(const Sessions *sessions)
     return count > sessions->max_count || (count > 1 && sessions->table->used > sessions->max_bytes);
 }
 
-/* Append the stored result for a retry, and extend the lifetime of its session. Returns 1 on success, 0 on a Python
- * error, and -1 to fall back to Python. */
+/* Append the stored result of a retried write to the results, and extend the lifetime of its idempotency session.
+ * Returns 1 on success, 0 on a Python error, and -1 to fall back to Python. */
 static int replay(const ApplyContext *ctx, Span name, Span record, int64_t now_ms)
 {
     uint8_t copy[SMALL_RECORD_BYTES]; /* storing the record overwrites or frees the original */

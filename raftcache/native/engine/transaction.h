@@ -265,8 +265,8 @@ static int has_capacity_for_all(const Transaction *transaction)
     return new_cost <= old_cost || pinned_bytes + new_cost <= table->budget;
 }
 
-/* Reserve the versions of a transaction's changes, and report its reads to the eviction policy. Returns false on a
- * Python error or if out of memory. */
+/* Advance the table's version counter past the transaction's changes, and report its reads to the eviction policy.
+ * Returns false on a Python error or if out of memory. */
 static int reserve(Transaction *transaction)
 {
     Table *table = transaction->table;

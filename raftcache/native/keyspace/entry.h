@@ -73,12 +73,14 @@ typedef struct {
 
 /* The following four functions are defined in ``engine/packed.h``. */
 
-/* Return the length of a collection's packed form, or 0 if it cannot be packed. */
+/* Return the number of bytes needed to store a collection inside an entry, or 0 if it cannot be stored that way. */
 static size_t packed_bytes(PyObject *collection);
-/* Write the ``packed_bytes`` bytes of a collection's packed form, which the caller must pass to ``release_packed``. */
+/* Write a collection's stored form, of ``packed_bytes`` bytes, to ``packed``. The caller must later pass it to
+ * ``release_packed``. */
 static void pack_collection(PyObject *collection, uint8_t *packed);
 static void release_packed(const uint8_t *packed);
-/* Return a new collection, or NULL on a Python error. Unless ``origin`` is NULL, it records its changes. */
+/* Create a Python collection from its stored form, or return NULL on a Python error. If ``origin``, the collection's
+ * key, is not NULL, the collection records its changes for replication. */
 static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
 
 static inline int is_packed(const Entry *entry)
@@ -113,7 +115,8 @@ static inline uint64_t token_of(const Entry *entry)
     return token;
 }
 
-/* Replace the value that ``token_of`` returns. ``token`` must be 0 if the entry has no space for it. */
+/* Set the entry's fencing token, where 0 means that it equals the version. ``token`` must be 0 if the entry was
+ * allocated without space for one. */
 static inline void set_token(Entry *entry, uint64_t token)
 {
     if (entry->has_token)

@@ -48,7 +48,8 @@ typedef struct {
     size_t bytes;
 } LargeAllocation;
 
-/* Progress of a defragmentation pass: an index slot, and a tree and rank within the collection in that slot. */
+/* Progress of a defragmentation pass: a hash table slot, and the tree and element rank within that slot's
+ * collection. */
 typedef struct {
     size_t slot, part, rank;
 } DefragmentCursor;

@@ -17,7 +17,8 @@ _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNT
 
 /* -- from input to batches */
 
-/* Number of operations that one operation counts as toward ``max_tick_operations`` if Python has planned it. */
+/* Weight toward ``max_tick_operations`` of each operation in a pipeline for which Python has translated a command. In
+ * other pipelines, each operation has the weight 1. */
 #define PLANNED_WEIGHT 8
 
 /* Return whether the lowercase ``name`` is that of a command on a list, a sorted set or a stream. */
@@ -120,8 +121,9 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
     return result != NULL;
 }
 
-/* Add an operation of ``pipeline`` and its caller to an open batch, which is created if necessary. If out of memory,
- * returns false and leaves the batch unchanged, because it may hold the operations of other clients. */
+/* Add an operation of a client's pipeline to an open batch, creating the batch if necessary, and record the client that
+ * awaits its result. If out of memory, returns false and leaves the batch unchanged, because it may hold the operations
+ * of other clients. */
 static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
                              const Operation *op)
 {

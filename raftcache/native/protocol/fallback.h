@@ -22,9 +22,9 @@ static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
     return outcome;
 }
 
-/* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple
- * of the object that renders the reply, the operations, and ``OpsPlan.confined``. ``kind`` is the
- * result of ``script_kind``. */
+/* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple of the object that
+ * renders the reply, the operations, and whether the command may use undeclared keys (``OpsPlan.confined``). ``kind``
+ * is the command's index in ``RESP_COMMANDS`` if it calls a script, and otherwise ``UINT8_MAX``. */
 static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command, uint8_t kind)
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
@@ -60,7 +60,8 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
     return PARSED;
 }
 
-/* Return whether ``args``, the result of ``parse_args``, is the command ``MULTI`` or ``EXEC`` with the given reply. */
+/* Return whether ``args`` is a command without arguments whose reply type is ``reply``. This identifies ``MULTI`` and
+ * ``EXEC``. */
 static int has_reply(PyObject *args, uint8_t reply)
 {
     Span name;
@@ -70,7 +71,7 @@ static int has_reply(PyObject *args, uint8_t reply)
     return slot && RESP_COMMANDS[slot - 1].reply == reply;
 }
 
-/* Return the index in ``RESP_COMMANDS`` if ``args`` calls a script, and otherwise ``UINT8_MAX``. */
+/* Return the command's index in ``RESP_COMMANDS`` if ``args`` calls a script, and otherwise ``UINT8_MAX``. */
 static uint8_t script_kind(PyObject *args)
 {
     Span name;
@@ -78,7 +79,8 @@ static uint8_t script_kind(PyObject *args)
     return slot && RESP_COMMANDS[slot - 1].arguments == ARGS_SCRIPT ? slot - 1 : UINT8_MAX;
 }
 
-/* Return whether a planned command is a script whose result consists of nothing but a successful reply. */
+/* Return whether ``command`` is a script call that succeeded and has no side effects such as Pub/Sub messages, so that
+ * C can send its reply without calling Python. */
 static int has_plain_reply(const Client *client, const Command *command)
 {
     if (command->kind == UINT8_MAX)

@@ -139,7 +139,8 @@ static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
     return lengths;
 }
 
-/* ``select(indexes)``: return the callers of the operations at ``indexes`` in the batch. */
+/* ``select(indexes)``: return a new ``Callers`` object with the clients of only the batch's operations at
+ * ``indexes``. */
 static PyObject *callers_select(Callers *callers, PyObject *iterable)
 {
     PyObject *indexes = PySequence_Fast(iterable, "indexes must be a sequence");
@@ -266,7 +267,7 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
 
 /* -- reply helpers */
 
-/* Return a borrowed reference to the item of ``FastPath.errors`` for ``status``, or NULL if there is none. */
+/* Return the encoded error reply for a result ``status`` as a borrowed reference, or NULL if Python must render it. */
 static PyObject *error_text(const FastPath *fastpath, int status)
 {
     PyObject *errors = fastpath->errors;

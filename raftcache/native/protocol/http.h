@@ -9,11 +9,12 @@
 
 #define MAX_HEADER_FIELDS 64
 
-/* The request methods, indexed by the opcodes ``GET`` to ``INCR``, which are also the kinds of commands. */
+/* The HTTP request methods, indexed by the opcodes ``GET`` to ``INCR``. For HTTP, the opcode is also the command
+ * kind. */
 static const char *const METHODS[] = {[GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST"};
-/* The responses that C renders, in the order of ``fastpath._STATUSES``. */
+/* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
 enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES };
-/* Number of counters: one per combination of command kind and response status. */
+/* Number of HTTP request counters: one per combination of command kind and response status. */
 #define HTTP_COUNTERS ((INCR + 1) * HTTP_STATUSES)
 
 static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = " HTTP/1.1\r\n";

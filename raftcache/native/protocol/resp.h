@@ -23,8 +23,8 @@ enum {
     REPLY_RAW
 };
 
-/* Argument syntaxes of commands. A value selects how the arguments after the key are parsed.
- * ``ARGS_NO_KEY`` marks a command that has no key. Python plans a command with ``ARGS_SCRIPT``. */
+/* Argument syntaxes of commands. A value selects how the arguments after the key are parsed. ``ARGS_NO_KEY`` marks a
+ * command that has no key. ``ARGS_SCRIPT`` marks a script call, which Python translates into an operation. */
 enum {
     ARGS_NONE,
     ARGS_NO_KEY,
@@ -84,8 +84,8 @@ static size_t resp_command_count;
 /* Hash table with linear probing that maps a command name to its index in ``RESP_COMMANDS``, plus 1. */
 static uint8_t resp_command_slots[1024];
 
-/* Return the slot of ``resp_command_slots`` for a name of at most ``MAX_NAME_BYTES`` bytes, in any case. The slot
- * contains 0 if there is no such command. */
+/* Look up a command name of at most ``MAX_NAME_BYTES`` bytes, ignoring case, and return its slot in
+ * ``resp_command_slots``. The slot contains 0 if there is no such command. */
 static inline uint8_t *command_slot(Span name)
 {
     char lower[MAX_NAME_BYTES + 1] = {0};
@@ -102,7 +102,7 @@ static inline uint8_t *command_slot(Span name)
     }
 }
 
-/* Index the items of ``RESP_COMMANDS`` that have been added since the last call. */
+/* Add the commands that were appended to ``RESP_COMMANDS`` since the last call to the hash table of names. */
 static void index_commands(void)
 {
     while (resp_command_count < MAX_RESP_COMMANDS && RESP_COMMANDS[resp_command_count].name[0]) {
@@ -509,7 +509,8 @@ static int put_exec_reply(const FastPath *fastpath, const Client *client, const 
     return ok ? 1 : -1;
 }
 
-/* Append the reply to a ``DEL`` whose deletions are the parts of the transaction with the result ``ref``. */
+/* Append the reply to a multi-key ``DEL`` that ran as one transaction with the result ``ref``. Returns 1 on success, 0
+ * if Python must render the reply, or -1 if out of memory. */
 static int put_deleted_count(const ResultRef *ref, Output *out)
 {
     const OpResult *res = deref_result(ref);

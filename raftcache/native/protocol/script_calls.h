@@ -1,15 +1,17 @@
-/* Commands that a script calls, translated into operations and replies by the code of the fast path.
- * ``server.resp.scripting.executor`` defines the behavior, and runs all other commands. */
+/* Execution of the commands that Lua scripts call, with the parser and the reply encoder of the fast path.
+ * ``server.resp.scripting.executor`` defines the behavior, and runs the commands that C does not support. */
 
 #pragma once
 
 #include "resp.h"
 
-/* Maximum total size of a command's arguments, which are copied several times without a checkpoint. */
+/* Maximum total size of the arguments of a script's command that C handles. They are copied several times, and the
+ * event loop cannot run in between. */
 #define MAX_CALLED_BYTES (256 * 1024)
 
-/* Parse the ``count`` arguments after the key of the command ``kind`` into ``op``, which may then point into
- * ``scratch``. Returns false if Python must handle the command. */
+/* Parse the ``count`` arguments that follow the key of a script's command into ``op``, which may then point into
+ * ``scratch``. ``kind`` is the command's index in ``RESP_COMMANDS``. Returns false if Python must handle the
+ * command. */
 static int parse_called_args(size_t kind, const Span *args, size_t count, size_t max_value_bytes, Buffer *scratch,
                              Operation *op)
 {
@@ -31,8 +33,8 @@ static int parse_called_args(size_t kind, const Span *args, size_t count, size_t
         == PARSED;
 }
 
-/* Create the Python object for ``op`` on the key ``name`` of ``database``, and return the result of passing it to
- * ``evaluate``. Returns NULL on a Python error. */
+/* Evaluate one operation of a script: convert ``op``, on the key ``name`` of ``database``, to a Python object, pass it
+ * to ``evaluate``, and return the result. Returns NULL on a Python error. */
 static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, int database)
 {
     Buffer key = {0}, record = {0};
@@ -53,7 +55,8 @@ static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, in
     return result;
 }
 
-/* Return the reply to the command ``kind``, or ``results`` if Python must render it. */
+/* Return the RESP reply to a script's command, whose index in ``RESP_COMMANDS`` is ``kind``. Returns ``results`` itself
+ * if Python must render the reply. */
 static PyObject *render_called(size_t kind, Results *results, int resp3)
 {
     static const FastPath limits = {.max_response_bytes = SIZE_MAX};
@@ -73,7 +76,9 @@ static PyObject *render_called(size_t kind, Results *results, int resp3)
     return finish_bytes(&out.text, ok);
 }
 
-/* ``call_command(evaluate, args, resp3, database, read_only, max_key_bytes, max_value_bytes)``: see ``_core.pyi``. */
+/* ``call_command(evaluate, args, resp3, database, read_only, max_key_bytes, max_value_bytes)``: run a command for a
+ * script, and return its RESP reply. Returns None if Python must run the command, or the results if Python must render
+ * the reply. */
 static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_t argc)
 {
     Span args[MAX_ARGS + 2];

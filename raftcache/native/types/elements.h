@@ -85,8 +85,8 @@ static PyObject *pair_object(Element element)
     return pair;
 }
 
-/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL, and record the change if the
- * container is tracked. Returns false on a Python error. */
+/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL. If the container records its
+ * changes for replication, add this one to its journal. Returns false on a Python error. */
 static int splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
 {
     if (!splice_tree(&self->tree, start, stop, new))

@@ -1,17 +1,19 @@
-/* The journal in which a tracked ``Elements`` records its splices. ``cache/types/btree.py`` describes the encoding.
+/* The journal in which an ``Elements`` container records its changes for replication. Each change is a "splice", which
+ * removes elements at a rank and may insert one. ``cache/types/btree.py`` describes the encoding.
  *
- * Copies of a container share the journal. The copy that has seen all of a segment appends to it in place. Any other
- * copy, such as one that a rollback has restored, starts a new segment. */
+ * Copies of a container share the journal, which is a chain of segments. A copy whose changes end at the end of a
+ * segment appends to it in place. Any other copy, such as one that a rollback has restored, starts a new segment. */
 
 #pragma once
 
 #include "../base/msgpack.h"
 #include "btree.h"
 
-/* Must match ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
+/* The removal count that empties a container, and the approximate overhead of one splice in bytes. Must match
+ * ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
 #define ALL_ELEMENTS ((uint64_t)1 << 32)
 #define SPLICE_BYTES 6
-/* Maximum encoded size of the four numbers of a splice. */
+/* Maximum size of a splice's header, which consists of up to four LEB128 numbers. */
 #define MAX_SPLICE_HEADER 40
 
 typedef struct {
@@ -63,7 +65,8 @@ static inline size_t write_leb128(uint8_t *out, uint64_t number)
     return length;
 }
 
-/* Write the numbers of a splice to ``out``, and return their size. */
+/* Write the header of a splice to ``out``, and return its size. The header holds the rank, the number of removed
+ * elements, and the lengths of the new key and value. */
 static size_t write_splice_header(uint8_t *out, uint64_t start, uint64_t removed, const Element *new)
 {
     size_t length = write_leb128(out, start);
@@ -72,7 +75,7 @@ static size_t write_splice_header(uint8_t *out, uint64_t start, uint64_t removed
     return new == NULL ? length : length + write_leb128(out + length, new->value.length);
 }
 
-/* Append a splice to ``out``. Returns false, and appends nothing, if out of memory. */
+/* Append an encoded change (a splice) to ``out``. Returns false, and appends nothing, if out of memory. */
 static int put_splice(Buffer *out, uint64_t start, uint64_t removed, const Element *new)
 {
     uint8_t *end = (uint8_t *)buffer_reserve(out, MAX_SPLICE_HEADER + element_bytes(new));
@@ -83,7 +86,8 @@ static int put_splice(Buffer *out, uint64_t start, uint64_t removed, const Eleme
         || (put_bytes(out, new->key.data, new->key.length) && put_bytes(out, new->value.data, new->value.length));
 }
 
-/* Add a splice to a journal. Returns false if the journal would exceed ``limit`` bytes, or if out of memory. */
+/* Add a change (a splice) to a journal. Returns false if the journal would exceed ``limit`` bytes, or if out of
+ * memory. */
 static int record_splice(Journal *journal, size_t start, size_t removed, const Element *new, size_t limit)
 {
     uint8_t header[MAX_SPLICE_HEADER];
@@ -103,7 +107,7 @@ static int record_splice(Journal *journal, size_t start, size_t removed, const E
     return 1;
 }
 
-/* Return the splices in a journal as ``bytes``, or NULL on a Python error. */
+/* Return the encoded changes in a journal as ``bytes``, or NULL on a Python error. */
 static PyObject *journal_bytes(const Journal *journal)
 {
     PyObject *all = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)journal->bytes);
@@ -114,7 +118,7 @@ static PyObject *journal_bytes(const Journal *journal)
     return all;
 }
 
-/* Return splices that replace the contents of any tree with those of ``tree``, or NULL on a Python error. */
+/* Encode all elements of ``tree`` as splices that first empty the target container. Returns NULL on a Python error. */
 static PyObject *tree_as_splices(const Tree *tree)
 {
     /* Write into the result directly, because copying 50 MB takes 30 ms. Unused pages are never touched. */
@@ -150,7 +154,7 @@ static int read_leb128(Span data, size_t *offset, uint64_t *number)
     return 0;
 }
 
-/* Decode the splice at ``offset``, and advance ``offset`` past it. */
+/* Decode the change (splice) at ``offset``, and advance ``offset`` past it. */
 static int read_splice(Span data, size_t *offset, Splice *splice)
 {
     uint64_t key_bytes, value_bytes;

@@ -111,7 +111,8 @@ static PyObject *meter_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     return (PyObject *)meter;
 }
 
-/* The garbage collector does not track meters, so ``pause`` must not reference its own meter. */
+/* Free a meter. The garbage collector does not track meters, so a ``pause`` callback that references its own meter
+ * would leak it. */
 static void meter_dealloc(Meter *self)
 {
     Py_XDECREF(self->pause);

@@ -54,7 +54,7 @@ static int put_bulk_string(Buffer *out, const char *data, size_t length)
         && put_text(out, "\r\n");
 }
 
-/* Append a double that is an integer, as most scores are. */
+/* Append a RESP double whose value is an integer, which is true of most sorted set scores. */
 static int put_integral_double(Buffer *out, long long number, int resp3)
 {
     if (resp3)
@@ -100,7 +100,8 @@ static int put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
     return ok;
 }
 
-/* Take the next item from the innermost unfinished aggregate. Returns NULL at the end or on a Python error. */
+/* Return the next element to encode from the innermost unfinished aggregate. Returns NULL at the end of the reply or on
+ * a Python error. */
 static PyObject *take_item(ReplyEncoder *self)
 {
     for (Py_ssize_t depth; (depth = PyList_GET_SIZE(self->stack)) > 0;) {
