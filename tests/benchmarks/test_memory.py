@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 
 import pytest
@@ -20,6 +21,8 @@ REDIS_BYTES = {"hash, 3 fields": 142, "set, 1": 235, "sorted set, 2": 142, "list
 def allocated_bytes() -> int:
     """Return the size of the traced memory blocks, with the rounding of the allocators."""
     live_blocks()
+    # The interpreter's method cache retains a varying number of names that C code has looked up.
+    getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
     sizes = [trace.size for trace in tracemalloc.take_snapshot().traces]
     return sum((size + 8 * (size > 512) + 15) // 16 * 16 for size in sizes)
 

@@ -38,6 +38,7 @@ FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     list[tuple[bytes, int]]: st.lists(st.tuples(st.binary(max_size=50), NUMBERS), max_size=5),
     dict[str, int]: st.dictionaries(st.text(max_size=10), NUMBERS, max_size=5),
     tuple[int, int]: st.tuples(NUMBERS, NUMBERS),
+    tuple[int, ...]: st.lists(NUMBERS, max_size=3).map(tuple),
     tuple[str, ...]: st.lists(NAMES, max_size=3).map(tuple),
     tuple[str, int] | None: st.none() | st.tuples(NAMES, NUMBERS),
     Configuration: st.builds(Configuration, NUMBERS, st.lists(NAMES, max_size=3).map(tuple)),

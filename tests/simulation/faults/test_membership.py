@@ -314,6 +314,7 @@ def full_cluster(size: int, groups: int, **settings: Any) -> ElasticStage:
 
 def test_removal_waits_for_unreachable_node_instead_of_evicting() -> None:
     stage = full_cluster(4, 4)
+    stage.wait(5.0)  # the budgets are still adapting to the last writes
     budgets = stage.budgets()
     stage.cluster.join("n5")
     stage.until(lambda: "n5" in stage.cluster.member_list())
