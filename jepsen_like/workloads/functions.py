@@ -20,7 +20,7 @@ class FunctionClient(SelfCheckingClient):
 
     prefix = "function"
 
-    def __init__(self, host: ClientHost, name: str) -> None:
+    def __init__(self, host: ClientHost, name: str = "") -> None:
         super().__init__(host, name)
         self._name, self._versions = f"version_{name}", count(1)
         self._acknowledged = 0
@@ -52,6 +52,7 @@ class FunctionClient(SelfCheckingClient):
             if "Function not found" not in str(error):  # other clients send FUNCTION FLUSH
                 raise
             return
+        self._host.counts["function calls checked"] += 1
         if version != self._acknowledged and version not in self._unknown:
             details = f"{self._name} returned {version}, expected {self._acknowledged}"
             self._host.violation("replaced function called", details)

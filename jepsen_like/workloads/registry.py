@@ -7,6 +7,7 @@ from typing import Final, NamedTuple, Protocol
 
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.workloads import backups, ledgers, pipelines, pubsub, queues, users, watch
+from jepsen_like.workloads.functions import FunctionClient
 from jepsen_like.workloads.self_checking import ScanClient, TtlClient
 
 
@@ -44,6 +45,7 @@ FEATURES: Final = {
         "script ledgers checked",
         {"max_script_steps": str(ledgers.MAX_SCRIPT_STEPS)},
     ),
+    "functions": Feature(FunctionClient, "function calls checked"),
     "pipelines": Feature(pipelines.PipelineWorkload, "pipelined units"),
     "pubsub": Feature(pubsub.PubSubWorkload, "messages received"),
     "tracking": Feature(pubsub.TrackingWorkload, "client cache entries checked"),
@@ -57,4 +59,4 @@ FEATURES: Final = {
         users.AclWorkload, "requests after a revocation", {"acl_lease": f"{users.LEASE_S:g}s"}
     ),
 }
-"""The feature workloads, by their name in ``run --workloads`` and ``sim --testers``."""
+"""The feature workloads, by their name in ``run --workloads``."""
