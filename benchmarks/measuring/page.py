@@ -367,8 +367,8 @@ class Page:
                 " has acknowledged the revocation. The holders share the cores with the nodes.",
             ),
             _wrap(
-                """The first two use {connections} connections, in {rounds} rounds of {seconds} s.
-                The others are from the sections above.""".format(**parameters)
+                """`MSET` and the 50 KB values use {connections} connections, in {rounds} rounds of
+                {seconds} s. The other results are from the sections above.""".format(**parameters)
             ),
             self._chart("slow-cases", title, panels),
             _tabs(_throughput_tabs(requests, "request", *_REDIS_PAIRS) | _latency_tabs(requests)),

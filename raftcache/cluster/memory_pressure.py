@@ -158,8 +158,8 @@ def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
     """Return whether non-evictable data uses most of the memory that ``group`` can get.
 
     If such data is spread over all groups, each group stays far below its own limit until the node
-    is full. For the group that has the most of it, the total on the node that limits the group is
-    therefore used instead.
+    is full. The group with the most non-evictable data is therefore also reported when the total
+    of all groups nearly fills its node.
     """
     pinned, free = group.pinned_bytes, group.limit_bytes - group.pinned_bytes
     if not (pinned and group.limit_bytes):

@@ -30,7 +30,7 @@ DEPOSED_S: Final = (0.8, 1.5)
 They exceed the election timeout.
 """
 MAX_FOCUS_FAULTS: Final = 3
-"""Maximum number of faults that one ``triggered-focus`` fault injects."""
+"""Maximum number of times that one ``triggered-focus`` entry of a fault schedule is triggered."""
 
 
 def wipe(context: FaultContext, name: str, seconds: float) -> None:

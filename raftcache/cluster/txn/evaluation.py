@@ -382,7 +382,7 @@ class _Evaluation:
                 result = overlay.evaluate(op)
                 while changed:
                     if changed.pop().startswith(self._near_prefixes):
-                        mark("write to a near cache key leaves a shared evaluation")
+                        mark("write to a near cache key is evaluated separately")
                         raise ReadFailedError(Result(Status.LOCKED))
                 results.append(result)
             except ReadFailedError:

@@ -383,11 +383,11 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     # -- applying
 
     def apply_next(self, execute: Callable[[int, bytes], Any]) -> None:
-        """Apply the next committed entry, and then call the proposals for its index.
+        """Apply the next committed entry, and then run the callbacks of the proposals at its index.
 
         PySyncObj would apply an entry again after an exception (defect ``callback-exceptions``),
-        and cannot stop at an entry. The host's ``applied_index`` therefore decides whether the
-        entry counts as applied. Exceptions propagate to the caller.
+        and cannot halt before a failed entry. The Raft group's ``applied_index`` therefore decides
+        whether the entry counts as applied. Exceptions propagate to the caller.
 
         Args:
             execute: Called with the entry's index and command. It must set the host's
