@@ -400,8 +400,7 @@ class ReferenceModel:
         self._expire()
         self._expire_members()
         self._drop_sessions()
-        while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
-            del self.outcomes[next(iter(self.outcomes))]
+        self._drop_outcomes()
         self._evict()
         for key in command.touched:
             self._use(key)
@@ -570,6 +569,11 @@ class ReferenceModel:
             f"{self.used} bytes are in use and the memory budget is {self.settings.budget_bytes}"
             " bytes"
         )
+
+    def _drop_outcomes(self) -> None:
+        """Drop the oldest outcomes of transactions while their voting deadline has passed."""
+        while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
+            del self.outcomes[next(iter(self.outcomes))]
 
     def _drop_sessions(self) -> None:
         """Drop expired idempotency sessions (stored results of idempotent writes), and the oldest
@@ -1078,6 +1082,7 @@ class ReferenceModel:
                 self._account(key, None)
         self._expire_members()
         self._drop_sessions()
+        self._drop_outcomes()
         return Result(Status.OK)
 
     def _commit(self, op: Any) -> Result:
