@@ -270,7 +270,7 @@ def restore_throughput() -> None:
 
 @contextlib.contextmanager
 def randomized_knobs(
-    seed: int, fraction: float, focus: Sequence[str] = (), *, slow: bool = False
+    seed: int, fraction: float, focus: Sequence[str] = (), *, small_stages: bool = True
 ) -> Iterator[None]:
     """Reduce a random subset of limits for the duration of the context.
 
@@ -280,8 +280,9 @@ def randomized_knobs(
     Args:
         fraction: Probability of reducing each limit in ``KNOBS``.
         focus: Modules and packages of raftcache that the run concentrates on.
-        slow: Whether the run has the slowest hardware. Small stages would then make one script
-            delay its group for longer than a request's timeout, even without faults.
+        small_stages: Whether the effects of a small script may be split into many log entries.
+            This can delay a group for longer than a request's timeout, so it does not suit the
+            slowest hardware, or a run in which every request must succeed.
     """
 
     def knob_rng(name: str) -> random.Random:
@@ -299,7 +300,7 @@ def randomized_knobs(
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
         for name, limits in KNOBS.items():
-            if slow and name == "cache.engine.staging":
+            if name == "cache.engine.staging" and not small_stages:
                 continue
             frequent = is_within(name, (*RARELY_REACHED_MODULES, *focus))
             probability = max(fraction, FREQUENT_PROBABILITY * frequent)

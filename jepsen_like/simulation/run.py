@@ -605,7 +605,8 @@ def _run(
                 seed,
                 options.buggify / 2,
                 sim_run.marks.focus,
-                slow=options.slowness == max(SLOWNESS),
+                small_stages=options.slowness < max(SLOWNESS)
+                and bool(options.families or options.buggify),
             ),
             no_process_metrics,
             patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
