@@ -38,10 +38,8 @@ def test_run_same_seed_gives_identical_trace(durable: bool) -> None:
 
 @pytest.mark.integration
 def test_run_without_faults_completes_every_operation() -> None:
-    # Near cache holders that fail to acknowledge are faults too: a write may time out behind them.
-    testers = tuple(name for name in Options().testers if name != "near")
     load = ClientLoad(rate=140.0)
-    outcome = run(1, Options(seconds=3.0, families=(), testers=testers, load=load))
+    outcome = run(1, Options(seconds=3.0, families=(), load=load))
     assert outcome.violations == []
     assert outcome.succeeded == outcome.operations > 300
     assert outcome.elections == 2
