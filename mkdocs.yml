@@ -121,5 +121,6 @@ nav:
       - Simulator: development/simulator.md
       - Fault-injection harness: development/fault-injection.md
       - Benchmarking: development/benchmarking.md
+      - Test results: development/test-results.md
       - Bugs found: development/bugs-found.md
       - Releasing: development/releasing.md
