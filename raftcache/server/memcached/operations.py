@@ -31,6 +31,7 @@ from raftcache.cache.ops import (
     Status,
     Write,
 )
+from raftcache.cache.types.integers import parse_integer
 from raftcache.server.memcached.parser import TOO_LARGE
 from raftcache.server.recaching import PLACEHOLDER, STALE
 
@@ -302,7 +303,10 @@ def increment_or_create(
 
 
 def _decrement(value: bytes, delta: int) -> bytes:
-    return b"%d" % max(0, parse_number(value, NOT_A_NUMBER) - delta)
+    number = parse_integer(value)  # accepts the same values as ``Incr``
+    if number is None or number < 0:
+        raise MemcachedError(NOT_A_NUMBER)
+    return b"%d" % max(0, number - delta)
 
 
 def mark_stale(name: bytes, cas: int | None, expiration: Expiry | None) -> SubSteps:
