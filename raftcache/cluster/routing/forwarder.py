@@ -119,6 +119,10 @@ class Forwarder:
         """A callback that passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
+        self._deposed_at: dict[int, float] = {}
+        """For overdue batches, by ``Forward.id``, the monotonic time at which their recipient was
+        found to be no longer the leader.
+        """
         self._last_id = 0
         self._buffered_bytes = 0
         """Bytes of values in partially received replies."""
@@ -282,14 +286,15 @@ class Forwarder:
     def _remove_pending(self, message_id: int) -> None:
         """Stop waiting for the reply to the given message."""
         self._buffered_bytes -= total_value_bytes(self._sent.pop(message_id).partial)
+        self._deposed_at.pop(message_id, None)
 
     def on_timer(self) -> None:
         """Stop waiting for overdue replies to forwarded batches. Called every half heartbeat.
 
         An unresponsive node may be partitioned, and its groups may have new leaders, long before
         its connection closes. An idempotent batch therefore ends as ``UNKNOWN`` if another node can
-        serve its group, and the router retries it. Any other batch ends as ``UNKNOWN`` once another
-        node leads the group, because its outcome can no longer be determined.
+        serve its group, and the router retries it. Any other batch ends as ``UNKNOWN`` once its
+        reply is presumed lost (see ``_is_reply_lost``).
         """
         if self._serving:
             self._send_notices()
@@ -316,10 +321,26 @@ class Forwarder:
             if (
                 self._leaders.has_alternative_to(node, group)
                 if batch.idempotent
-                else self._leaders.is_deposed(node, group)
+                else self._is_reply_lost(message_id, batch, timeout_s)
             ):
                 self._remove_pending(message_id)
                 batch.end_attempt(ProposalOutcome.UNKNOWN)
+
+    def _is_reply_lost(self, message_id: int, batch: Batch, timeout_s: float) -> bool:
+        """Return whether to stop waiting for the overdue reply to a batch that cannot be retried.
+
+        That requires that another node leads the group. A former leader that still sends data has
+        probably transferred its leadership, and gets ``timeout_s`` to learn the outcome from its
+        successor. A former sequencer has until the deadline, because it completes its transactions
+        without being a leader.
+        """
+        if not self._leaders.is_deposed(batch.sent_to, batch.group):
+            return False
+        if self._peers.silence_s(batch.sent_to) >= timeout_s:
+            return True
+        now = self._runtime.now()
+        deposed_s = now - self._deposed_at.setdefault(message_id, now)
+        return batch.kind is not BatchKind.SEQUENCE and deposed_s >= timeout_s
 
     def on_down(self, node: str) -> None:
         """Handle the disconnection of ``node``.

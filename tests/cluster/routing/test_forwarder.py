@@ -9,7 +9,7 @@ import pytest
 from msgspec import msgpack
 
 from raftcache.cache.command_batch import CommandBatch, Results
-from raftcache.cache.ops import Get, Result, Status
+from raftcache.cache.ops import Delete, Get, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Forward, Fragment
 from raftcache.cluster.routing import forwarder
@@ -72,6 +72,7 @@ class StubLeaderHints:
 
     def __init__(self) -> None:
         self.unresponsive: set[str] = set()
+        self.deposed = False
 
     def on_unresponsive(self, nodes: set[str]) -> None:
         self.unresponsive = nodes
@@ -80,7 +81,7 @@ class StubLeaderHints:
         return False
 
     def is_deposed(self, node: str, group: int) -> bool:
-        return False
+        return self.deposed
 
 
 class StubNode:
@@ -157,6 +158,32 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
     forward_batch(node, BatchKind.WRITE)
     node.peers.silence = REPLY_TIMEOUT_S / 2
     assert node.unresponsive_after(REPLY_TIMEOUT_S) == set()
+
+
+@pytest.mark.parametrize(
+    ("kind", "silence_s", "ended"),
+    [
+        (BatchKind.WRITE, REPLY_TIMEOUT_S, [True, True]),
+        (BatchKind.SEQUENCE, REPLY_TIMEOUT_S, [True, True]),
+        (BatchKind.WRITE, 0.0, [False, True]),
+        (BatchKind.SEQUENCE, 0.0, [False, False]),
+    ],
+)
+def test_former_leader_gets_time_to_reply_unless_silent(
+    kind: BatchKind, silence_s: float, ended: list[bool]
+) -> None:
+    """A leadership transfer must not make the outcome of a slow write unknown."""
+    node, outcomes = StubNode(), []
+    batch = Batch(0, kind, lambda _, outcome, __: outcomes.append(outcome), 200.0)
+    batch.ops.extend([Delete(b"k")])
+    assert node.forwarder.send("b", batch)
+    node.peers.silence = silence_s
+    node.unresponsive_after(1.0)
+    assert outcomes == []
+    node.leaders.deposed = True
+    for expected in ended:
+        node.unresponsive_after(1.0)
+        assert outcomes == [ProposalOutcome.UNKNOWN] * expected
 
 
 def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
