@@ -22,6 +22,7 @@ pytestmark = pytest.mark.integration
 DEDICATED_TESTS = {
     "docs/development/fault-injection.md": "tests/docs/test_harness_pages.py",
     "docs/development/simulator.md": "tests/docs/test_harness_pages.py",
+    "docs/development/test-results.md": "tests/docs/test_harness_pages.py",
     "docs/development/benchmarking.md": "tests/docs/test_harness_pages.py",
     "docs/getting-started/docker-tutorial.md": "tests/docker/test_tutorial.py",
     "docs/getting-started/installation.md": "tests/packages/test_service.py",

@@ -28,12 +28,13 @@ from tests.support.paths import ROOT
 SIMULATOR: Final = "docs/development/simulator.md"
 HARNESS: Final = "docs/development/fault-injection.md"
 BUGS: Final = "docs/development/bugs-found.md"
+RESULTS: Final = "docs/development/test-results.md"
 BENCHMARKS: Final = "docs/development/benchmarking.md"
 
 
 def test_harness_commands_have_valid_flags() -> None:
     subcommands = {"sim": sim_command, "run": live_command, "mutants": mutants_command}
-    lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS)]
+    lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS), *shell_lines(RESULTS)]
     lines += re.findall(r"`(python -m jepsen_like .*?)`", read("jepsen_like/README.md"))
     for line in lines:
         command = line.removeprefix("python -m tests.support.deploy ")
