@@ -37,13 +37,15 @@ DEFAULTS: Final = {
     "nodes": 3,
     "seconds": 60.0,
     "rate": 1000.0,
+    "duty_cycle": 1.0,
     "faults": "all",
     "workloads": "keys",
 }
 SOAK_DEFAULTS: Final = {
     "nodes": 5,
     "seconds": 3600,
-    "rate": 300,
+    "rate": 100,
+    "duty_cycle": 0.15,
     "faults": "kill,pause,partition,members",
     "workloads": "all",
 }
@@ -93,6 +95,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="operations per second; 0 means unlimited (default: 1000)",
     )
     parser.add_argument(
+        "--duty-cycle",
+        type=float,
+        metavar="FRACTION",
+        help="fraction of the time during which each feature workload sends requests (default: 1)",
+    )
+    parser.add_argument(
         "--concurrency", type=int, default=24, help="number of clients (default: 24)"
     )
     parser.add_argument(
@@ -118,7 +126,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " 'none' (default: keys, or none with --command). Key workloads:"
         f" {', '.join(workloads.NAMES)}. Feature workloads: {', '.join(FEATURES)}",
     )
-    soak_defaults = " ".join(f"--{name} {value}" for name, value in SOAK_DEFAULTS.items())
+    soak_defaults = " ".join(
+        f"--{name.replace('_', '-')} {value}" for name, value in SOAK_DEFAULTS.items()
+    )
     parser.add_argument(
         "--soak",
         action="store_true",
@@ -315,6 +325,8 @@ def build_plan(
         raise UsageError(
             "--seconds and --concurrency must be positive, and --rate must not be negative"
         )
+    if not 0 < arguments.duty_cycle <= 1:
+        raise UsageError("--duty-cycle must be greater than 0 and at most 1")
     if arguments.soak and not isinstance(system, interfaces.Measurable):
         raise UsageError(f"--soak: {system.name} cannot measure the resource usage of its nodes")
     selected = select_workloads(arguments.workloads, system)
@@ -335,6 +347,7 @@ def build_plan(
         workloads=selected,
         faults=tuple(faults),
         rate=arguments.rate,
+        duty_cycle=arguments.duty_cycle,
         concurrency=arguments.concurrency,
         operation_timeout_s=arguments.timeout,
         attempt_timeout_s=min(arguments.attempt_timeout, arguments.timeout),

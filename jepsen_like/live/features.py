@@ -14,6 +14,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Final, cast
 
 from jepsen_like.clients.host import ClientHost
@@ -32,7 +33,11 @@ DRAIN_TIMEOUT_S: Final = 15.0
 CLEANUP_TIMEOUT_S: Final = 3.0
 """Timeout of each command that deletes the data of a round."""
 SCAN_COUNT: Final = 1000
+CYCLE_S: Final = 3.0
+"""Length of the cycle in which each workload sends requests for a while and then pauses."""
 _NAMESPACE: Final = re.compile(r"~\d+~")
+_CYCLE_OFFSET_S: Final = ContextVar("cycle offset", default=0.0)
+"""The time within the cycle at which the current task's workload starts to send requests."""
 
 
 class LiveHost(ClientHost):
@@ -41,6 +46,8 @@ class LiveHost(ClientHost):
 
     Args:
         now: Function that returns the nanoseconds since the start of the run.
+        duty_cycle: Fraction of each ``CYCLE_S`` during which a workload sends requests. Unlike a
+            rate limit, this reduces the load without making races between its clients less likely.
     """
 
     def __init__(
@@ -50,8 +57,10 @@ class LiveHost(ClientHost):
         seed: int,
         number: int,
         counts: Counter[str],
+        duty_cycle: float,
     ) -> None:
         self._faults, self._now, self._seed = faults, now, seed
+        self._active_s = duty_cycle * CYCLE_S
         self._featured = cast(Featured, faults.system)
         self.groups, self.counts, self.namespace = self._featured.groups, counts, f"~{number}~"
         self._tasks: dict[asyncio.Task[None], bool] = {}
@@ -92,7 +101,8 @@ class LiveHost(ClientHost):
             self.violation("unhandled client exception", "".join(traceback.format_exception(error)))
 
     async def think(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        phase_s = (self.time_s + seconds - _CYCLE_OFFSET_S.get()) % CYCLE_S
+        await asyncio.sleep(seconds + (CYCLE_S - phase_s if phase_s > self._active_s else 0.0))
 
     def address(self, node: str, protocol: str) -> tuple[str, int]:
         return self._featured.address(node, protocol)
@@ -121,14 +131,24 @@ class LiveHost(ClientHost):
 
 
 class FeatureRounds:
-    """The feature workloads of a run. ``names`` are keys of ``FEATURES``, and may be empty."""
+    """The feature workloads of a run.
+
+    Args:
+        names: Keys of ``FEATURES``. The sequence may be empty.
+        duty_cycle: Fraction of the time during which each workload sends requests.
+    """
 
     def __init__(
-        self, faults: FaultContext, now: Callable[[], int], seed: int, names: Sequence[str]
+        self,
+        faults: FaultContext,
+        now: Callable[[], int],
+        seed: int,
+        names: Sequence[str],
+        duty_cycle: float = 1.0,
     ) -> None:
         self._faults, self._now, self._seed, self._names = faults, now, seed, names
         self._counts: Counter[str] = Counter()
-        self._rounds = 0
+        self._rounds, self._duty_cycle = 0, duty_cycle
         self._host: LiveHost | None = None
         self._workloads: list[FeatureWorkload] = []
 
@@ -142,10 +162,15 @@ class FeatureRounds:
         if not self._names:
             return
         self._rounds += 1
-        self._host = LiveHost(self._faults, self._now, self._seed, self._rounds, self._counts)
+        self._host = LiveHost(
+            self._faults, self._now, self._seed, self._rounds, self._counts, self._duty_cycle
+        )
         self._workloads = [FEATURES[name].create(self._host) for name in self._names]
-        for workload in self._workloads:
-            workload.start()
+        # Different workloads overlap in each round.
+        self._host.make_rng("order").shuffle(self._workloads)
+        for position, workload in enumerate(self._workloads):
+            _CYCLE_OFFSET_S.set(CYCLE_S * position / len(self._workloads))
+            workload.start()  # its tasks inherit the offset
 
     async def finish(self) -> None:
         """End the current round, check it and delete its data. The cluster must have recovered."""

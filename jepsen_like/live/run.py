@@ -87,7 +87,7 @@ class LiveRun:
         )
         self.keys = KeyPool(kinds_of(plan.workloads), system.evicts, self._on_key_closed)
         features = [name for name in plan.workloads if name in FEATURES]
-        self.features = FeatureRounds(self.faults, self._now, plan.seed, features)
+        self.features = FeatureRounds(self.faults, self._now, plan.seed, features, plan.duty_cycle)
         self.usage = UsageLog(plan.seconds) if plan.soak else None
         self._epoch_ns = time.monotonic_ns()
         self._stop = asyncio.Event()

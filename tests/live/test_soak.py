@@ -7,9 +7,11 @@ import os
 import pkgutil
 import random
 import subprocess
+from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import patch
 from xml.etree import ElementTree
 
 import pytest
@@ -19,6 +21,7 @@ from jepsen_like.clients.measurements import Measurements
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.command import UsageError, select_workloads
 from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.features import LiveHost
 from jepsen_like.live.injector import Injector
 from jepsen_like.live.system import SystemOptions, Usage
 from jepsen_like.live.systems import usage_probe
@@ -111,6 +114,20 @@ async def test_injector_skips_restarts_after_their_deadline() -> None:
     faults = [Fault(0.0, 0.0, "kill-one", 1), Fault(0.0, 0.0, "pause-one", 2)]
     await Injector(context, faults, restarts_until=0.0).run(0.0)
     assert [fault.family for fault in context.faults] == ["pause-one"]
+
+
+@pytest.mark.parametrize(
+    ("duty_cycle", "think_s", "slept_s"),
+    [(0.25, 0.5, 0.5), (0.25, 1.0, 3.0), (0.25, 3.5, 3.5), (0.25, 4.0, 6.0), (1.0, 2.9, 2.9)],
+)
+async def test_duty_cycle_delays_requests_until_the_next_cycle(
+    duty_cycle: float, think_s: float, slept_s: float
+) -> None:
+    context = FaultContext(local(SystemOptions()), lambda: 0.0, print, print, durable=True)
+    host = LiveHost(context, lambda: 0, 0, 1, Counter(), duty_cycle)
+    with patch("asyncio.sleep") as sleep:
+        await host.think(think_s)
+    sleep.assert_awaited_once_with(slept_s)
 
 
 def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> None:

@@ -29,6 +29,8 @@ class RunPlan:
     faults: tuple[Fault, ...]
     rate: float = 1000.0
     """Total operations per second across all test clients, or 0 for unlimited."""
+    duty_cycle: float = 1.0
+    """Fraction of the time during which each feature workload sends requests."""
     concurrency: int = 20
     """Number of concurrent test clients."""
     operation_timeout_s: float = 3.0
