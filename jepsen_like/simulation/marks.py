@@ -32,7 +32,7 @@ ALWAYS_ENABLED: Final = {
     "all keys invalidated during a command": 0.03,
     "too many changes to report": 0.005,
     "changes too large to send": 0.01,
-    "all near copies revoked": 0.2,
+    "whole near cache revoked": 0.2,
     "script run again in a worker": 0.15,
     "entry applied in small steps": 0.5,
     "evaluation with log entries in flight": 0.5,

@@ -73,8 +73,8 @@ It counts as a no vote.
 """
 
 _MAX_PACKED_BYTES: Final = 1024 * 1024
-"""Maximum number of bytes that a chunked transaction (``Packed``) counts toward the size limits of
-batches and queues, however large it is.
+"""Maximum size, in bytes, that is charged for a chunked transaction (``Packed``) against the size
+limits of batches and queues.
 """
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
@@ -85,8 +85,9 @@ FinishCallback = Callable[[Sequence[Result]], None]
 
 
 class ExtensibleDeadline(float):
-    """A deadline that the client did not choose. It is extended while a large command is in
-    progress (see ``Batch.extend``).
+    """A default request deadline, as opposed to one that the client specified.
+
+    It is extended while a large command is in progress (see ``Batch.extend``).
     """
 
     __slots__ = ()
@@ -105,7 +106,7 @@ class RenewedResults(list[Result]):
 
 
 class PartialResults(RenewedResults):
-    """The results of some of a ``SharedRequest``'s operations.
+    """The results of some operations of a ``SharedRequest``, at the positions ``indexes``.
 
     ``indexes`` are their positions in it.
     """

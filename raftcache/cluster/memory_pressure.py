@@ -1,4 +1,4 @@
-"""The memory state of all groups, as every node reports it to operators.
+"""Memory usage and memory alarms of all groups, which every node reports to operators.
 
 A group's budget follows its demand, so the fraction of the budget in use is not a useful indicator.
 A group is compared with its *limit* instead, the largest budget that it can reach. Evictions are
@@ -19,7 +19,9 @@ from raftcache.runtime.counters import GroupMetrics
 RECENT_S: Final = 60.0
 """Time for which an eviction or a rejected write counts as recent."""
 NEARLY_FULL: Final = 0.9
-"""Fraction of a group's limit or a node's memory above which non-evictable data raises an alarm."""
+"""Fraction of a group's maximum memory budget, or of a node's memory, above which non-evictable
+data raises an alarm.
+"""
 REMEDY: Final = (
     "Delete keys, raise max_memory, add nodes, or protect fewer keys with the eviction policy and"
     " no_evict_prefixes."
@@ -155,7 +157,7 @@ class MemoryPressure:
 
 
 def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
-    """Return whether non-evictable data uses most of the memory that ``group`` can get.
+    """Return whether non-evictable data uses most of the memory available to ``group``.
 
     If such data is spread over all groups, each group stays far below its own limit until the node
     is full. The group with the most non-evictable data is therefore also reported when the total
@@ -180,7 +182,7 @@ def _fullness(group: GroupMemory) -> tuple[int, int, float]:
 
 
 def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
-    """Return the text of the memory alarm for ``group``, with a remedy if memory is still short.
+    """Return the text of the memory alarm for ``group``, with a remedy if any group is nearly full.
 
     Args:
         others: The number of other groups that have an alarm.
@@ -196,14 +198,14 @@ def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
     if not short:
         return (
             f"Group {group.id} {problem}."
-            + f" {others} other group{'s' * (others > 1)} rejected writes too." * (others > 0)
+            + f" {others} other group{'s' * (others > 1)} also rejected writes." * (others > 0)
             + " No group is nearly full now."
         )
     return (
-        f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MiB that it can get"
+        f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MiB available to it"
         f" on {group.limiting_node or 'its nodes'}, and {pinned:,.1f} MiB cannot be evicted."
         + (
-            f" {others} other group{'s are' if others > 1 else ' is'} short of memory too."
+            f" {others} other group{'s are' if others > 1 else ' is'} also low on memory."
             * (others > 0)
         )
         + f" {REMEDY}"

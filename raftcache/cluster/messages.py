@@ -150,8 +150,9 @@ class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
 
 
 class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
-    """A leader's request for the source of a script or function library that a client of the
-    receiver has called.
+    """A leader's request for the source code of a script or function library.
+
+    It is sent to the node of the calling client.
     """
 
     sha: bytes
@@ -176,7 +177,9 @@ class GroupStatistics(msgspec.Struct, array_like=True, gc=False):
 
 
 class EventCount(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The number of events since a node started, and within ``memory_pressure.RECENT_S``."""
+    """The number of evictions or rejected writes since a node started, and within the last
+    ``memory_pressure.RECENT_S`` seconds.
+    """
 
     total: int
     recent: int
@@ -297,8 +300,7 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         needed: The budget with which the waiting writes would evict nothing.
         required: The budget with which none of the waiting writes would be rejected.
         peak: The highest value of ``needed`` in the last few seconds.
-        age_s: The time for which the keys that are evicted next have not been used; infinite if it
-            is unknown.
+        age_s: The idle time of the next keys to be evicted, or infinity if it is unknown.
         idle_s: Quantiles of the evictable keys' idle times, longest first.
         exact: Whether a waiting write would fail instead of evicting keys. Even small amounts of
             free memory are then redistributed.
@@ -447,9 +449,7 @@ class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
     replicas: tuple[ReplicaBudget, ...] = ()
     """The memory that each of the sender's replicas holds."""
     allocation_revision: int = 0
-    """The revision of the latest division of memory among the groups (``Allocation``) that the
-    sender has received.
-    """
+    """The revision of the latest memory budgets (``Allocation``) that the sender has received."""
 
 
 class MoveOrder(msgspec.Struct, array_like=True, frozen=True):
@@ -767,8 +767,8 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
-    """Message to the leader of ``group`` that updates the set of the sender's clients blocked on
-    that group's keys.
+    """Message that registers or unregisters the sender's blocked clients with the leader of
+    ``group``.
 
     See the ``blocking`` package.
 
@@ -994,7 +994,7 @@ class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
 
 
 class ReleaseLeases(msgspec.Struct, array_like=True, gc=False, tag=102):
-    """Notice that the near cache client ``holder`` has stopped using all of its copies."""
+    """Notice that the client ``holder`` has stopped using its near cache."""
 
     holder: str
 

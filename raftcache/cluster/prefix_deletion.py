@@ -41,7 +41,7 @@ SCAN_KEYS: Final = 5000
 MAX_CHUNK_KEYS: Final = 500
 """Maximum number of keys deleted by one transaction, which takes a few milliseconds to apply."""
 MAX_CHUNK_BYTES: Final = 64 * 1024
-"""Total key size at which a transaction ends before it has ``MAX_CHUNK_KEYS`` keys."""
+"""Limit on the total size of the keys deleted by one transaction, in bytes."""
 
 
 class PrefixDeletion:

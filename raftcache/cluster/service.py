@@ -203,9 +203,9 @@ class GroupMemory(msgspec.Struct, frozen=True):
     """Group ID."""
     state: MemoryState
     """``rejecting`` if the group has rejected a write for lack of memory within the last minute,
-    ``nearly_full`` if keys that cannot be evicted use 90% of its limit, or of a node on which it
-    has the most of them, ``evicting`` if it has evicted a key within the last minute, and otherwise
-    ``ok``. The first two raise an alarm.
+    ``nearly_full`` if non-evictable keys use 90% of its limit (or 90% of a node, and this group has
+    the largest share of them), ``evicting`` if it has evicted a key within the last minute, and
+    otherwise ``ok``. The first two raise an alarm.
     """
     bytes: int
     """Memory used by the keys, in bytes."""
@@ -243,7 +243,7 @@ class MemoryStatus(msgspec.Struct, frozen=True):
     ``null``.
     """
     node_rejected_writes: int = 0
-    """The responding node's part of the ``rejected_writes`` of all groups."""
+    """Number of writes rejected for lack of memory in all groups, as counted by this node."""
     resident_bytes: int = 0
     """Resident memory of the node's process in bytes, or 0 if unknown."""
     resident_bound_bytes: int = 0
@@ -499,7 +499,9 @@ class Service(Protocol):
 
     @property
     def holders(self) -> NearHolders:
-        """The connections on which clients with a near cache receive revocations."""
+        """The client connections on which this node sends requests to drop keys from near
+        caches.
+        """
         ...
 
     @property

@@ -43,8 +43,7 @@ _REASONS: Final = {
     StopCause.DISCARDED: "it is waiting for a snapshot, and has discarded its old state",
 }
 _WRONG_STATE: Final = (StopCause.DIVERGED, StopCause.DISCARDED)
-"""The stop causes that mean that a replica's state does not match the entries that it has applied.
-"""
+"""The fail-stop causes after which a replica's state does not match its applied log entries."""
 
 _logger = structlog.get_logger()
 
@@ -187,7 +186,7 @@ class FailStop:
 
     def discard_state(self) -> None:
         """Stop the replica and free its state, so that a snapshot fits into memory."""
-        mark("state discarded for a snapshot")
+        mark("replica state discarded to free memory for an incoming snapshot")
         index = self._group.applied_index + 1 if self.stop is None else self.stop.index
         self._stop(ReplicaStop(index, StopCause.DISCARDED))
         self._machine.discard()

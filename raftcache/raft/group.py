@@ -112,7 +112,7 @@ class RaftGroup:
         """
         self.closed = False
         self.throttled = False
-        """Whether the log should not grow at present, because the node is short of memory.
+        """Whether log growth is paused because the node is low on memory.
 
         A follower then drops new entries. On the leader, the caller should delay its proposals.
         """

@@ -326,7 +326,7 @@ class StateDigest(msgspec.Struct, array_like=True, gc=False, tag=40):
 
 @final
 class Attachments(msgspec.Struct, array_like=True, gc=False, tag=18):
-    """The last message of a frame that is followed by raw data.
+    """A description of the raw data that follows a frame. It is the frame's last message.
 
     Attributes:
         items: (message, entry, size in bytes) for each attachment, in the order of transmission.

@@ -50,7 +50,7 @@ class Proposal:
     done: ProposalCallback
 
     def __call__(self, executed: tuple[ProposalOutcome, Any], discarded: int) -> None:
-        """Complete the proposal after the engine has passed its log index.
+        """Complete the proposal after PySyncObj has applied the entry at its log index.
 
         Args:
             executed: The outcome and result of executing the entry.

@@ -279,7 +279,9 @@ class Replication:
         return CHECK_QUORUM_TIMEOUTS * self._group.options.election_timeout_s + longest_apply_s
 
     def advance_commit(self) -> None:
-        """Have the engine advance the commit index, if an uncommitted entry may have a quorum."""
+        """Advance the commit index through PySyncObj, if a quorum may have stored an uncommitted
+        entry.
+        """
         group = self._group
         limit = self._highest_ack if self._followers.voters else self._log.durable_index
         if limit > group.commit_index and group.is_leader:

@@ -127,9 +127,7 @@ class SnapshotTransfer:
         self.storing = 0
         """Number of snapshots of this replica's own state that are being written to disk."""
         self.progress_bytes = 0
-        """Bytes that consumers have read from this replica's snapshots since the node last reset
-        this counter.
-        """
+        """Bytes read from this replica's snapshots since the node last reset this counter."""
         self.peak_bytes = 0
         """Peak size of the state machine, in bytes, since the last snapshot to disk began.
 

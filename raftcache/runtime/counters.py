@@ -129,7 +129,9 @@ class GroupMetrics:
         self.evaluated = 0
         """Commands, scripts and transactions that this node evaluated as leader."""
         self.failed_validations = 0
-        """Evaluations whose effects were outdated when they were applied."""
+        """Number of log entries whose effects, as computed by the leader, were outdated when
+        applied.
+        """
         self.rejected_writes = 0
         """Commands and transactions that the group rejected for lack of memory. Each is counted by
         one node, which need not host a replica.
@@ -191,11 +193,11 @@ class NearCacheCounters:
         self.limited = 0
         """Number of near cache connections and leases that were denied because of a limit."""
         self.timeouts: Counter[str] = Counter()
-        """Number of near cache leases whose expiration a write had to wait for, by the ACL user of
-        the client.
-        """
+        """Number of near cache leases that delayed a write until they expired, by ACL user."""
         self.wait_seconds = Histogram(SECONDS)
-        """Histogram of the time for which writes waited for near cache leases."""
+        """Histogram of the time that writes waited for near cache leases to be revoked or to
+        expire.
+        """
 
 
 class WatchCounters:
@@ -210,7 +212,7 @@ class WatchCounters:
         self.resyncs: dict[str, int] = {}
         """Number of ``resync`` events, by reason."""
         self.resumptions = 0
-        """Number of streams whose cursor was accepted."""
+        """Number of watch streams that resumed from a cursor."""
         self.rejections = 0
         """Number of requests rejected because of ``max_watchers``."""
 

@@ -220,7 +220,9 @@ class _Session:
         return chunks
 
     def _decrypt(self, data: bytes | memoryview, chunks: list[bytes]) -> None:
-        """Append the content of the records that ``data`` completes to ``chunks``."""
+        """Decrypt the TLS records that ``data`` completes, and append the plaintext to
+        ``chunks``.
+        """
         incoming = self._incoming
         incoming.write(data)
         try:

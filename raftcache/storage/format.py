@@ -208,7 +208,7 @@ def encode_block(segment: int, offset: int, number: int, payload: bytes, seed: i
 
 
 def block_bytes(header: bytes) -> int:
-    """Return the unverified size of the block that starts with ``header``, or 0 if it is short."""
+    """Return the unverified block size from ``header``, or 0 if the header is incomplete."""
     return HEADER_BYTES + _HEADER.unpack_from(header)[2] if len(header) >= HEADER_BYTES else 0
 
 

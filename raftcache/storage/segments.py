@@ -42,8 +42,9 @@ RESERVE_DIVISOR: Final = 16
 The reserve lets groups persist terms and votes, and so elect leaders, when the disk is full.
 """
 LARGE_BLOCK_BYTES: Final = 128 * 1024
-"""Size of the most recent WAL block at or above which a new segment is only preallocated, not
-filled with zeros.
+"""WAL block size at which zero-filling of new segments stops.
+
+If the most recent block is at least this large, a new segment is only preallocated.
 """
 MAX_REUSABLE: Final = 8
 """Number of old segments that are kept for recycling indefinitely."""

@@ -240,7 +240,7 @@ class NotificationWorkload(PushClient):
             return
         node, now = process.name, self._host.time_s
         missed = name == "node missed Pub/Sub messages" and self._received[node] < self._published
-        if missed or name == "changes of a log entry not reported":
+        if missed or name == "key changes of a log entry not reported to listeners":
             self._excused_at[node] = now
         elif name == "subscriber disconnected":
             for each in self._subscriptions.values():

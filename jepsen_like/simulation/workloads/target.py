@@ -164,7 +164,7 @@ class SimTarget(ClientHost):
         recently made progress.
         """
         marks = (
-            "long evaluation proposes a stage",
+            "long-running command proposes a chunk of its effects",
             "long cross-group evaluation restarts its timeout",
         )
         times = (self.last_reached_at[name] for name in marks if name in self.last_reached_at)

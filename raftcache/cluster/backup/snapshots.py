@@ -275,7 +275,9 @@ class FrozenGroups:
             held.frozen.clear()
 
     def abort_all(self) -> None:
-        """Drop all backups, because the values that they retain use too much memory."""
+        """Abort all backups, because the overwritten values that they retain use too much
+        memory.
+        """
         for backup in [*self.held]:
             mark("backup aborted for lack of memory")
             _log.warning("backup aborted: write rate exceeds backup rate", backup=backup)

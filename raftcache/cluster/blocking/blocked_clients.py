@@ -47,9 +47,7 @@ class Waiter:
     def __init__(self, wait_id: int, groups: Sequence[int], wake: Callable[[], None]) -> None:
         self.id, self.groups, self.wake = wait_id, groups, wake
         self.delegate: str | None = None
-        """The leader's node that may pop an element on behalf of the client, or None if no node
-        may.
-        """
+        """The leader that is authorized to pop an element on behalf of the client, or None."""
         self.paused = False
         """Whether the client was woken or interrupted, and must not rejoin the wait queues until
         ``resume`` is called.
@@ -98,8 +96,8 @@ class BlockedClients:
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._recalled: dict[Waiter, float] = {}
-        """For each client whose pop is being canceled at a leader, when the request was sent,
-        earliest first.
+        """The clients whose pops are being canceled, each with the time at which the cancellation
+        was sent to the leader, earliest first.
         """
         self._groups: dict[int, _GroupWaits] = {}
         self._queues: dict[int, WaitQueues] = {}
@@ -185,8 +183,7 @@ class BlockedClients:
     # -- updates to leaders
 
     def _recall(self, waiters: Iterable[Waiter]) -> None:
-        """Request that the leaders cancel the pops that they would execute on behalf of
-        ``waiters``.
+        """Request that the leaders cancel the pending pops of the blocked clients ``waiters``.
 
         The requests are sent immediately, so that they precede any push that this node forwards
         later.
@@ -364,7 +361,7 @@ class BlockedClients:
             if drop and self._queues.get(group) is queues:
                 self._queues.pop(group).close()
         if self._recalled:
-            timeout_s = 0.0 if buggify("release of a pop not awaited") else REPLY_TIMEOUT_S
+            timeout_s = 0.0 if buggify("pop cancellation times out") else REPLY_TIMEOUT_S
             cutoff = self._runtime.now() - timeout_s
             self._doubt([waiter for waiter, at in self._recalled.items() if at <= cutoff])
         for group, state in [*self._groups.items()]:

@@ -50,8 +50,7 @@ MAX_SILENCE_S: Final = 0.3
 clients, because the elements would be lost if the node has failed.
 """
 MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
-"""Total size of the replies to blocked clients after which the leader serves no further client in
-the same evaluation.
+"""Limit on the total size of the replies to blocked clients in one round of command evaluation.
 
 The remaining clients are woken to retry their commands themselves, as is a reading client whose
 reply alone exceeds this size.
@@ -138,6 +137,8 @@ class WaitQueues:
         self._ready: dict[bytes, None] = {}
         """Keys that may have elements for a blocked client.
 
+        The leader serves their clients before it evaluates further commands.
+
         The next evaluation serves these keys first.
         """
         self._changed: dict[bytes, None] = {}
@@ -148,8 +149,8 @@ class WaitQueues:
         They are checked again after the next log entry.
         """
         self._requested = False
-        """Whether an evaluation that serves blocked clients has been requested and has not ended
-        yet.
+        """Whether a round of command evaluation to serve blocked clients is pending or in
+        progress.
         """
         self._outbox: dict[str, Wakeup] = {}
         """Unsent ``Wakeup`` messages by node.
@@ -221,10 +222,10 @@ class WaitQueues:
     def _withdraw(self, client: Client) -> None:
         """Remove a blocked client from the queues.
 
-        If its operation is already evaluated, only mark it as withdrawn.
+        If the leader has already evaluated the client's command, only mark the client as withdrawn.
         """
         if client in self._evaluated:
-            mark("blocked client withdrawn while its result awaits the log")
+            mark("blocked client withdrawn before its log entry is applied")
             self._evaluated[client].withdrawn = True
         if (queued := self._remove(client)) is not None and queued.delegated:
             self._message_to(client).released.append(client[1])
@@ -281,7 +282,7 @@ class WaitQueues:
     # -- key changes
 
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
-        """Schedule a check for clients to serve on the changed ``keys``, or on all keys if
+        """Schedule a check of the wait queues of the changed ``keys``, or of all keys if
         ``cleared``.
         """
         self._mark_changed(self._queues if cleared else keys)
@@ -305,8 +306,8 @@ class WaitQueues:
             self._runtime.tick.schedule(DISPATCH, self._check_changed)
 
     def _check_changed(self) -> None:
-        """Check the changed keys for elements, and wake their blocked clients or request an
-        evaluation that serves them.
+        """Check the changed keys for elements, and either wake their blocked clients or schedule
+        the clients' commands on the leader.
         """
         replica, servable = self._replica, False
         for key in [*islice(self._changed, MAX_KEYS_PER_TICK)]:
@@ -346,8 +347,8 @@ class WaitQueues:
         return None if entry is None else entry.value
 
     def _first_clients(self, key: bytes) -> list[_Queued]:
-        """Return the first blocked clients of ``key``, as many as its stored value has elements
-        for.
+        """Return the longest-waiting clients of ``key``, limited by the number of stored
+        elements.
         """
         value, queues = self._value(key), self._queues.get(key, {})
         return [x for each in queues for x in self._head(each, available(value, each))]
@@ -401,7 +402,9 @@ class WaitQueues:
 
 
 class _Serving:
-    """The state needed to serve blocked clients during one evaluation."""
+    """The state for serving blocked clients while the leader evaluates the commands of one log
+    entry.
+    """
 
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
         self._queues, self._overlay = queues, overlay
@@ -507,7 +510,7 @@ class _Serving:
             queues._message_to(client).released.append(queued.wait.id)
 
     def end(self, outcome: ProposalOutcome) -> None:
-        """Send the results to the clients' nodes if the evaluation's effects were applied.
+        """Send the blocked clients' results to their nodes if the log entry was applied.
 
         Otherwise, the clients wait again, or their nodes must determine the outcome.
         """

@@ -29,15 +29,15 @@ UNITS_PER_SHARE: Final = 16
 Every group keeps at least one unit, and smaller amounts are not redistributed.
 """
 AGE_RATIO: Final = 1.6
-"""Minimum ratio between the idle times of two groups' oldest keys for memory to move to the group
-with the more recently used keys.
+"""Minimum ratio between the idle times of two groups' oldest keys at which memory is redistributed.
+The group with the more recently used keys receives the memory.
 
 The margin keeps sampling errors from moving memory back and forth.
 """
 
 
 class GroupView(NamedTuple):
-    """What the status reports show about a group.
+    """The state of a group according to the nodes' status reports.
 
     Attributes:
         nodes: The nodes of the voters and of the learner.
@@ -172,8 +172,8 @@ def next_allocation(
 def _observe(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> list[Grant]:
-    """Return the controller's memory grants, updated with the budgets that the groups have applied
-    and the memory that they have released.
+    """Return the controller's memory grants, updated with each group's applied budget and released
+    memory.
     """
     grants = allocation.grants
     if not grants:
@@ -321,7 +321,9 @@ class _Policy:
                 self.overfull.update(groups)
 
     def _grow(self, group: int) -> None:
-        """Raise the target budget of ``group`` if the group needs more memory and can get it."""
+        """Raise the target budget of ``group`` if the group needs more memory and memory is
+        available.
+        """
         demand, targets = self._demands[group], self.targets
         if 8 * demand.needed <= 7 * targets[group]:
             return
@@ -344,7 +346,7 @@ class _Policy:
             self._take(group, demand.required + headroom, [*floors, self._needed, self._required])
 
     def _headroom(self, group: int) -> int:
-        """Return the extra bytes that ``group`` gets beyond its demand when other groups must evict
+        """Return the bytes granted to ``group`` beyond its demand when other groups must evict
         keys.
         """
         return max(2 * self._units[group], self.targets[group] // 16)

@@ -94,13 +94,15 @@ class Budgets:
         """
         self._current_move = current_move
         self._planned_for: object = None
-        """The membership list revision and the replica move at the last timer call.
+        """The membership list revision and the planned replica move, as last seen by ``on_timer``.
 
         The budgets are recomputed when either changes.
         """
         self._unapplied: dict[int, tuple[object, float]] = {}
-        """For each group that has no leader or has not applied its new budget, the progress of its
-        slowest replica and the monotonic time since which it has not changed.
+        """The groups that have no leader or have not applied their new memory budget.
+
+        Each maps to the progress of its slowest replica and the monotonic time of the last
+        progress.
         """
         self._controller_at = runtime.now()
         """Monotonic time at which the cluster was last known to have a controller (a leader of
@@ -262,7 +264,7 @@ class Budgets:
             self._schedule()
 
     def on_timer(self) -> None:
-        """Recompute the memory budgets if a node, a replica move or a timeout requires it.
+        """Recompute the memory budgets after a membership change, a new replica move or a timeout.
 
         Called every half heartbeat.
         """
@@ -283,7 +285,7 @@ class Budgets:
         if not self._scheduled:
             self._scheduled = True
             delay_s = self._next_update_at - self._runtime.now()
-            if buggify("memory budgets planned later"):
+            if buggify("recomputation of memory budgets delayed"):
                 delay_s = 0.1
             if delay_s > 0:
                 self._runtime.call_later(delay_s, self._update)

@@ -311,8 +311,8 @@ class _Planner:
         return self._sizes[move.group] <= free
 
     def _fits_pinned(self, move: ReplicaMove) -> bool:
-        """Return whether the target of ``move`` has capacity for the group after evicting all
-        evictable keys.
+        """Return whether the group would fit on the target of ``move`` if all evictable keys were
+        evicted.
         """
         assert move.target is not None
         free = self._nodes[move.target].memory_bytes - self._stored_pinned[move.target]

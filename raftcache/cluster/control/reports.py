@@ -107,7 +107,7 @@ class Reports:
         """
         self._lifecycle = Lifecycle.RUNNING
         self.allocation_revision = 0
-        """The revision of the latest division of memory among the groups that this node has
+        """The revision of the latest memory budgets (``Allocation``) that this node has
         received.
         """
         self.listener: Callable[[str, NodeReport], None] = lambda node, report: None

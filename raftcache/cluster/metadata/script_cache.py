@@ -27,7 +27,7 @@ MAX_BYTES: Final = 768 * 1024
 used scripts are evicted.
 """
 MAX_FETCHED_BYTES: Final = 2 * 1024 * 1024
-"""Maximum total size of the sources that a node retains after fetching them from other nodes."""
+"""Maximum total size of the cached script sources that were fetched from other nodes."""
 FETCH_TIMEOUT_S: Final = 1.0
 """Maximum time that a leader waits for the source of a script. The group's writes wait as well."""
 
@@ -65,7 +65,7 @@ class Source:
 
 
 class _SourceCache:
-    """Sources by digest. Beyond ``max_bytes``, the least recently used ones are evicted."""
+    """An LRU cache of script sources by SHA-1 digest, limited to ``max_bytes``."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -157,15 +157,16 @@ class ScriptStore:
     # -- sources for calls in progress
 
     def available(self, sha: bytes) -> Source | None:
-        """Return the source with the digest ``sha`` if this node has it, even if it is not loaded.
+        """Return the script with the digest ``sha`` if this node has it, even if it is not loaded.
 
         That includes function libraries, and scripts that were flushed during a call.
         """
         return self._loaded.find(sha) or self._fetched.find(sha) or self._referenced.get(sha)
 
     def fetch(self, node: str, sha: bytes, finish: FetchCallback) -> None:
-        """Request a source from ``node``, and call ``finish`` with it, or with None if the node
-        does not provide it within ``FETCH_TIMEOUT_S``.
+        """Request a script's source code from ``node``, and pass it to ``finish``.
+
+        ``finish`` receives None if the node does not provide it within ``FETCH_TIMEOUT_S``.
         """
         mark("script source requested from a peer")
         if not self._peers.connected(node):
@@ -179,7 +180,7 @@ class ScriptStore:
         self._fetches[node, sha][1].append(finish)
 
     def on_request(self, node: str, request: ScriptRequest) -> None:
-        """Send ``node`` the source that it has requested."""
+        """Reply to a request from ``node`` for the source code of a script."""
         source = self.available(request.sha)
         reply = ScriptReply(request.sha, None if source is None else source.code)
         self._peers.send(node, payload(reply))

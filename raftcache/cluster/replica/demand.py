@@ -37,9 +37,7 @@ PEAK_WINDOW_S: Final = 2.0
 The maximum is twice as long.
 """
 CHECKS_PER_BUDGET: Final = 32
-"""Number of times that the leader checks its memory demand while clients write as many bytes as the
-group's memory budget.
-"""
+"""Number of memory demand checks per full memory budget of written bytes."""
 
 
 class _Request(NamedTuple):
@@ -93,7 +91,8 @@ def entry_overhead(work: int) -> int:
 
 
 class DemandTracker:
-    """A leader's tracker of its group's memory demand. It delays writes until the budget has grown.
+    """Tracker of a group's memory demand on the leader. It delays writes until the memory budget
+    has grown.
 
     Args:
         machine: Returns the replica's current state machine.
@@ -119,7 +118,7 @@ class DemandTracker:
         due.
         """
         self._admitted = 0
-        """Estimated bytes by which the next log entry, so far, will increase memory usage."""
+        """Estimated memory, in bytes, of the writes admitted to the next log entry so far."""
         self._in_flight: deque[int] = deque()
         """Estimated bytes by which each log entry in flight will increase memory usage."""
         self._request: _Request | None = None
@@ -226,13 +225,18 @@ class DemandTracker:
         return now < self._deadline
 
     def recheck(self) -> None:
-        """Check the waiting writes after a change of the budget or of other groups' demand."""
+        """Recheck the writes that wait for memory, after the budget or other groups' demand has
+        changed.
+        """
         self.credit = 0
         if self.holding and self._request is not None and not self._must_wait(self._request):
             self._resume()
 
     def on_timer(self) -> None:
-        """Check the waiting writes and report a changed demand. Called every half heartbeat."""
+        """Recheck the writes that wait for memory, and report any change in memory demand.
+
+        Called every half heartbeat.
+        """
         machine = self._machine()
         self._sample().update(self._now())
         self._report_if_changed(usage(machine)[0], machine.settings.budget_bytes)

@@ -78,7 +78,7 @@ after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying o
 are checked between time slices, and an operation that has started always completes.
 """
 SLICES_PER_EVALUATION: Final = 16
-"""Number of time slices into which the limits of one evaluation are divided.
+"""Number of time slices in the evaluation of the commands for one log entry.
 
 Clients take turns, so that one client's pipeline cannot use up a whole log entry.
 """
@@ -132,8 +132,8 @@ class Leader(Protocol):
 
 
 class Serving(Protocol):
-    """An object that serves the clients of blocking commands such as ``BLPOP`` during one
-    evaluation.
+    """An object that serves the clients of blocking commands such as ``BLPOP`` while the leader
+    evaluates the commands of one log entry.
     """
 
     def __len__(self) -> int:
@@ -201,8 +201,8 @@ class _Submission:
         self.progress = False
         """Whether at least one operation of the batch has a final result."""
         self.since = now
-        """Monotonic time at which the batch got its first final result, or at which it arrived if
-        it has none.
+        """Monotonic time of the batch's first final result, or of its arrival if it has no result
+        yet.
         """
         self.held_bytes = 0
         self.due = False
@@ -302,7 +302,7 @@ class Evaluator:
         """
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
-        """The memory budget when the operations that now wait for memory were first evaluated.
+        """The memory budget at the first evaluation of the operations that are waiting for memory.
 
         The dictionary key is True for ``Prepare`` operations, and False for ordinary commands.
         """
@@ -326,7 +326,8 @@ class Evaluator:
 
     @property
     def busy(self) -> bool:
-        """Whether an evaluation has made progress for longer than ``BUSY_S``, and still does.
+        """Whether the current command evaluation has run for longer than ``BUSY_S`` and is still
+        making progress.
 
         Waiting for other nodes is not progress, because the leader may be partitioned.
         """
@@ -346,7 +347,7 @@ class Evaluator:
 
     @property
     def operations(self) -> int:
-        """Approximate number of waiting operations."""
+        """Approximate number of operations that are waiting to be evaluated."""
         return sum(len(each.ops) for each in self._submissions) + len(self.prepares)
 
     def submit(self, batch: Batch) -> None:
@@ -461,12 +462,12 @@ class Evaluator:
         """
         if not staging.is_large(effects):
             return effects
-        mark("effects logged in stages")
+        mark("effects of a large command logged in chunks")
         evaluation.staged = True
         for stage in staging.split(effects, self._runtime.random.getrandbits(63)):
             evaluation.stage_proposed = self._runtime.now()
             if evaluation.stage_proposed - evaluation.started > BUSY_S:
-                mark("long evaluation proposes a stage")
+                mark("long-running command proposes a chunk of its effects")
             stored = wait(partial(self._leader.propose_stage, stage))
             evaluation.stage_proposed = None
             if not stored:
@@ -648,7 +649,7 @@ class Evaluator:
         if not submissions and not (evaluation.serving and evaluation.effects):
             self._accept(pipelines)
         elif any(each.batch.is_abandoned(now) for each in submissions):
-            mark("evaluation discarded after a timeout")
+            mark("command evaluation discarded after a timeout")
             self._discard(pipelines)
         elif evaluation.needs_memory:
             self._discard(pipelines)
@@ -699,7 +700,7 @@ class Evaluator:
         elif outcome is _APPLIED and results[0].status is Status.INVALID:
             self._isolate(pipelines, _INVALID)
         elif outcome is _APPLIED:
-            mark("effects failed validation")
+            mark("command effects failed validation when applied")
             self._leader.metrics.failed_validations += 1
             self._discard(pipelines)
         elif outcome is ProposalOutcome.TOO_LARGE and served:
@@ -710,8 +711,8 @@ class Evaluator:
             self._discard(pipelines, outcome)
 
     def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
-        """Make the results of the evaluated operations of ``pipelines`` final, now that their
-        effects are applied.
+        """Finalize the results of ``pipelines`` after the log entry with their effects has been
+        applied.
         """
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
@@ -833,7 +834,7 @@ class Evaluator:
     # -- events
 
     def release(self) -> None:
-        """Resume the pipelines whose locks have been released."""
+        """Resume the client pipelines that were waiting for keys that are now unlocked."""
         locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []
         for pipeline in blocked:
             if pipeline.submission.due:
@@ -866,7 +867,7 @@ class Evaluator:
             self.release()
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
-        """Discard the evaluation that has not been proposed yet, if there is one.
+        """Discard the current command evaluation, unless its effects have already been proposed.
 
         Args:
             outcome: The outcome with which its batches end. If it is None, they are retried.

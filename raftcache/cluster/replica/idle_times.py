@@ -14,7 +14,7 @@ from typing import Final
 from raftcache.cache.keyspace.store import Cache
 
 SAMPLES_PER_TURNOVER: Final = 256
-"""Number of keys to sample during the time in which all of the group's keys are replaced."""
+"""Number of keys to sample per complete turnover of the group's keys."""
 MAX_SAMPLES: Final = 192
 MIN_SAMPLES: Final = 48
 """Sample size below which each call of ``IdleTimes.quantiles`` adds keys."""

@@ -158,8 +158,7 @@ class LockTable:
         self.release()
 
     def release(self, *, split: bool = False) -> None:
-        """Resubmit the batches that were waiting for keys, if the transactions that held those keys
-        have all released them.
+        """Resubmit the waiting batches whose keys are no longer locked by transactions.
 
         If ``split`` is set, also resubmit the batches that have operations on other keys.
         """

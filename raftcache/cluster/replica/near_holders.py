@@ -58,17 +58,17 @@ class Holder:
         its size in bytes.
         """
         self.bytes = 0
-        """Estimated memory of this client's unacknowledged revocations, in bytes."""
+        """Estimated memory of this client's unacknowledged near cache revocations, in bytes."""
 
     @property
     def overflowed(self) -> bool:
-        """Whether so many revocations are unacknowledged that the connection must be closed."""
+        """Whether the client has too many unacknowledged near cache revocations and must be
+        disconnected.
+        """
         return self.bytes > MAX_UNACKNOWLEDGED_BYTES
 
     def revoke(self, leader: str, message: RevokeCopies) -> None:
-        """Queue a request from the leader on the node ``leader`` that the client drop keys from its
-        near cache.
-        """
+        """Queue a request from the node ``leader`` to drop keys from the client's near cache."""
         if self.overflowed:
             return
         size = REVOCATION_BYTES + sum(map(len, message.keys or ()))
@@ -81,7 +81,7 @@ class Holder:
             self._waiter.set_result(None)
 
     async def take(self) -> list[Revocation]:
-        """Wait for revocations to send to the client, and return them."""
+        """Wait for near cache revocations to send to the client, and return them."""
         if not self._unsent:
             self._waiter = self._owner.runtime.future()
             await self._waiter
@@ -105,7 +105,7 @@ class Holder:
         self._owner.release(self.id)
 
     def close(self) -> None:
-        """Stop receiving revocations. The client's leases remain valid until they expire."""
+        """Unregister the client. Its near cache leases remain valid until they expire."""
         del self._owner.connected[self.id]
 
 
@@ -137,7 +137,7 @@ class NearHolders:
 
     @property
     def queued_bytes(self) -> int:
-        """Estimated memory of all unacknowledged revocations."""
+        """Estimated memory of all unacknowledged near cache revocations, in bytes."""
         return sum(holder.bytes for holder in self.connected.values())
 
     def open(self) -> Holder:

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from raftcache.cluster.replica.replica import Replica
 
 IDLE_LEASES: Final = 120
-"""Time after its lease has expired at which the leader discards its record of a near cache client,
-as a multiple of the lease duration.
+"""Time for which the leader keeps its record of a near cache client after the client's lease has
+expired, as a multiple of the lease duration.
 """
 ACK_LEASES: Final = 2
 """Time within which a near cache client must acknowledge a revocation, as a multiple of the lease
@@ -52,8 +52,8 @@ duration.
 After that, the leader discards its record of the client.
 """
 MAX_WAIT_S: Final = 0.25
-"""Maximum time for which a batch waits for near cache leases before it ends as ``LOCKED`` and the
-router resubmits it.
+"""Maximum time for which a batch waits for near cache leases to be revoked or to expire. The batch
+then ends as ``LOCKED``, and the router resubmits it.
 
 Without a reply, the node that forwarded the batch would consider the leader unresponsive.
 """
@@ -109,7 +109,9 @@ class _LeaseSession:
         self.keys: set[bytes | None] = set()
         """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
-        """The keys that the client must drop, and whose revocation it has not acknowledged."""
+        """The keys revoked from the client's near cache, until the client acknowledges the
+        revocation.
+        """
         self.revocations: dict[int, tuple[Keys, float]] = {}
         """The unacknowledged revocations by ID, oldest first, each with its keys and the time at
         which it was sent.
@@ -120,7 +122,7 @@ class _LeaseSession:
         lease has expired.
         """
         self.delays_write = False
-        """Whether a write has had to wait for this client to acknowledge a revocation."""
+        """Whether a write has had to wait for this client to drop a key from its near cache."""
 
     def blocks(self, keys: Keys, now: float) -> bool:
         """Return whether the client may still read a revoked key among ``keys`` from its near
@@ -132,7 +134,8 @@ class _LeaseSession:
 
 
 class _DelayedWrite:
-    """The writes to one set of keys that are waiting for near cache leases.
+    """The writes to one set of keys that are waiting for clients to drop the keys from their near
+    caches.
 
     Clients may not cache these keys meanwhile, so that readers cannot starve the writes.
     """
@@ -150,7 +153,7 @@ class _DelayedWrite:
 
 
 class NearLeases:
-    """The near cache leases of one group. Only the leader has any.
+    """The near cache leases of one group, which only the leader tracks.
 
     Args:
         resubmit: Called with a batch that no longer has to wait.
@@ -184,8 +187,8 @@ class NearLeases:
         self._delayed_by_name: dict[object, _DelayedWrite] = {}
         self._delayed_by_key: dict[bytes | None, dict[_DelayedWrite, None]] = {}
         self._waiting: list[tuple[Batch, float, list[_DelayedWrite]]] = []
-        """The batches that wait for near cache leases as a whole, each with the time at which it
-        began to wait and its delayed writes.
+        """The batches that wait as a whole for near cache leases to end, each with the start time
+        of the wait and its delayed writes.
         """
         self._in_flight: deque[tuple[int, Keys]] = deque()
         """The log index and the near-cacheable keys of each write that is proposed but not yet
@@ -339,19 +342,17 @@ class NearLeases:
         if not delayed:
             return batch
         if free:
-            mark("batch split around a write that waits for a lease")
+            mark("batch split around a write blocked by a near cache lease")
             return sub_batch(batch, free)
         if type(ops[0]) is Effects:  # the evaluator repeats the commands, and parks those that wait
-            mark("near cache copy granted during an evaluation")
+            mark("near cache lease granted while a write to its key was evaluated")
             batch.end_attempt(ProposalOutcome.APPLIED, Results([_LOCKED] * count))
         else:
             self._waiting.append((batch, now, delayed))
         return None
 
     def _written(self, ops: CommandBatch) -> dict[int, list[bytes | None]]:
-        """Return the keys with a near cache prefix that each operation may change, by the
-        operation's index.
-        """
+        """Return the near-cacheable keys that each operation may change, by operation index."""
         prefixes, staged, written = self._prefixes, self._replica.machine.cache.staged, {}
         for index in find_prefixed_writes(ops, prefixes):
             op = ops[index]
@@ -403,11 +404,11 @@ class NearLeases:
         prefixes = self._prefixes
         keys: Keys = frozenset([key for key in changed if key.startswith(prefixes)])
         if keys and (write := self._revoke(keys, self._runtime.now())) is not None:
-            mark("evaluated command waits for a lease")
+            mark("command or script waits for a near cache lease to end")
             raise KeyLockedError(write.name)
 
     def blocks(self, lock: object) -> bool:
-        """Return whether a write must still wait for near cache leases.
+        """Return whether a write must still wait for near cache leases to be revoked or to expire.
 
         ``lock`` is the ``key`` of the ``KeyLockedError`` that the wrapper from ``evaluator`` raised
         for the write.
@@ -470,7 +471,7 @@ class NearLeases:
         """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
-        if ALL_KEYS in keys or size > MAX_REVOKED_BYTES or buggify("all near copies revoked"):
+        if ALL_KEYS in keys or size > MAX_REVOKED_BYTES or buggify("whole near cache revoked"):
             held, session.keys = frozenset(session.keys), set()
             self._charge(session, SESSION_BYTES - session.bytes)
             return held, frozenset((ALL_KEYS,))
@@ -480,7 +481,7 @@ class NearLeases:
 
     def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
         """Record that a write to ``keys`` has to wait, and stop granting leases on these keys."""
-        mark("write waits for a near cache lease")
+        mark("write waits for a near cache lease to end")
         write = self._delayed.get(keys)
         if write is None:
             name = f"near cache {self._runtime.random.getrandbits(63)}"
@@ -516,7 +517,7 @@ class NearLeases:
         session.delays_write = False
 
     def _resume(self) -> None:
-        """Resume the writes that no longer have to wait for near cache leases."""
+        """Resume the writes that are no longer blocked by near cache leases."""
         now, waiting, self._waiting = self._runtime.now(), self._waiting, []
         ready, overdue = list[Batch](), list[Batch]()
         for batch, since, writes in waiting:
@@ -537,7 +538,8 @@ class NearLeases:
     # -- maintenance
 
     def on_timer(self) -> None:
-        """Resume the writes whose near cache leases have expired, and discard unused sessions.
+        """Resume the writes that were blocked by now-expired near cache leases, and discard unused
+        lease sessions.
 
         Called every half heartbeat.
         """
@@ -565,10 +567,11 @@ class NearLeases:
                         del self._delayed_by_key[key]
 
     def _sweep(self, now: float) -> None:
-        """Discard the expired lease sessions of clients that are idle, retired or unresponsive.
+        """Discard the expired near cache lease sessions that are idle, unresponsive or not
+        renewable.
 
         If the limit on memory or on clients has been reached, discard sessions after a much shorter
-        idle time. If memory is still short, retire the largest session, so that it is not renewed.
+        idle time. If memory usage is still at the limit, stop renewing the largest session.
         """
         limits, lease_s = self._holders.limits, self._lease_s
         full = (
@@ -582,7 +585,7 @@ class NearLeases:
             if unresponsive or session.retired or now - session.until >= idle_s:
                 self._drop(session)
         if self.bytes >= limits.max_near_cache_memory:
-            mark("largest near cache session retired")
+            mark("lease of the largest near cache no longer renewed")
             max(self.sessions.values(), key=lambda each: each.bytes).retired = True
 
     def _drop(self, session: _LeaseSession) -> None:

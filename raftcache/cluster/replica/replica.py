@@ -106,7 +106,9 @@ It bounds the time for which large writes delay small ones. The default of 1 MB 
 milliseconds to replicate.
 """
 PAUSE_POLL_S: Final = 0.01
-"""Interval at which the leader retries a ``Stage`` log entry while a backup pauses proposals."""
+"""Interval at which the leader retries logging a chunk of a large command's effects (``Stage``)
+while a backup has paused proposals.
+"""
 APPLY_STEP_S: Final = 0.005
 """Time per event-loop iteration that is spent on applying a large log entry."""
 MAX_REPORTED_KEYS: Final = 32_768
@@ -158,8 +160,10 @@ class ReplicaOptions(NamedTuple):
     work: WorkLimits = WorkLimits()
     """Limits on the evaluation of one command, transaction or script."""
     max_idle_log_bytes: int = 8 * 1024 * 1024
-    """Size above which an idle leader appends empty entries, so that the last two entries, which
-    a log always keeps, can be trimmed.
+    """Log size above which an idle leader appends empty entries.
+
+    A log always keeps its last two entries, so large ones can be trimmed only after further
+    appends.
     """
 
 
@@ -458,7 +462,7 @@ class Replica:
         if keys and (len(keys) > MAX_REPORTED_KEYS or buggify("too many changes to report")):
             keys = None
         if keys is None:
-            mark("changes of a log entry not reported")
+            mark("key changes of a log entry not reported to listeners")
         for listener in [*self._listeners]:
             if keys is not None:
                 try:
@@ -639,7 +643,8 @@ class Replica:
         return batches
 
     def _evaluate(self) -> None:
-        """Start an evaluation once no log entry is in flight, and propose it once it is complete.
+        """Evaluate the queued commands once no log entry is in flight, and then propose their
+        effects.
 
         Other write batches do not overtake an evaluation. They share its log entry, and those that
         do not fit get the next one, so neither kind of batch can starve the other. ``_schedule`` is
@@ -717,7 +722,7 @@ class Replica:
         self._schedule()
 
     def throttle(self, throttled: bool) -> None:
-        """Set whether writes are delayed because the node is short of memory (see ``reserve``)."""
+        """Set whether writes are delayed because the node is low on memory (see ``reserve``)."""
         self.raft.throttled, resumed = throttled, self.raft.throttled and not throttled
         if resumed:
             self._schedule()
@@ -1020,7 +1025,7 @@ class Replica:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
         if self.applying:
-            mark("read waits for a partly applied entry")
+            mark("read waits until a large log entry is fully applied")
             self._held_reads.append(partial(self._resume_reads, batch, now_ms))
             return
         if self._read_work >= MAX_TICK_READ_WORK and batch.ops.heavy:
@@ -1239,7 +1244,7 @@ class Replica:
         """
         for queue in (self._small, self._large, self.evaluator.prepares):
             for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
-                mark("busy leader declines a vote")
+                mark("busy leader declines to vote on a transaction")
                 queue.remove(batch)
                 batch.end_attempt(ProposalOutcome.BUSY)
 

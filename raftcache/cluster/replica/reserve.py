@@ -48,7 +48,7 @@ BACKOFF_S: Final = 10.0
 reserve.
 """
 MAX_FREE_STEPS: Final = 32
-"""Maximum number of steps per timer call that free deleted data.
+"""Maximum number of steps in which deleted data is freed per call of ``on_timer``.
 
 Each step frees ``FREED_PER_TIMER`` entries.
 """
@@ -80,8 +80,9 @@ class MemoryReserve:
         """
         self.abort_backups: Callable[[], None] = lambda: None
         self._overhead = 0
-        """Bytes that were allocated beyond the groups' accounted memory usage, when last measured
-        without snapshots or deleted data in memory.
+        """Allocated bytes in excess of the groups' accounted memory usage.
+
+        It is measured only while no snapshots or deleted data are in memory.
         """
         self._allowed = 0.0
         """Usage of the memory reserve, in bytes, above which writes are delayed."""
@@ -144,7 +145,7 @@ class MemoryReserve:
         """Trim the largest Raft logs until all logs together use ``target`` bytes, and return their
         total size.
 
-        Trimming few logs a lot causes fewer snapshots than trimming all of them a little.
+        Trimming only the largest logs causes fewer snapshots than trimming all logs evenly.
         """
         total = sum(replica.raft.log.memory for replica in replicas)
         if total > target:
@@ -176,7 +177,9 @@ class MemoryReserve:
         self._allowed = min(max(self._allowed + change, low), HIGH * self.limit)
         if used <= low:
             self._allowed = low
-        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify("stalled consumer awaited")
+        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify(
+            "writes throttled for a stalled snapshot or replica"
+        )
         delay = used > self._allowed and progressing and now >= self._resume_at
         if not delay or now - self._released_at > MAX_DELAY_S:
             delay, self._released_at = False, now
@@ -191,7 +194,7 @@ class MemoryReserve:
                 behind = raft.applied_index < raft.commit_index and not raft.fail_stop.stop
                 throttled = delay and behind and raft.log.memory > large
             if throttled:
-                mark("writes delayed for memory")
+                mark("writes throttled to limit log and snapshot memory")
             replica.throttle(throttled)
 
     def _request_snapshot(self, replicas: list[Replica]) -> None:

@@ -33,7 +33,7 @@ Replicas block while they look up the keys, which takes 2 us per key in a cache 
 MAX_MESSAGE_BYTES: Final = 256 * 1024
 """Maximum total size of the recently read keys in one message to the leader or in one log entry."""
 BYTES_PER_TOKEN: Final = 256
-"""Key length in bytes that costs one token of the rate limit on reporting read keys.
+"""Key bytes per token of the rate limiter for reports of recently read keys.
 
 Shorter keys also cost one token each.
 """

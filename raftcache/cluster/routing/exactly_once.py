@@ -106,7 +106,7 @@ class ExactlyOnce:
         def on_fenced(results: Sequence[Result]) -> None:
             status = results[0].status
             if status is Status.SESSION_MISMATCH:
-                mark("result of a blocked command recovered from its session")
+                mark("result of a blocking command recovered from its idempotency session")
                 _Write(self, op, is_needed, finish, maybe_applied=True).attempt()
             elif status in (Status.OK, Status.PRECONDITION_FAILED):
                 finish(())

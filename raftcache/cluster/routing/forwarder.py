@@ -109,8 +109,8 @@ class Forwarder:
         self._max_buffered_bytes = min(limits.max_queued_bytes, MAX_FRAME_BYTES // 3)
         self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
         self._serving: dict[Batch, tuple[str, int, int]] = {}
-        """The unfinished batches of other nodes, each with the node, its incarnation and the
-        ``Forward.id``.
+        """The unfinished batches that other nodes have forwarded, each with its sender, the
+        sender's incarnation (process start ID) and the ``Forward.id``.
         """
         self._noticed_at = 0.0
         self._fragments: dict[str, list[bytes]] = {}
@@ -120,8 +120,8 @@ class Forwarder:
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._deposed_at: dict[int, float] = {}
-        """For overdue batches, by ``Forward.id``, the monotonic time at which their recipient was
-        found to be no longer the leader.
+        """Monotonic time at which the recipient of each overdue batch was found to have lost
+        leadership, by ``Forward.id``.
         """
         self._last_id = 0
         self._buffered_bytes = 0
@@ -395,13 +395,15 @@ class Forwarder:
         self._execute(batch)
 
     def is_in_progress(self, batch: Batch) -> bool:
-        """Return whether ``batch``, which this node executes, is waiting for a large command."""
+        """Return whether the locally executed ``batch`` is waiting for a large command to
+        finish.
+        """
         replica = self._replicas.get(batch.group)
         return batch.working or (replica is not None and replica.busy)
 
     def _send_notices(self) -> None:
-        """Extend the deadlines of other nodes' batches that are waiting for a large command, and
-        notify those nodes.
+        """Extend the deadlines of forwarded batches that are delayed by a large command, and notify
+        their senders.
         """
         now = self._runtime.now()
         if now - self._noticed_at < NOTICE_INTERVAL_S:
@@ -415,7 +417,7 @@ class Forwarder:
                 batch.extend(now + self._timeout_s)
                 notices.setdefault(node, []).append(message_id)
         for node, ids in notices.items():
-            mark("forwarded batch waits for a large command")
+            mark("forwarded batch waits for a large command to finish")
             self._peers.send(node, payload(InProgress(ids)))
 
     def _execute(self, batch: Batch) -> None:

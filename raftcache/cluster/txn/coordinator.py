@@ -89,11 +89,9 @@ A transaction with many keys is split into several parts per group. Every part b
 first adds this time.
 """
 STAGED_BYTES_PER_S: Final = 1024 * 1024
-"""Rate at which a group is assumed to log a large transaction, for extending its timeout."""
+"""Assumed rate at which a group logs a large transaction, used to extend the timeout."""
 KEYS_PER_S: Final = 4096
-"""Rate at which the keys of a large transaction are assumed to be processed, for extending its
-timeout.
-"""
+"""Assumed rate at which a large transaction's keys are processed, used to extend the timeout."""
 MAX_EXTRA_LIFETIMES: Final = 10.5
 """Maximum extension of a large transaction's timeout, as a multiple of ``LIFETIME_MS``.
 
@@ -554,8 +552,8 @@ class Coordinator:
         self._conclude(votes, commit, sequential)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
-        """Deliver the transaction's result once the votes have decided an attempt, or start another
-        attempt.
+        """Deliver the transaction's result or retry the transaction, depending on the groups'
+        votes.
         """
         owner, statuses = self._owner, {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)

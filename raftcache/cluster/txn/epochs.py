@@ -62,8 +62,8 @@ class Member:
     def __init__(self, op: Any, slots: SlotMap, sole: bool = False) -> None:
         self.op = op
         self.conflicts = 0
-        """Number of times that this transaction was part of an epoch that aborted for a transient
-        reason.
+        """Number of transient aborts of the epochs (shared two-phase commits) that included this
+        transaction.
         """
         self.parts: Sequence[Simple] | None
         """The transaction's operations, split so that each uses keys of only one group.
@@ -77,7 +77,8 @@ class Member:
         group can depend on keys in another (see ``evaluation``).
         """
         self.may_wait = False
-        """Whether the transaction may have to wait for near cache leases on a key that it writes.
+        """Whether the transaction may have to wait for clients to drop a written key from their
+        near caches.
 
         Such a transaction runs alone, so that it does not delay others.
         """
@@ -146,7 +147,9 @@ def _succeeds(op: Simple) -> bool:
 
 
 class Epoch(Coordinator):
-    """The coordinator of an epoch. It makes one attempt, and never waits for locks.
+    """The coordinator of an epoch (a two-phase commit that several transactions share).
+
+    It makes one attempt, and never waits for locks.
 
     Args:
         finish: Receives one result. If it is ``OK``, its ``parts`` are the results of ``members``.
@@ -181,7 +184,7 @@ class Epoch(Coordinator):
     def _on_votes(
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
-        mark("votes on an epoch received")
+        mark("votes on a transaction epoch received")
         if votes[-1].status is _OK and buggify("vote on an epoch lost"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         super()._on_votes(txn, voters, sequential, votes)

@@ -66,7 +66,8 @@ from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
-"""Time after which a cross-group evaluation of several operations starts no further operation.
+"""Time limit for evaluating several cross-group operations for one commit. It is checked between
+operations.
 
 The remaining operations are committed separately.
 """
@@ -224,7 +225,7 @@ class _Evaluation:
         """The near cache prefixes, if several operations are evaluated together.
 
         They must not write keys with these prefixes, because all of them would then wait for the
-        leases.
+        near cache leases to end.
         """
         self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
         """The keys that the operations declare, and any others that earlier attempts have used."""
@@ -252,7 +253,7 @@ class _Evaluation:
             results = self._attempt(reader)
             if results is not None:
                 return results
-            mark("cross-group evaluation conflicts")
+            mark("cross-group command retried after a conflict")
             self._unlock()
             if locking:
                 sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
@@ -368,8 +369,8 @@ class _Evaluation:
         return self._commit(parts, results, home)
 
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
-        """Evaluate operations from the start of the list on a new overlay, and drop those not
-        reached.
+        """Evaluate leading operations on a new overlay, and remove the remaining ones from the
+        list.
 
         Raises:
             ReadFailedError: The first operation needs a key that cannot be read.
@@ -460,7 +461,7 @@ class _Evaluation:
         return results if commit else self._rejection(votes)
 
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
-        """Return the results for a transaction that was aborted, or None to try again."""
+        """Return the results of an aborted transaction, or None if it should be retried."""
         statuses = {vote.status for vote in votes}
         for vote in votes:
             if vote.status is Status.CREATED:  # an earlier attempt of the session has committed

@@ -1,4 +1,4 @@
-"""An overlay over the keys of all groups, and the reads that supply it.
+"""A view of the keys of all groups, on which cross-group commands and scripts are evaluated.
 
 A key comes from the local replica if this node leads its group. Any other key is read linearizably.
 A collection is then still taken from the local replica, if there is one, so that its elements are
@@ -212,7 +212,7 @@ class ClusterOverlay(Overlay):
         self.deferred = None
         self._reader = reader
         self._dates: set[int] = set()
-        """The Unix expiration times of the stored keys that were used."""
+        """The Unix expiration times of the stored keys that the commands have accessed."""
 
     @property
     def used_keys(self) -> Collection[bytes]:
@@ -294,7 +294,7 @@ class ClusterOverlay(Overlay):
 
 
 class _Part:
-    """One group's part of the effects of a cross-group evaluation, while it is being assembled."""
+    """A builder for one group's share of the changes made by cross-group commands."""
 
     def __init__(self) -> None:
         self.fields: dict[str, list[Any]] = defaultdict(list)

@@ -39,11 +39,11 @@ together) is full.
 An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait for the next epoch.
 """
 EPOCH_TIMEOUT_S: Final = 0.05
-"""Time after which the sequencer starts the next epoch even if a group has not acknowledged the
-previous one.
+"""Time after which the sequencer starts the next epoch (batch of transactions), even if a group has
+not acknowledged the previous one.
 """
 SMALL_EPOCH_KEYS: Final = 128
-"""Maximum number of keys in an epoch for the next epoch to start before it has ended.
+"""Maximum number of keys in an epoch (a batch of transactions) that may overlap with the next one.
 
 After a larger epoch, it is faster to wait, because that epoch's clients can then join the next one
 (see ``_may_start_epoch``).
@@ -68,7 +68,8 @@ MAX_SHARED_WAIT_S: Final = 0.25
 batch.
 
 The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
-happens at once if the pipeline must run alone or wait for a group.
+happens at once if the pipeline must run alone or wait for a leaderless, stalled or busy group to
+become available.
 """
 MAX_DEADLINE_SPREAD_S: Final = 0.5
 """Maximum difference between the deadlines of a transaction and of the first transaction in the
@@ -78,7 +79,7 @@ A commit may start until the latest of its deadlines. This limit keeps a transac
 applied long after its client has timed out.
 """
 EXPIRY_MARGIN_S: Final = 0.1
-"""Time before its deadline at which a waiting transaction fails, but at most 10% of its timeout.
+"""Time before its deadline at which a queued transaction fails, capped at 10% of its timeout.
 
 The client's node thus learns in time that the transaction was not applied. At the deadline, it
 would have to report an unknown outcome.
@@ -90,8 +91,8 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
 def suits_sequencer(op: Atomic) -> bool:
-    """Return whether a cross-group transaction should go to the sequencer, which takes only small
-    transactions that write.
+    """Return whether a cross-group transaction should go to the sequencer, which accepts only small
+    write transactions.
     """
     return (
         not has_more_keys(op.ops, EPOCH_KEYS)
@@ -122,7 +123,9 @@ class _Submission:
         return self.batch.extensible_until > 0
 
     def extend(self, deadline: float) -> None:
-        """Postpone the deadline because of a large command, as far as the client allows."""
+        """Extend the deadline while a large command runs, up to the limit that the client
+        allows.
+        """
         self.batch.working = True
         self.batch.extend(deadline)
         self.expires_at = max(self.expires_at, self.batch.deadline - EXPIRY_MARGIN_S)
@@ -146,7 +149,7 @@ class _Pipeline:
 
 
 class _Commit:
-    """The transactions that share a two-phase commit, from their selection to its end."""
+    """A set of transactions that share one two-phase commit."""
 
     __slots__ = ("decided_at", "keys", "members", "pipelines", "size")
 
@@ -183,8 +186,8 @@ class Sequencer:
         self._locked: dict[Lockable, _Commit] = {}
         """For each key, the most recent two-phase commit in progress that may have locked it."""
         self._epoch: tuple[_Commit, Cancellable] | None = None
-        """The epoch in progress that delays the next one, and the timer that ends the delay, or
-        None.
+        """The running epoch (batch of transactions) and the timer that limits how long it delays
+        the next epoch, or None.
         """
 
     @property
@@ -248,7 +251,9 @@ class Sequencer:
             self._runtime.tick.schedule(DISPATCH, self._start_waiting)
 
     def _start_waiting(self) -> None:
-        """Start the next epoch if it is due, and the transactions that can run alone now."""
+        """Start the next epoch (batch of transactions) if it is due, and any transactions that are
+        ready to commit separately.
+        """
         self._pipelines = [each for each in self._pipelines if each.members]
         now, collecting = self._runtime.now(), self._may_start_epoch()
         if not collecting and buggify("next epoch starts early"):
@@ -303,7 +308,7 @@ class Sequencer:
             if submission.shared and (
                 stranded or first.parts is None or waited_s > MAX_SHARED_WAIT_S
             ):
-                mark("pipeline leaves a shared batch of transactions")
+                mark("client's transactions split from a batch to avoid delaying other clients")
                 self._complete(pipeline, [_LOCKED] * len(pipeline.members))
             elif stranded:
                 pipeline.since = now
@@ -351,8 +356,8 @@ class Sequencer:
             self._add(commit, pipeline)
 
     def _is_free(self, member: Member, *ignored: _Commit) -> bool:
-        """Return whether the keys of the transaction ``member`` are unused by commits in progress,
-        apart from the ``ignored`` commits.
+        """Return whether no commit in progress, other than those in ``ignored``, uses a key of the
+        transaction ``member``.
         """
         return {None, *ignored}.issuperset(map(self._locked.get, member.keys))
 
@@ -479,7 +484,7 @@ class Sequencer:
 
     def _complete(self, pipeline: _Pipeline, results: Sequence[Result]) -> None:
         """Record the results of a pipeline's next transactions, and end its batch once all results
-        are in.
+        are known.
         """
         submission, count = pipeline.submission, len(results)
         submission.results[pipeline.index : pipeline.index + count] = results

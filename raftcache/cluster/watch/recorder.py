@@ -54,8 +54,8 @@ ANNOUNCE_INTERVAL_S: Final = 1.0
 PEER_TIMEOUT_S: Final = 2.0
 """Time after which another node's list of watched groups, or its request for changes, expires."""
 SOURCE_TIMEOUT_S: Final = 1.0
-"""Time after which a node copies a change history from a different node, if the current one has not
-brought it up to date.
+"""Time after which a node switches to another source for a change history, if its copy is still out
+of date.
 """
 PAGE_BYTES: Final = 64 * 1024
 """Approximate size of the changes in one reply to another node.
@@ -88,8 +88,8 @@ class _Reader:
     requested_at: float
     answered: bool = False
     fresh_at: float = -math.inf
-    """The send time of that node's latest request for which the local replica was confirmed to be
-    up to date.
+    """Send time of the reader's latest confirmed request. A request is confirmed once the local
+    replica is known to be up to date.
     """
 
 
@@ -119,8 +119,8 @@ class _Recording:
     It selects the next node to try.
     """
     behind_since: float = math.inf
-    """Time since which there has been a gap between the end of the history and the local replica's
-    state, or infinity if there is none.
+    """Time since which the change history has lagged behind the local replica, or infinity if it
+    does not lag.
     """
     confirmed_at: float = -math.inf
     """Time of the last check that the change history is up to date."""
@@ -189,8 +189,8 @@ class Recorder:
         return self._recordings[group]
 
     def on_timer(self) -> None:
-        """Start, confirm and stop the change histories as needed, and report the watched groups to
-        other nodes.
+        """Start and stop recording change histories as needed, confirm that they are up to date,
+        and report the watched groups to other nodes.
         """
         if not self._recordings:
             return
@@ -405,9 +405,7 @@ class Recorder:
     # -- serving other nodes
 
     def on_watched_groups(self, node: str, report: WatchedGroups) -> None:
-        """Start recording changes for the groups that clients of ``node`` watch, if they have a
-        replica here.
-        """
+        """Start recording key changes in the local replicas of the groups that ``node`` watches."""
         now = self._now()
         for group in filter(self._replicas.__contains__, report.groups):
             recording = self._record_for_peer(group, self._retention_s + PEER_TIMEOUT_S)

@@ -139,7 +139,7 @@ class _Topic:
     """Sequence number of the oldest event in ``queue``."""
     queued_bytes: int = 0
     gap: ResyncReason = ResyncReason.SLOW
-    """The reason that a watcher's ``resync`` event reports if the watcher has missed discarded
+    """The reason to report in the ``resync`` event of a watcher that has missed discarded
     events.
     """
 
@@ -201,8 +201,9 @@ class Watcher:
 
     @property
     def started(self) -> bool:
-        """Whether the stream has started, which requires that this node has confirmed that it is up
-        to date on all watched groups.
+        """Whether the stream has started.
+
+        It starts once this node is confirmed to be up to date on all watched groups.
         """
         return self._topic is not None
 
@@ -381,11 +382,9 @@ class Watches:
         self.counters = WatchCounters(self.recorder.used_bytes)
         self.max_stale_s = max(MIN_STALE_S, STALE_ELECTION_TIMEOUTS * settings.election_timeout)
         self.checked_at = -math.inf
-        """Monotonic time at which all watchers were last scheduled to check that this node is up to
-        date.
-        """
+        """Monotonic time of the last periodic staleness check of all watch streams."""
         self.queued_bytes = 0
-        """Memory used by the queued events of all topics."""
+        """Memory used by the queued events of all watch streams, in bytes."""
         self._watchers: dict[Watcher, None] = {}
         self._starting: dict[int, dict[Watcher, None]] = {}
         """The watchers whose streams have not started, indexed by the group whose history they are
@@ -493,9 +492,7 @@ class Watches:
     # -- histories
 
     def on_fresh(self, group: int) -> None:
-        """Start the streams of the watchers for whose groups this node is now confirmed to be up to
-        date.
-        """
+        """Start each pending watch stream if this node is now up to date on all of its groups."""
         for watcher in self._starting.pop(group, ()):
             for each in range(group, watcher.groups.stop):
                 if self.recorder.fresh_at(each) < watcher.opened_at:

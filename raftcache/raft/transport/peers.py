@@ -101,7 +101,7 @@ data that another node has accepted. Client requests and replies are limited to 
 always fit.
 """
 ATTACHMENT_BYTES: Final = 16 * 1024
-"""Size from which data is sent as it is, instead of being copied into a frame.
+"""Minimum size of data that is sent directly, instead of being copied into a frame.
 
 This applies to the fields that can be attachments (see ``messages.Attachments``), and to the body
 of a frame, which is otherwise concatenated with its length prefix.
