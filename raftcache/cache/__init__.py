@@ -16,7 +16,7 @@ Shared modules:
 - ``ops``: operations, results, and ``LogCommand``, the payload of a log entry.
 - ``command_batch``: encoded batches of operations for one group, and their results.
 - ``result_size``: enforces the size limit of results.
-- ``memory_errors``: the results and messages for writes that lack memory.
+- ``memory_errors``: the results and messages for writes that fail for lack of memory.
 - ``databases``: Redis databases, implemented as key prefixes.
 - ``errors``: ``RedisError``.
 

@@ -189,7 +189,8 @@ def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -
 
 
 def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> Sequence[int]:
-    """Return the indexes of the operations that may write a key with one of ``prefixes``.
+    """Return the indexes of the operations that may write a key that starts with one of
+    ``prefixes``.
 
     The test is conservative: the result can include operations that write no such key.
     """

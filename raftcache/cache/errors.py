@@ -21,8 +21,8 @@ class TooLargeError(LimitError):
 
 
 class KeyLockedError(Exception):
-    """An evaluation used a key that is not available yet, usually because a cross-group transaction
-    has locked it. The operation must be evaluated again later.
+    """A command or script accessed a key that is not available yet, usually because a cross-group
+    transaction has locked it. The operation must be evaluated again later.
     """
 
     def __init__(self, key: bytes | str) -> None:
@@ -32,7 +32,7 @@ class KeyLockedError(Exception):
 
 
 class CrossGroupError(Exception):
-    """An evaluation in one group used a key of another group."""
+    """A command or script running in one group accessed a key of another group."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(key)

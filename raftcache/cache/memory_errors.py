@@ -26,8 +26,8 @@ def with_group(result: Result, group: int) -> Result:
 
 
 def as_out_of_memory(result: Result) -> Result:
-    """Return ``result`` with its memory error changed to ``OUT_OF_MEMORY``, also in the nested
-    results that caused it.
+    """Return ``result`` with its memory error changed to ``OUT_OF_MEMORY``. The nested results that
+    caused the error are changed too.
     """
     status = Status.OUT_OF_MEMORY
     parts = (replace(x, status=status) if x.status is result.status else x for x in result.parts)
@@ -40,9 +40,7 @@ def rejecting_group(result: Result) -> int | None:
 
 
 def group_name(result: Result) -> str:
-    """Return the name of the group that rejected a write for use in an error message, such as
-    ``Group 3``.
-    """
+    """Return a label such as ``Group 3`` for the group that rejected a write."""
     group = rejecting_group(result)
     return "The key's group" if group is None else f"Group {group}"
 

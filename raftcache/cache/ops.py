@@ -303,10 +303,10 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     It is set only in group 0.
     """
     configured_memory: int = 0
-    """The node capacity that a majority of the members was last configured with, or 0. It is set
-    only in group 0.
+    """The memory capacity per node that was last configured on a majority of the members, or 0. It
+    is set only in group 0.
 
-    A change of this value ends the override ``memory_limit``.
+    A change of this value cancels the ``memory_limit`` override.
     """
 
     @property
@@ -314,20 +314,23 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
         """Prefixes of all keys that the settings protect from eviction.
 
         These include ``near_cache_prefixes``, because a key is evicted while a log entry is
-        applied, which is too late to revoke the clients' copies.
+        applied, which is too late to revoke the copies in clients' near caches.
         """
         return self.no_evict_prefixes + self.near_cache_prefixes
 
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
-    """Override the nodes' capacity, eviction policy or keyspace notification flags at run time.
+    """Override the nodes' memory capacity, eviction policy or keyspace notification flags at run
+    time.
 
     An empty policy leaves that setting unchanged. An override lasts until the setting changes in
     the node configuration and a ``Configure`` operation replicates the new value.
     """
 
     memory_limit: int | None = None
-    """New capacity of every node in bytes, 0 for the configured one, or None for no change."""
+    """New memory capacity of every node in bytes, 0 for the configured one, or None for no
+    change.
+    """
     policy: str = ""
     events: str | None = None
     """New ``notify_keyspace_events`` flags, or None to leave the current flags unchanged."""
@@ -464,7 +467,7 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     If it is empty, ``args`` is a single command, which runs as if a script had called it.
     """
     node: str = ""
-    """The client's node, from which the source code can be fetched."""
+    """The node that the client is connected to. The script's source can be fetched from it."""
     crosses_groups: bool = False
     """Whether the previous call of this script used undeclared keys of other groups, or a command
     on the whole keyspace such as ``KEYS``.
@@ -493,18 +496,18 @@ class Export(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
 
 
 class AcquireLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=46):
-    """A ``Get`` at the leader whose result the client may keep in its near cache.
+    """A ``Get`` at the leader that also requests a lease to keep the result in a near cache.
 
-    If the leader grants that (see ``cluster.replica.near_leases``), the result has one part. Its
-    ``version`` is the ID of the lease session, its ``number`` the duration of the lease in
+    If the leader grants the lease (see ``cluster.replica.near_leases``), the result has one part.
+    Its ``version`` is the ID of the lease session, its ``number`` the duration of the lease in
     milliseconds, and its ``ttl_ms`` the lifetime of the copy.
     """
 
     key: bytes
     holder: str
-    """The ID of the client's near cache connection, on which it receives revocations."""
+    """The ID of the connection on which the client receives near cache lease revocations."""
     node: str
-    """The ID of the node to which the client's revocation connection is open."""
+    """The ID of the node that serves the client's near cache connection."""
     user: str = ""
     """The client's ACL user, for metrics."""
 
@@ -678,7 +681,8 @@ class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
 class Packed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
     """A very large ``Atomic``, whose operations are encoded in chunks (see ``cluster.packing``).
 
-    It is always evaluated, and never logged. The ``parts`` of the result are chunks as well.
+    Only its effects are logged, never the operation itself. The ``parts`` of the result are chunks
+    as well.
     """
 
     key: bytes
@@ -745,7 +749,7 @@ class Change(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
 
 
 class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The idempotency session that an evaluated write has used, as recorded in an ``Effects``."""
+    """A write's use of an idempotency session, as recorded in an ``Effects``."""
 
     session: bytes
     seq: int
@@ -760,10 +764,10 @@ class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=44):
     """The outcome of operations that one node has evaluated (see ``cache.engine.overlay``).
 
-    Every replica checks that the state which the operations used is unchanged, and then installs
-    the changes. The result is ``OK``, with the amount by which the group's version counter has
-    advanced past ``version`` as ``number``. Otherwise nothing changes, and the result is
-    ``PRECONDITION_FAILED`` or ``LOCKED``: the operations must be evaluated again.
+    Every replica checks that the state used by the operations is unchanged, and then installs the
+    changes. The result is ``OK``, and its ``number`` is how far the group's version counter has
+    advanced past ``version``. Otherwise nothing changes, and the result is ``PRECONDITION_FAILED``
+    or ``LOCKED``: the operations must be evaluated again.
 
     As the first operation of a log entry, an ``Effects`` is installed at its own ``time_ms``,
     before the entry removes expired data.
@@ -772,8 +776,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     version: int
     """The group's version counter at the start of the evaluation."""
     steps: int
-    """Number of key versions that the operations have assigned, by which the version counter
-    advances.
+    """Number of key versions that the operations have assigned. The group's version counter
+    advances by this amount.
     """
     time_ms: int | None
     """The time of the evaluation on the group's replicated monotonic clock.
@@ -781,7 +785,7 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     It is None for an evaluation over several groups. TTLs then count from the installation.
     """
     unix_ms: int
-    """The Unix time of the evaluation in milliseconds, which determines the hash fields that have
+    """The Unix time of the evaluation in milliseconds. It determines which hash fields have
     expired.
     """
     changes: tuple[Change, ...] = ()
@@ -798,7 +802,9 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     """The keyspace notifications, as (event, key) pairs."""
     sessions: tuple[SessionUse, ...] = ()
     leases: tuple[tuple[bytes, int], ...] = ()
-    """Pairs of a key and the token that its refresh lease must still have, or 0 for no lease."""
+    """The refresh leases to validate, as (key, expected token) pairs. The token 0 means no
+    lease.
+    """
     entries: int = -1
     """The number of entries that the group must still store, or -1 if only ``reads`` is validated.
 
@@ -890,7 +896,8 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     The group's leader waits this much longer before it recovers the transaction.
     """
     unlocks: tuple[bytes, ...] = ()
-    """IDs of this group's votes on the read-only transaction that locked the keys for this one.
+    """IDs of this group's votes on a preceding read-only transaction, which locked the keys in
+    advance.
 
     The group commits that transaction, which releases its locks, directly before it votes. No write
     can therefore come between the two transactions.

@@ -4,8 +4,8 @@
  * ``server.resp.scripting.lua`` defines their behavior. Each function handles only the common, small
  * case, and otherwise calls the Python version before it has had any effect.
  *
- * These functions run without the GIL, and any call of the Lua API may leave them with ``longjmp``.
- * They therefore own no resources while they use that API. */
+ * These functions run without the GIL, and any call of the Lua API may exit them through ``longjmp``. They therefore
+ * own no resources while they use that API. */
 
 #pragma once
 

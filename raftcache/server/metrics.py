@@ -167,7 +167,7 @@ _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]],
     (
         "budget_bytes",
         _Gauge,
-        "Current memory budget of the group, which follows its demand.",
+        "Current memory budget of the group, which adapts to its memory demand.",
         lambda g: g.budget_bytes,
     ),
     ("hits", _Counter, "Total number of reads of a key that exists.", lambda g: g.hits),
@@ -236,7 +236,7 @@ _COUNTS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], float]], ...]] = (
     ),
     (
         "failed_validations",
-        "Total number of evaluations that this node repeated because their effects were outdated.",
+        "Total number of command evaluations repeated because their effects were outdated.",
         lambda m: m.failed_validations,
     ),
     (
@@ -485,12 +485,12 @@ def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
     memory = status.memory
     yield _Gauge(
         "raftcache_memory_capacity_bytes",
-        "Memory that this node's replicas share.",
+        "Memory capacity shared by this node's replicas.",
         value=status.capacity_bytes,
     )
     yield _Gauge(
         "raftcache_memory_resident_bound_bytes",
-        "Bound on `process_resident_memory_bytes` that follows from this node's settings.",
+        "Upper bound on `process_resident_memory_bytes`, derived from this node's settings.",
         value=memory.resident_bound_bytes,
     )
     yield _Gauge(
@@ -596,7 +596,7 @@ def _sequencer_metrics(sequencer: SequencerCounters) -> Iterable[Metric]:
     )
     yield _Counter(
         "raftcache_sequencer_aborted_epochs",
-        "Total number of epochs that a group rejected because of a lock, a limit or a failure."
+        "Total number of transaction epochs aborted because of a lock, a limit or a failure."
         " Their transactions are executed again.",
         value=sequencer.aborted_epochs,
     )
@@ -624,7 +624,7 @@ def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:
         events.add_metric([kind], count)
     resyncs = _Counter(
         "raftcache_watch_resyncs",
-        f"Total number of resync events, by reason: {', '.join(ResyncReason)}.",
+        f"Total number of watch resync events, by reason: {', '.join(ResyncReason)}.",
         labels=["reason"],
     )
     for reason in ResyncReason:
@@ -657,12 +657,12 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     )
     yield _Gauge(
         "raftcache_near_cache_sessions",
-        "Number of lease sessions, one per client and group, in the groups that this node leads.",
+        "Number of near cache lease sessions (one per client and group) on this node as leader.",
         value=sessions,
     )
     yield _Gauge(
         "raftcache_near_cache_session_bytes",
-        "Estimated memory of the lease sessions. The limit per group is max_near_cache_memory.",
+        "Estimated memory of near cache sessions. The limit per group is max_near_cache_memory.",
         value=size,
     )
     yield _Counter(
@@ -672,7 +672,7 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     )
     yield _Counter(
         "raftcache_near_cache_revocations",
-        "Total number of revocations that this node issued as leader, one per write and client.",
+        "Total number of near cache revocations issued as leader, one per write and client.",
         value=near.revocations,
     )
     yield _Counter(
@@ -683,7 +683,7 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     )
     timeouts = _Counter(
         "raftcache_near_cache_timeouts",
-        "Total number of leases that delayed a write until they expired, by the client's ACL user.",
+        "Total number of near cache leases that delayed a write until they expired, by ACL user.",
         labels=["user"],
     )
     for user, count in near.timeouts.items():
@@ -691,7 +691,7 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     yield timeouts
     seconds = HistogramMetricFamily(
         "raftcache_near_cache_write_wait_seconds",
-        "Time for which writes waited for revocations, or for the leases of a previous leader.",
+        "Time that writes waited for near cache leases to be revoked or to expire.",
     )
     seconds.add_metric([], near.wait_seconds.buckets(), near.wait_seconds.total)
     yield seconds

@@ -51,8 +51,8 @@ class OpsPlan:
 
     Args:
         confined: Whether the command may use keys that it does not declare. It is then submitted
-            only together with commands for the same group. Otherwise, it could be reordered against
-            a command of its pipeline that runs concurrently in the group of such a key.
+            only together with commands for the same group. Otherwise, it could be reordered with
+            another command of the pipeline that uses one of those keys.
     """
 
     __slots__ = ("confined", "ops", "render")

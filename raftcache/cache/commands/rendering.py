@@ -86,7 +86,7 @@ def array_of(parts: Iterable[Rendered]) -> Rendered:
 
 TOO_LONG: Final = (VALUE_TOO_LONG.value or b"").decode()
 OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
-"""Redis's exact text for a write that lacks memory, which clients match. An explanation follows."""
+"""Redis's exact out-of-memory error, which clients match. raftcache appends an explanation."""
 
 UNAVAILABLE: Final = "CLUSTERDOWN No leader accepted the command; it was not applied"
 

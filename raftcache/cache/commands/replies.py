@@ -211,12 +211,11 @@ class ReservedReply(chain[bytes]):
 
 
 class CollectionReply(chain[bytes]):
-    """An iterator over the encoded reply to a read of collections whose total size is
-    ``stored_bytes``.
+    """An iterator over the encoded reply of a command that reads collections.
 
-    The reply may exceed ``max_response_bytes``, up to a multiple of that size, so that any
-    collection can be read as a whole. An empty chunk means that the command has done some work, but
-    has no output yet.
+    The reply may exceed ``max_response_bytes``, up to a multiple of the collections' total size
+    (``stored_bytes``), so that any collection can be read as a whole. An empty chunk means that the
+    command has done some work, but has no output yet.
     """
 
     stored_bytes: int

@@ -1,7 +1,8 @@
 """The registry of Redis commands.
 
-A ``CommandSpec`` states every fact about a command and is the decorator that registers its handler.
-Dispatch, ACL checks, ``COMMAND`` and the command reference are all derived from these declarations.
+A ``CommandSpec`` declares all properties of a command and is the decorator that registers its
+handler. Dispatch, ACL checks, ``COMMAND`` and the command reference are all derived from these
+declarations.
 """
 
 from __future__ import annotations
@@ -174,8 +175,8 @@ class CommandSpec:
     find_keys: FindKeys | None = None
     """Function that extracts the keys if ``kind`` is ``Keys``. By default, it uses ``keys_at``."""
     reads_other_keys: Callable[[Sequence[bytes]], bool] | None = None
-    """Function that returns whether the arguments after the name make the command read keys that
-    they do not list (see ``Keys.lookup``). It may raise ``RedisError``.
+    """Function that returns whether a call reads undeclared keys, given the arguments after the
+    command name (see ``Keys.lookup``). It may raise ``RedisError``.
 
     Such a call requires permission to read all keys, and is evaluated like a write.
     """
@@ -199,8 +200,8 @@ class CommandSpec:
     The categories are otherwise derived from ``group`` and ``flags``.
     """
     subcommand_acl: Mapping[str, str] = field(default_factory=dict)
-    """Changes to the ACL categories of individual subcommands, in the format of ``acl``, which they
-    replace.
+    """Changes to the ACL categories of individual subcommands, in the format of ``acl``. They
+    override ``acl`` for those subcommands.
     """
     key_flags_for: Callable[[Sequence[bytes]], str | None] | None = None
     """Function that returns the key flags if the arguments change them, as ``SET ... GET`` does,
@@ -215,7 +216,8 @@ class CommandSpec:
     If this depends on the arguments, the value is a function of them.
     """
     any_key: Mapping[str, Literal["write", "any"]] = field(default_factory=dict)
-    """The permission that the user must have on all keys, by subcommand or ``""`` for the command.
+    """The permission that the user must have on all keys, by subcommand name. The name ``""``
+    stands for the command itself.
 
     This applies to commands that have no key arguments but can access any key. Redis allows them
     regardless of the user's key patterns.
@@ -223,7 +225,8 @@ class CommandSpec:
     current_acls: bool | str = False
     """Whether a connection or server command requires this node's ACLs to be up to date.
 
-    A string lists the subcommands that do, separated by spaces. All other commands always do.
+    A string limits the requirement to the listed subcommands, separated by spaces. Commands of
+    other categories always require up-to-date ACLs.
     """
     while_subscribed: bool = False
     """Whether a RESP2 client may run the command while it has subscriptions."""
@@ -472,7 +475,7 @@ class CommandSpec:
 
 
 COMMANDS_BY_NAME: Final[dict[str, CommandSpec]] = {}
-"""All commands, by lowercase name, which is how operations refer to them."""
+"""All commands, by lowercase name. Operations identify their command by this name."""
 TABLE: Final[dict[bytes, CommandSpec]] = {}
 """The commands that clients can call, by uppercase name.
 

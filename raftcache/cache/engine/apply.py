@@ -265,10 +265,10 @@ def _store_entry(
 
 
 def _retained_token(op: Set | Incr, old: Entry | None) -> int:
-    """Return ``Entry.token`` for the entry with which ``op`` replaces ``old``.
+    """Return ``Entry.token`` for the new entry when ``op`` overwrites ``old``.
 
     A write that is conditional on the fencing token comes from the lock's holder, and preserves the
-    token. Any other write starts a new holder.
+    token. Any other write assigns a new token.
     """
     if old is None or op.condition is None or op.condition.match is not Match.FENCING_TOKEN:
         return 0

@@ -122,8 +122,8 @@ def _key_work(op: Effects) -> int:
 
 
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
-    """Return whether the keys and other state from which the effects ``op`` were computed are
-    unchanged.
+    """Return whether the effects ``op`` are still valid: the keys and other state that they depend
+    on are unchanged.
     """
     table, get = cache.table, cache.table.get
     if op.staged is not None or (op.time_ms is not None and op.time_ms > table.time_ms):
@@ -250,7 +250,7 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
 
 
 def reserve(cache: Cache, op: Effects) -> None:
-    """Apply everything in ``op`` except the key changes.
+    """Apply the effects ``op``, except for their key changes.
 
     Advance the version counter, end the refresh leases of the written keys, and record the reads in
     the statistics and the eviction order.

@@ -4,8 +4,8 @@ Command handlers and Lua scripts are ordinary functions, yet they may run for se
 Lua worker process or need a key from another node. A fiber runs such code on its own stack (with
 greenlet), and returns to the event loop at each ``wait`` or ``checkpoint``.
 
-A thread would not do. The event loop would have to win back the GIL after every system call, which
-takes 5 ms each time, and the simulator could not reproduce the interleaving.
+Threads are unsuitable. The event loop would have to reacquire the GIL after every system call,
+which takes 5 ms each time, and the simulator could not reproduce the interleaving.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
         self.canceled = False
         self.suspended = False
         self.idle = False
-        """Whether the fiber is waiting for another node, which does not count as progress."""
+        """Whether the fiber is waiting for another node, and so may never make progress."""
 
     def run(self) -> None:
         """Call the function. This is the entry point for greenlet; use ``start`` instead."""

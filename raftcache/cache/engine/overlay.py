@@ -72,14 +72,13 @@ from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
-"""Maximum number of keys that were only read whose versions an ``Effects`` operation lists for
-validation.
+"""Maximum number of unmodified keys that an ``Effects`` operation lists for validation.
 
-Beyond this number, it requires that the whole group is unchanged (see ``Effects.entries``).
+Beyond this number, validation requires that the whole group is unchanged (see ``Effects.entries``).
 """
 MIN_SHARED_BYTES: Final = 128
-"""Minimum length of a string that the log refers to instead of repeating it, when a command changes
-only the key's name or expiration time.
+"""Minimum length at which a string is logged by reference instead of being copied. This applies
+when a command changes only the key's name or expiration time.
 """
 MAX_STORED_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of a reply that is stored for idempotent retries.
@@ -138,8 +137,8 @@ class _CacheView(Cache):
 
     time_ms = 0
     min_budget = 0
-    """The largest memory budget in bytes that a write rejected for lack of memory would have
-    needed, or 0 if none was rejected.
+    """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
+    rejected for lack of memory.
     """
 
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
@@ -181,7 +180,7 @@ class Overlay(Transaction):
         locks: The keys and idempotency sessions that cross-group transactions have locked.
         time_ms: The time of the evaluation, on the group's replicated monotonic clock.
         epoch_ms: The Unix time at which that clock read 0.
-        version: The value of the group's version counter after which new versions start.
+        version: The group's version counter. New key versions start above this value.
         owns: Returns whether a key belongs to the group.
     """
 
@@ -287,8 +286,8 @@ class Overlay(Transaction):
 
     @property
     def min_budget(self) -> int:
-        """The minimum memory budget in bytes that the writes rejected for lack of memory would have
-        needed, or 0 if none was rejected.
+        """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
+        rejected for lack of memory.
         """
         return cast(_CacheView, self.cache).min_budget
 
@@ -310,8 +309,9 @@ class Overlay(Transaction):
         return len(self._stored)
 
     def count_elements(self) -> int:
-        """Return the number of keys used, plus the number of elements in their collections, as
-        stored or as changed, whichever is larger. It may suspend the fiber.
+        """Return the number of keys used, plus the number of elements in their collections. A
+        changed collection counts with the larger of its old and new lengths. The call may suspend
+        the fiber.
         """
         total = 0
         for key, stored in checkpointed(self._stored.items()):
@@ -609,8 +609,8 @@ class Overlay(Transaction):
         return True
 
     def _own_cost(self, key: bytes) -> int:
-        """Return the memory of the entry for ``key`` if the running operation has written it,
-        otherwise 0.
+        """Return the memory usage of ``key`` if the running operation has written it, otherwise
+        0.
         """
         pending = self._pending.get(key)
         if pending is None or pending.entry is None or pending.entry[1] <= self._operation_base:
@@ -851,7 +851,7 @@ class Overlay(Transaction):
             return
         later = []
         while (latest := self._savepoint) is not keep:
-            assert latest is not None, "the savepoint has ended"
+            assert latest is not None, "the savepoint has been released"
             later.append(latest)
             self._savepoint, latest.outer = latest.outer, None
         for each in checkpointed(later[::-1]):  # oldest first, so that each key is copied once

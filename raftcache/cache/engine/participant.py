@@ -60,8 +60,8 @@ session (the stored result of a retryable write).
 
 
 _Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int, tuple[Event, ...]]
-"""A group's evaluated part of a transaction: its result, its changes, their memory cost in bytes,
-and its keyspace notifications.
+"""The outcome of one group's part of a transaction: its result, its changes, their memory cost in
+bytes, and its keyspace notifications.
 """
 
 
@@ -105,7 +105,7 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
     cost: int = 0
     """Memory used by ``changes``, in bytes."""
     events: tuple[Event, ...] = ()
-    """The keyspace notifications to emit at commit, if they were enabled at the vote."""
+    """The keyspace notifications to emit at commit, if they were enabled when the group voted."""
 
     @property
     def locks(self) -> Sequence[Lockable]:

@@ -45,7 +45,9 @@ _MAX_DROPS: Final = 1024
 
 _REJECTIONS: Final = (Status.INVALID, Status.STALE_SEQUENCE, Status.SESSION_MISMATCH)
 _RECORD_HEAD: Final = struct.Struct("<q16s")
-"""The sequence number and the operation's hash, which precede the result in a record."""
+"""The sequence number and the operation's hash, which precede the result in an idempotency
+session's record.
+"""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_result: Final = msgspec.msgpack.Decoder(Result).decode
 
@@ -187,7 +189,7 @@ class Sessions:
             self._drop_oldest()
 
     def _store(self, cache: Cache, session: bytes, record: bytes) -> None:
-        """Store ``record`` and mark its session as the most recently used."""
+        """Store ``record`` and mark its idempotency session as the most recently used."""
         if len(record) > SMALL_RECORD_BYTES:
             cache.add_work(len(record))
         self.table.store(session, Entry(record, cache.time_ms), False, True)

@@ -109,16 +109,16 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
 
 
 def remainder(op: Effects, last: Stage) -> Effects:
-    """Return the final log entry's operation for the effects ``op``, whose contents were logged in
-    the stages up to ``last``.
+    """Return the operation that completes the staged effects ``op``. ``last`` is their final
+    ``Stage``.
     """
     staged = last.transfer, last.index + 1
     return replace(op, changes=(), reads=(), missed=(), events=(), staged=staged)
 
 
 def store(staged: list[Stage], op: Stage) -> bool:
-    """Append the stage ``op`` to a replica's stored stages, and return whether it is the next in
-    sequence.
+    """Append ``op``, a chunk of large effects, to the chunks in ``staged``, and return whether it
+    is the next in sequence.
     """
     if not op.index:
         staged.clear()
@@ -129,7 +129,8 @@ def store(staged: list[Stage], op: Stage) -> bool:
 
 
 def discard(staged: list[Stage]) -> None:
-    """Discard the stored stages one at a time, so that the event loop can run in between.
+    """Discard the stored chunks of large effects one at a time, so that the event loop can run in
+    between.
 
     Freeing a million changes at once takes 200 ms.
     """

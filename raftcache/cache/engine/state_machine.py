@@ -230,8 +230,8 @@ class Machine:
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
         self._staged: list[Stage] = []
-        """The chunks of large effects that earlier log entries have stored, until the operation
-        that completes them is applied.
+        """The chunks of large effects from earlier log entries. They are kept until the final
+        operation is applied.
         """
         self._after_stages = False
         self._edited: set[bytes] = set()

@@ -73,8 +73,8 @@ class Transaction:
         On commit, their refresh leases (a client's right to recompute the value) are revoked.
         """
         self._ttl_changes: dict[bytes, int] = {}
-        """The keys of which the transaction has changed only the expiration time, each with the
-        resulting version.
+        """The resulting version of each key, if the transaction has changed only its expiration
+        time.
 
         A key that still has this version on commit keeps its refresh lease.
         """

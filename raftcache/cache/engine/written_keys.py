@@ -29,7 +29,7 @@ from raftcache.cache.ops import (
 )
 
 ALL_KEYS: Final = None
-"""The value that stands for every key of a group in a collection of keys."""
+"""A sentinel in a list of keys that stands for all keys of the group."""
 SINGLE_KEY: Final = LIGHT | {Execute, Query}
 """The common operation types that change only the key in their ``key`` field."""
 
@@ -46,10 +46,10 @@ _CHANGE_NO_KEY: Final = frozenset(
 def written_keys(
     op: Any, prefixes: tuple[bytes, ...], staged: Sequence[Stage] = ()
 ) -> list[bytes | None]:
-    """Return the keys with one of ``prefixes`` that ``op`` may change.
+    """Return the keys that ``op`` may change, limited to those that start with one of ``prefixes``.
 
-    The result is ``[ALL_KEYS]`` for a ``Clear``, and for any type of operation that this module
-    does not know. For a script, it has only the declared keys. Expiration and eviction are ignored.
+    The result is ``[ALL_KEYS]`` for a ``Clear``, and for any unrecognized operation type. For a
+    script, it has only the declared keys. Expiration and eviction are ignored.
 
     Args:
         staged: The stages that the group has stored (``Cache.staged``).

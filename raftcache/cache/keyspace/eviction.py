@@ -68,7 +68,7 @@ class PolicyTable(Protocol):
 
 
 BUDGET_PER_GHOST: Final = 1536
-"""Bytes of a group's memory budget that allow one key hash in the S3-FIFO ghost queue.
+"""Bytes of a group's memory budget per key hash allowed in the S3-FIFO ghost queue.
 
 A hash uses about 10% of this size, and does not count toward the budget.
 """

@@ -29,7 +29,7 @@ _SHIFT: Final = HASH_BITS - _BUCKET_BITS
 SLICE_KEYS: Final = 4096
 """Number of keys added to the index before yielding to the event loop, which takes about 2 ms."""
 SLICE_BYTES: Final = 4 * 1024 * 1024
-"""Approximate limit on the bytes of keys in one step of indexing, and in one page."""
+"""Approximate limit on the total key size per indexing step and per scan page."""
 _POSITION_BYTES: Final = 7
 _ENTRY_BYTES: Final = 56
 """Memory overhead per key in the ``SCAN`` index, in bytes, excluding the key itself."""

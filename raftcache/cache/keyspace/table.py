@@ -105,7 +105,7 @@ class Edit(NamedTuple):
 
 
 new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, Entry)
-"""A faster constructor for ``Entry`` that takes a tuple of all fields. It needs half the time."""
+"""A faster constructor for ``Entry`` that takes a tuple of all fields. It is twice as fast."""
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -428,9 +428,9 @@ class Table:
     def record_removal(self, key: bytes, version: int) -> None:
         """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
 
-        The table uses these records to determine since which version a key has been missing. They
-        include keys that were created and deleted within one transaction, epoch or ``Effects``,
-        because a client may have read and cached the value in between.
+        The table uses these records to determine the version at which a missing key was removed.
+        They include keys that were created and deleted within one transaction, epoch or
+        ``Effects``, because a client may have read and cached the value in between.
         """
         bucket = hash_of(key) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))
@@ -604,7 +604,7 @@ class Table:
         """
 
     def defragment(self, work: int) -> bool:
-        """Continue to move entries out of sparse memory, and return whether any remain to visit.
+        """Continue moving entries out of sparsely used slabs, and return whether work remains.
 
         This is a no-op in the Python table.
         """

@@ -53,7 +53,7 @@ An element that exceeds the byte limit is copied on its own.
 
 
 ALL_ELEMENTS: Final = 2**32
-"""The removal count with which a recorded change (a splice) deletes all elements of a container."""
+"""The removal count that makes a recorded change (a splice) empty the container."""
 _SPLICE_BYTES: Final = 6
 """Approximate encoded size of a recorded change (a splice), excluding its key and value."""
 

@@ -23,8 +23,8 @@ ELEMENT_BYTES: Final = 4
 PART_BYTES: Final = 4
 """Memory overhead of each nonempty container (part) of a collection."""
 LEAF_PART_BYTES: Final = 512
-"""Maximum size of a collection's container (part) that is accounted for as stored inline, without
-the overhead of B-tree leaves.
+"""Size up to which a collection's container (part) is counted as inline, without the overhead of
+B-tree leaves.
 
 The size includes ``ELEMENT_BYTES`` per element.
 """
@@ -35,8 +35,7 @@ Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A t
 leaf per ``LEAF_PART_BYTES``, but at most one per element.
 """
 EXPIRY_INDEX_BYTES: Final = 48
-"""Memory overhead of a collection that has members with TTLs, for its item in the expiration index.
-"""
+"""Memory overhead of the expiration index item for a collection with member TTLs."""
 _PATCHED_SPLICES: Final = 1024
 """Number of logged changes that ``Collection.patch`` applies before it lets the event loop run."""
 

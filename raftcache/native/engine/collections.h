@@ -256,8 +256,8 @@ static const char *command_name(PyObject *name)
     return valid ? PyUnicode_DATA(name) : "";
 }
 
-/* Run a command with the tuple ``args`` on ``old``, which is the key's value or NULL. The caller sets ``call->now_ms``
- * and ``call->resp2``, and must charge ``call->cost``.
+/* Run a collection command with the tuple ``args`` on ``old``, which is the key's value or NULL. The caller sets
+ * ``call->now_ms`` and ``call->resp2``, and must charge ``call->cost``.
  *
  * Returns the resulting collection, which is a copy if the command writes, and sets ``reply`` to the encoded reply.
  * Returns NULL if the command requires Python, and on a Python error. */

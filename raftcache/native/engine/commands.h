@@ -415,7 +415,7 @@ static int call_length(Call *call)
     return reply_count(call, call->parts[0]->count);
 }
 
-/* Convert the arguments ``start stop`` of ``LRANGE`` or ``ZRANGE`` to a half-open range of ranks. Returns false if they
+/* Convert the ``start stop`` arguments of ``LRANGE`` or ``ZRANGE`` to a half-open range of ranks. Returns false if they
  * are not integers. */
 static int parse_ranks(const Call *call, size_t *start, size_t *stop)
 {

@@ -1,4 +1,5 @@
-/* Tests for the key locks of cross-group transactions. ``Participant.blocks`` defines the behavior. */
+/* Checks of operations against the key locks of cross-group transactions. ``Participant.blocks`` defines the
+ * behavior. */
 
 #pragma once
 

@@ -11,8 +11,8 @@
 /* Maximum number of operations in an ``Atomic`` that C evaluates as a whole. For a longer one, Python calls C once per
  * operation. */
 #define MAX_STEP_OPERATIONS 64
-/* Minimum length of a string that the log refers to instead of repeating it, and the encoded size of a key's metadata.
- * Must match ``overlay.py``. */
+/* Minimum length at which a string is logged by reference, and the encoded size of a key's metadata. Must match
+ * ``overlay.py``. */
 #define MIN_SHARED_BYTES ((Py_ssize_t)knobs.min_shared_bytes)
 #define CHANGE_BYTES 32
 /* CPU cost of accessing one key, in work steps of about 1 us each. Must match ``execute.py``. */
@@ -268,8 +268,7 @@ static PyObject *current_state(const Step *step, PyObject *key)
     return state != NULL ? state : PyDict_GetItem(overlay_slot(step->overlay, OVERLAY_PENDING), key);
 }
 
-/* Return the committed entry of a key that the evaluation uses for the first time, and add the key to the overlay's
- * read set. */
+/* Return the committed entry of a key on its first use, and add the key to the overlay's read set. */
 static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
 {
     PyObject *overlay = step->overlay, *owns = native_item(step, NATIVE_OWNS), *value = NULL;

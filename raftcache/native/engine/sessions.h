@@ -5,8 +5,8 @@
 
 #include "apply.h"
 
-/* Limits on idempotency sessions: the size of a cheap record, and the number of sessions that are dropped at a time.
- * Must match ``sessions.py``. */
+/* Limits on idempotency sessions: the record size above which CPU cost is counted, and the number of sessions that are
+ * dropped at a time. Must match ``sessions.py``. */
 #define SMALL_RECORD_BYTES 256
 #define MAX_SESSION_DROPS 1024
 
@@ -16,9 +16,9 @@ typedef struct {
     Hash128 fingerprint;
 } RecordHead;
 
-/* Compute the hash by which a retry of the single-key operation in ``record`` is recognized, like
- * ``sessions.fingerprint``. The operation is encoded again first, because its encoding in the log may not be the
- * shortest one. Returns false if out of memory. */
+/* Hash the single-key operation in ``record`` so that retries can be recognized, like ``sessions.fingerprint``. The
+ * operation is encoded again first, because its encoding in the log may not be the shortest one. Returns false if out
+ * of memory. */
 static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *scratch, Hash128 *hash)
 {
     Operation op = operation_of(batch, record);

@@ -116,7 +116,7 @@ typedef struct {
     double unparsed_since;
 } Client;
 
-/* Return whether the client's user may not run the command at index ``kind`` of the protocol's table. */
+/* Return whether the client's user is denied the command at index ``kind`` of the protocol's command table. */
 static inline int is_denied(const Client *client, size_t kind)
 {
     PyObject *flags = client->denied;

@@ -17,11 +17,11 @@ _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNT
 
 /* -- from input to batches */
 
-/* Weight toward ``max_tick_operations`` of each operation in a pipeline for which Python has translated a command. In
- * other pipelines, each operation has the weight 1. */
+/* Amount that each operation counts toward ``max_tick_operations`` if Python has translated any command of its
+ * pipeline. Otherwise, an operation counts as 1. */
 #define PLANNED_WEIGHT 8
 
-/* Return whether the lowercase ``name`` is that of a command on a list, a sorted set or a stream. */
+/* Return whether the lowercase ``name`` names a list, sorted set or stream command. */
 static int is_queue_command(const char *name)
 {
     return name[0] == 'l' || name[0] == 'r' || name[0] == 'z' || name[0] == 'x';

@@ -126,7 +126,7 @@ static PyObject *callers_disconnected(Callers *callers, PyObject *unused)
     return flags;
 }
 
-/* Return a list with the number of operations of each client, in the order of the batch. */
+/* Return a list with the number of operations per client, in batch order. */
 static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
 {
     PyObject *lengths = PyList_New(0);
@@ -139,8 +139,7 @@ static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
     return lengths;
 }
 
-/* ``select(indexes)``: return a new ``Callers`` object with the clients of only the batch's operations at
- * ``indexes``. */
+/* ``select(indexes)``: return a new ``Callers`` object restricted to the operations at ``indexes``. */
 static PyObject *callers_select(Callers *callers, PyObject *iterable)
 {
     PyObject *indexes = PySequence_Fast(iterable, "indexes must be a sequence");

@@ -188,8 +188,8 @@ static int parse_idempotency_key(const FastPath *fastpath, const Client *client,
     return 1;
 }
 
-/* Parse the header fields into the condition of ``op``, ``session`` and ``length``, which is the Content-Length or -1
- * if it is absent. Returns false if Python must handle the request. */
+/* Parse the header fields into ``op`` (its condition), ``session`` and ``length``. ``length`` is the Content-Length or
+ * -1 if it is absent. Returns false if Python must handle the request. */
 static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
                         int64_t *length)
 {

@@ -102,7 +102,7 @@ static inline uint8_t *command_slot(Span name)
     }
 }
 
-/* Add the commands that were appended to ``RESP_COMMANDS`` since the last call to the hash table of names. */
+/* Add the new entries of ``RESP_COMMANDS`` to the hash table of command names. */
 static void index_commands(void)
 {
     while (resp_command_count < MAX_RESP_COMMANDS && RESP_COMMANDS[resp_command_count].name[0]) {

@@ -5,8 +5,8 @@
 
 #include "resp.h"
 
-/* Maximum total size of the arguments of a script's command that C handles. They are copied several times, and the
- * event loop cannot run in between. */
+/* Maximum total argument size for C to handle a script's command. The arguments are copied several times, and the event
+ * loop cannot run in between. */
 #define MAX_CALLED_BYTES (256 * 1024)
 
 /* Parse the ``count`` arguments that follow the key of a script's command into ``op``, which may then point into

@@ -169,7 +169,7 @@ class Selector:
     @cached_property
     def _prefix_matchers(self) -> list[Callable[[bytes], object]]:
         """For each access mode, a function that tests whether one of the user's key patterns
-        matches all keys with a given prefix.
+        matches all keys that start with a given prefix.
         """
         modes = (ANY, READ, WRITE, READ | WRITE)
         return [_matcher(filter(ends_with_star, self._patterns(mode))) for mode in modes]

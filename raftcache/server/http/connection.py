@@ -287,7 +287,7 @@ class HttpConnection(ClientConnection):
         super().resume_writing()
 
     def end_wait(self) -> None:
-        """End the long poll or stream that is in flight, if any (see ``request.long_lived``)."""
+        """End the long poll or stream in progress, if any (see ``request.long_lived``)."""
         if self._handler is not None:
             self._handler.end_wait()
 

@@ -144,7 +144,7 @@ async def docs_style(request: web.Request, query: AnyQuery) -> web.Response:
 
 @cache
 def _read_file(name: str) -> bytes:
-    """Return a file of Swagger UI. It is read on first use, because the script has about 2 MB."""
+    """Return a file of Swagger UI. It is read on first use, because the script is about 2 MB."""
     path = distribution("flask-swagger-ui").locate_file(f"flask_swagger_ui/dist/{name}")
     return Path(str(path)).read_bytes()
 

@@ -47,7 +47,7 @@ class Content(NamedTuple):
     headers: Json = {}  # noqa: RUF012 (never modified)
     """Response headers, as OpenAPI header objects."""
     example: Any = None
-    """A sample request body, with which ``/docs`` fills its form."""
+    """A sample request body that prefills the form in ``/docs``."""
 
 
 @dataclass(slots=True)

@@ -23,7 +23,7 @@ MAX_FIELDS_BYTES: Final = 32_768
 _MAX_LENGTH_DIGITS: Final = 19
 """Maximum number of digits in ``Content-Length``.
 
-aiohttp's parser takes a length of 2**64 - 1 for a request without a body, and accepts more leading
+aiohttp's parser treats a length of 2**64 - 1 as a request without a body, and accepts more leading
 zeros than ``int`` does.
 """
 
@@ -34,7 +34,9 @@ _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.~!$&'()*+,;=-]*)(?::[0-9]{0,
 def problem_for_error(
     error: BaseException, data: bytes, max_line_bytes: int, *, in_body: bool
 ) -> ProblemError:
-    """Return the problem for an error that aiohttp's parser raised for the input ``data``."""
+    """Return the ``ProblemError`` for an error that aiohttp's parser raised for the input
+    ``data``.
+    """
     assert isinstance(error, HttpProcessingError)
     reason = cross_protocol.rejection_reason(data) or error.message.partition("\n")[0]
     if in_body:
@@ -54,7 +56,9 @@ def problem_for_error(
 
 
 def incomplete_request() -> ProblemError:
-    """Return the problem for a request that ends before its headers or body are complete."""
+    """Return the ``ProblemError`` for a request that ends before its headers or body are
+    complete.
+    """
     return malformed(
         "The connection was closed before the request was complete. Nothing was applied."
     )
@@ -68,7 +72,7 @@ def _unknown_coding() -> ProblemError:
 
 
 def too_many_fields() -> ProblemError:
-    """Return the problem for headers that exceed a limit."""
+    """Return the ``ProblemError`` for headers that exceed a limit."""
     return malformed(
         f"The request exceeds the limit of {MAX_FIELDS} headers or {MAX_FIELDS_BYTES} header"
         " bytes.",
@@ -77,7 +81,9 @@ def too_many_fields() -> ProblemError:
 
 
 def too_much_framing() -> ProblemError:
-    """Return the problem for a chunked body whose chunk extension or trailer is too long."""
+    """Return the ``ProblemError`` for a chunked body whose chunk extension or trailer is too
+    long.
+    """
     return malformed(
         f"A chunk extension or the trailer section exceeds {MAX_FIELDS_BYTES} bytes. Nothing was"
         " applied.",

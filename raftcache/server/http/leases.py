@@ -157,7 +157,8 @@ async def _receive(
 async def read_with_lease(
     request: web.Request, key: bytes, holder: str, deadline: float
 ) -> tuple[Result, dict[str, str]]:
-    """Read ``key`` at the leader. Return the result, and the response headers with any lease.
+    """Read ``key`` at the leader. Return the result, and the response headers with any near cache
+    lease.
 
     A user without the ``lease`` permission for the key gets a plain read.
     """

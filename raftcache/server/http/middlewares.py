@@ -1,4 +1,4 @@
-"""The aiohttp middlewares, which every request passes in the order of ``MIDDLEWARES``."""
+"""The aiohttp middlewares, which process every request in the order of ``MIDDLEWARES``."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def render_problems(request: web.Request, handler: Handler) -> web.StreamR
 
 
 def _problem_for(error: web.HTTPClientError) -> ProblemError:
-    """Return the problem for an error from aiohttp's router or WebSocket handshake."""
+    """Return the ``ProblemError`` for an error from aiohttp's router or WebSocket handshake."""
     if isinstance(error, web.HTTPMethodNotAllowed):
         names = ", ".join(sorted(error.allowed_methods, key=_METHOD_ORDER.index))
         text = f"Allowed methods for this path: {names}."

@@ -191,7 +191,7 @@ class ProblemError(Exception):
         self._deleted = deleted
 
     def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
-        """Put the cause that ``find_reason`` returns, if any, into an ``unavailable`` problem."""
+        """Add the cause from ``find_reason``, if any, to an ``unavailable`` error."""
         if self.kind is ProblemType.UNAVAILABLE and (reason := find_reason()):
             self.detail = f"The operation was not applied: {reason}."
 

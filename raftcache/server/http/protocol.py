@@ -39,7 +39,7 @@ call parses.
 This bounds the time per call, because a body may consist of thousands of tiny chunks.
 """
 SMALL_REQUEST_BYTES: Final = 4096
-"""Maximum size of a request whose body is parsed with its headers, and whose handler is reused."""
+"""Request size up to which the body is parsed with the headers, and the handler is reused."""
 _ROUTED_SEGMENTS: Final = 8
 """Maximum number of path segments that aiohttp's router sees.
 
@@ -174,9 +174,7 @@ class SingleRequestHandler(web.RequestHandler):
         never be needed. WebSocket frames stay there while aiohttp's message queue is full.
         """
         self.wait: asyncio.Timeout | None = None
-        """The timeout of the long poll or stream that the endpoint handler is waiting in, if any
-        (see ``request.long_lived``).
-        """
+        """The timeout of the current long poll or stream, if any (see ``request.long_lived``)."""
         self.waited_s = 0.0
         """Time that the request has spent waiting in a long poll or stream, which is excluded from
         its latency.
@@ -365,7 +363,7 @@ class SingleRequestHandler(web.RequestHandler):
     # -- ending
 
     def end_wait(self) -> None:
-        """Interrupt the long poll or stream that the endpoint handler is waiting in, if any."""
+        """Interrupt the current long poll or stream, if any."""
         if self.wait is not None and not self.wait.expired():
             self.wait.reschedule(asyncio.get_running_loop().time())
 

@@ -1,4 +1,4 @@
-"""Functions with which endpoint handlers access their node and the parts of a ``web.Request``."""
+"""Helpers that give endpoint handlers access to the node and to the parts of a ``web.Request``."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ def json_response(payload: object, headers: Mapping[str, str] = {}) -> web.Respo
 
 
 def encode_response(response: web.Response, date: str) -> bytes:
-    """Encode a response for which aiohttp has no request (RFC 9112).
+    """Encode a response without an aiohttp request object (RFC 9112).
 
     This is the case on the fast path, and for errors that concern the whole connection.
 

@@ -26,7 +26,7 @@ _TYPE_NAMES: Final = re.compile(r"\b([Ee]xpected|got) `([a-z| ]+)`")
 _LOCATION: Final = re.compile(r"(.*) - at `(?:key` in `)?\$([^`]*)`", re.DOTALL)
 _ITEM_PATH: Final = re.compile(r"(?:\.\w+)?\[(\d+)\](.*)")
 _MAX_QUOTED: Final = 40
-"""Number of characters of an invalid value that a message repeats."""
+"""Number of characters of an invalid value that an error message quotes."""
 
 
 def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) -> str:

@@ -121,7 +121,7 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
 
 
 def _open(request: web.Request, query: WatchQuery) -> Watcher:
-    """Validate and authorize a request for a stream, and return its watcher."""
+    """Validate and authorize a watch request, and return its watcher."""
     server, user, may_read = server_of(request), user_of(request), None
     if (query.key is None) == (query.prefix is None):
         raise bad_request("Specify either key or prefix. Use prefix= to watch all keys.")

@@ -117,8 +117,8 @@ PlannedCommand = tuple[list[str], OpsPlan, User | None, "Connection"]
 """A command or transaction that is ready to execute, as ``(names, plan, user, connection)``.
 
 For a transaction, ``names`` lists the commands from ``MULTI`` to ``EXEC``. The plan holds the
-operations and builds the reply to the last command. The user is the one whose permissions
-were checked.
+operations and builds the reply to the last command. ``user`` is the ACL user whose permissions were
+checked.
 """
 
 _log: Any = structlog.get_logger("raftcache.server.resp")
@@ -159,7 +159,8 @@ def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
 
 @cache
 def _can_plan_early(command: CommandSpec) -> bool:
-    """Return whether ``command`` can be planned speculatively, although the plan may be discarded.
+    """Return whether ``command`` can be translated into operations speculatively, because
+    discarding them is harmless.
 
     This holds for commands on keys, unless they can block or they change the connection's state.
     """
@@ -246,7 +247,9 @@ class PendingReply:
         self.wait_for_returned(self.user)
 
     def record_messages(self, session: Session) -> None:
-        """If the command is a transaction that publishes messages, queue them for publication."""
+        """If the command is a transaction that publishes Pub/Sub messages, queue them for
+        publication.
+        """
         if type(self._plan) is PublishingPlan:
             self._plan.record(session, self._results)
 
@@ -537,7 +540,7 @@ class Connection(ClientConnection):
         groups: set[int] = set()
         """The groups that ``ops`` use.
 
-        It is tracked only once a command restricts the batch to one group.
+        The set is maintained only after a command restricts the batch to one group.
         """
         read_only = session.read_only
         sequenced = False  # whether the batch has a cross-group write
@@ -680,7 +683,9 @@ class Connection(ClientConnection):
         then(value)
 
     def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
-        """Start a new batch with a command whose asynchronous planning has produced ``plan``."""
+        """Start a new batch with ``command``, now that its handler has asynchronously produced
+        ``plan``.
+        """
         self._first_plan = command, plan
         self._backend.call_soon(self._resume_after_pause)
 
@@ -900,7 +905,9 @@ class Connection(ClientConnection):
             self.account_memory()
 
     def _reply_after_outcomes(self, replies: Sequence[bytes | PendingReply]) -> None:
-        """Publish the messages of the client's committed scripts, and then send ``replies``."""
+        """Publish the Pub/Sub messages of the client's committed scripts, and then send
+        ``replies``.
+        """
         if self.session.script_outcomes:
             self.busy, self.pending_finish = True, None
             self._wait_for(complete_outcomes(self.session), lambda _: self.reply(replies))
@@ -908,8 +915,8 @@ class Connection(ClientConnection):
             self.reply(replies)
 
     def hold_replies(self) -> None:
-        """Delay the replies that the fast path is rendering until the messages of the client's
-        scripts have been published.
+        """Delay the fast path's replies until the Pub/Sub messages from the client's scripts have
+        been published.
         """
         if not self.busy:
             self.busy, self.fastpath_eligible = True, False

@@ -34,8 +34,8 @@ Rendering may copy or process the values, and a pipeline can contain 1,000 such 
 def _is_plain_call(command: CommandSpec) -> bool:
     """Return whether the C extension can translate ``command`` into an operation.
 
-    This requires a command on one collection whose operation consists only of its name, key and
-    arguments.
+    The command must operate on one collection, and its operation must consist only of the name, key
+    and arguments.
     """
     return (
         command.kind is not None

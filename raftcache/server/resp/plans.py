@@ -59,7 +59,8 @@ class DeferredPlan(NamedTuple):
 
 
 class RestartTimeout:
-    """A request to restart the timeout of a large command, whose planning can take seconds.
+    """A request to restart the timeout of a large command, which can take seconds to translate into
+    operations.
 
     A multi-step command (see ``Steps``) yields this request. It has no effect once the command has
     run for ``max_command_time``.
@@ -88,7 +89,8 @@ A multi-step command (``Steps``) can delegate to it with ``yield from``.
 
 
 class PendingPlan(NamedTuple):
-    """A command that can be planned only after some asynchronous work, such as compiling a script.
+    """A command that can be translated into operations only after some asynchronous work, such as
+    compiling a script.
 
     The work must not change any key. Unlike with ``Steps``, the plan that ``steps`` returns can be
     batched with the following commands, or be a part of a transaction.

@@ -116,8 +116,7 @@ class Session:
         self.tracker: Tracker | None = None
         """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
         self.functions: FunctionTable | None = None
-        """The Lua functions that were read for the client's current batch, or None if not read yet.
-        """
+        """The Lua function table for the client's current batch, or None if not fetched yet."""
         self.script_outcomes: list[tuple[object, Outcome]] = []
         """The client's committed scripts whose Pub/Sub messages have yet to be published."""
         self.reset()

@@ -69,8 +69,8 @@ expand = core.expand if ENABLED else expand_in_python
 
 
 def _checksum(data: bytes, size: int, crc: int = 0) -> int:
-    """Return the CRC-64 of the first ``size`` bytes of ``data``, letting the event loop run in
-    between.
+    """Return the CRC-64 of the first ``size`` bytes of ``data``, letting the event loop run between
+    chunks.
     """
     for start in range(0, size, _CHECKED_BYTES):
         part = data[start : min(size, start + _CHECKED_BYTES)]

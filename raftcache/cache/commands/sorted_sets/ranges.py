@@ -96,8 +96,8 @@ def _lex_bound(text: bytes, after: bytes) -> bytes | None:
 def _scan_members(
     members: list[bytes], low: bytes, high: bytes | None, reverse: bool, offset: int
 ) -> range:
-    """Return the ranks that Redis selects for a lexicographical range in a small sorted set whose
-    members are not in lexicographical order.
+    """Return the ranks that Redis selects for a lexicographical range in a small sorted set. The
+    members need not be in lexicographical order.
 
     Redis searches linearly, from the end if ``reverse`` is set. It starts at the first member that
     satisfies the starting bound, skips ``offset`` members, and stops at the first member that

@@ -22,7 +22,7 @@ from raftcache.server.resp.session import Session
 
 
 class PublishingPlan(OpsPlan):
-    """The plan of a transaction whose only commands after the commit are ``PUBLISH`` commands.
+    """The plan of a transaction that defers only ``PUBLISH`` commands until after its commit.
 
     Such a transaction shares a batch with the other commands of its pipeline. Its messages are
     published together with those of scripts, after the batch is applied and before the replies are
@@ -37,7 +37,9 @@ class PublishingPlan(OpsPlan):
         self._messages, self._placeholder = messages, placeholder
 
     def record(self, session: Session, results: Sequence[Result]) -> None:
-        """Add the messages to ``session.script_outcomes`` if the transaction was applied."""
+        """Add the Pub/Sub messages to ``session.script_outcomes`` if the transaction was
+        applied.
+        """
         reply = self._reply
         try:
             parts = reply.plan.reply(results).split(self._placeholder)

@@ -237,8 +237,8 @@ class Tracker:
         """
         self._queued: list[tuple[CommandSpec, list[bytes]]] = []
         self._reading: dict[bytes, bool] = {}
-        """The keys that the client's commands in progress are reading or, without ``NOLOOP``,
-        writing.
+        """The keys being read by the client's current commands. Without ``NOLOOP``, the keys being
+        written are included.
 
         Each key maps to True if it has changed since the command was submitted.
         """
@@ -249,10 +249,10 @@ class Tracker:
         If so, the client's whole cache is invalidated after the replies to those commands are sent.
         """
         self._writing: dict[bytes, None] = {}
-        """The keys that the client's commands in progress write."""
+        """The keys being written by the client's current commands."""
         self._overwritten: dict[int, list[bytes]] = {}
-        """For each command in progress, by its position in the batch, the keys that it writes and
-        that the client may have cached.
+        """The written keys that the client may have cached, by the command's position in the
+        batch.
         """
         self._observed: list[tuple[bytes, int]] = []
         """Changes, as (key, version) pairs, that this ``NOLOOP`` client may have made itself.
@@ -351,8 +351,8 @@ class Tracker:
         The client receives them after the replies to those commands.
 
         Returns:
-            The invalidations for the client's own writes, by the position of the reply after which
-            the caller must send each.
+            The invalidations for the client's own writes, by reply position. The caller must send
+            each one after that reply.
         """
         self._take_deferred()
         names = [name for name, changed in self._reading.items() if changed]

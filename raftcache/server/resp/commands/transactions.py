@@ -93,13 +93,12 @@ _command = partial(CommandSpec, "transactions")
 CHUNK_ARGS: Final = 2048
 """Number of arguments that a large command processes before it yields to other clients."""
 LARGE_BYTES: Final = 16 * 1024 * 1024
-"""Memory use of the arguments above which a write command or a transaction is executed in chunks.
-"""
+"""Total argument memory above which a write command or a transaction is executed in chunks."""
 MAX_COSTLY_OPERATIONS: Final = 32_768
 """Limit on the expensive operations in a large transaction that is split into slices (see
 ``cluster.txn.slices``).
 
-An operation is expensive if it repeats a key or can have several keys. With more of them, a slice
+An operation is expensive if it repeats a key or can have several keys. Above this limit, a slice
 could be too large, so the sequencer evaluates the transaction instead.
 """
 WATCHED_KEY_BYTES: Final = 128
@@ -455,7 +454,9 @@ class _LargeTransaction:
         return self._packer.count
 
     def _paced(self, steps: Iterator[None]) -> Iterator[None]:
-        """Run ``steps``, and yield whenever the event-loop iteration has used up its time."""
+        """Run ``steps``, and yield whenever the event-loop iteration has used up its time
+        budget.
+        """
         for _ in steps:
             if self._tick.exhausted:
                 yield None
@@ -507,7 +508,7 @@ class _LargeTransaction:
 
     def _route(self) -> None:
         """Examine the keys of the recently added operations, to determine whether the transaction
-        spans groups and can be split.
+        spans groups and can be split into slices.
         """
         ops, self._unrouted = self._unrouted, []
         keys = [key for op in ops for key in keys_used(op)]

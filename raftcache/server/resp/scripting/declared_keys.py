@@ -1,4 +1,4 @@
-"""A check of Lua source code for the use of keys that a call does not declare.
+"""Static analysis of whether a Lua script may use undeclared keys.
 
 A pipeline's commands for different groups run concurrently. A script may run concurrently only if
 it is certain not to need a key of another group (see ``OpsPlan.confined``). The check is lexical

@@ -42,7 +42,7 @@ MAX_DENIALS: Final = 16
 """Maximum number of denials per script call that are recorded in ``ACL LOG``."""
 CALLS_PER_CHECKPOINT: Final = 32
 """Number of commands after which a script checks its key limit, and lets the event loop run if the
-iteration's time is used up.
+iteration's time budget is used up.
 """
 _UNKNOWN_COMMAND: Final = "ERR Unknown Redis command called from script"
 _WRONG_ARITY: Final = "ERR Wrong number of args calling Redis command from script"
@@ -115,7 +115,7 @@ class _ScriptSession(Session):
         self.database = op.database
         self.effective_user = unpack(op.user) if op.user else DEFAULT_USER
         self.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
-        """The Unix time of the evaluation."""
+        """The Unix time at which the script runs, in milliseconds."""
 
     def wall(self) -> float:
         return self.now_ms / 1000
@@ -369,7 +369,7 @@ class ScriptCommands:
     def _check_time(self) -> bytes:
         """Raise ``LimitError`` if the script has run for too long, and return ``OK`` otherwise.
 
-        The time counts from the first check, so that a short script does not read the clock.
+        The time is measured from the first check, so that a short script does not read the clock.
         """
         now, keys = self._backend.now(), self._overlay.keys_used
         if self._time_limit is None:
@@ -393,5 +393,5 @@ class ScriptCommands:
 
 
 def _count_elements(op: Eval, overlay: Overlay) -> int:
-    """Return the number of a script's arguments, keys and elements."""
+    """Return the total number of arguments, keys and collection elements that a script uses."""
     return len(op.keys) + len(op.args) + overlay.count_elements()

@@ -25,10 +25,10 @@ from raftcache.server.resp.session import Session
 
 
 class KeyspaceView:
-    """All keys of the cluster, as a script that runs on ``overlay`` sees them.
+    """All keys of the cluster, as seen by a script that runs on ``overlay``.
 
-    The methods must be called in a fiber. The overlay must span all groups, because a single
-    group's writes wait for its overlay, and the reads here may wait for those writes.
+    The methods must be called in a fiber. The overlay must span all groups. A single-group overlay
+    blocks the group's writes, and these reads could deadlock waiting for them.
 
     Args:
         check_limits: Raises ``LimitError`` if the script has written too much.
@@ -56,9 +56,7 @@ class KeyspaceView:
             raise LimitError(str(exc)) from None
 
     def _changes(self, database: int) -> Iterator[tuple[bytes, bool, bool]]:
-        """Yield each key of ``database`` that has uncommitted changes, with whether it existed
-        before and whether it exists now.
-        """
+        """Yield (key, existed before, exists now) for each uncommitted change in ``database``."""
         for key, (stored, exists) in self._overlay.changed_keys().items():
             if database_of(key) == database:
                 yield key, stored, exists

@@ -7,7 +7,7 @@ one script to the next.
 An ``Interpreter`` runs in one of two places (see ``runner``):
 
 - In the node's process, a watchdog (``native/lua_watchdog.h``) and ``guards.lua`` keep each
-  uninterruptible step short. A script that needs more raises ``IsolationRequiredError``.
+  uninterruptible step short. A script that exceeds these limits raises ``IsolationRequiredError``.
 - A worker process runs this file, and communicates with its node over a single socket (see
   ``runtime.subprocess_worker``). Before the first script arrives, a seccomp filter blocks access to
   everything else. This limits the damage from a vulnerability in Lua, such as CVE-2025-49844.
@@ -64,8 +64,8 @@ CALL_STEPS: Final = 100
 """Number of steps that one ``redis.call`` counts toward ``max_script_steps``."""
 _CALLBACK_STEPS: Final = 20
 IN_PROCESS_MEMORY_BYTES: Final = 32 * 1024 * 1024
-"""Memory above which a script moves to a worker process. This bounds the pauses of Lua's garbage
-collector.
+"""Memory usage above which a script is restarted in a worker process. This bounds the pauses of
+Lua's garbage collector.
 """
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
@@ -82,7 +82,7 @@ _CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
 _REPORT_INTERVAL_S: Final = 0.05
-"""Interval at which a running script has the node check its time limit (see ``POLL``)."""
+"""Interval at which the node checks the time limit of a running script (see ``POLL``)."""
 MAX_COMMAND_ARGUMENTS: Final = 2**16
 """Maximum number of arguments of one ``redis.call``. ``unpack`` returns fewer than 8,000."""
 _PYTHON_BYTES: Final = 512 * 1024 * 1024
@@ -91,8 +91,8 @@ _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
 """Lua memory usage above which a worker collects garbage as soon as a script has finished."""
 
 POLL, LOG, ACL_CHECK = -1, 0, 1
-"""Special values of the ``version`` argument of a ``CallNode``, which request a check instead of
-running a command.
+"""Special values of the ``version`` argument of a ``CallNode``, which request a check or a log
+message instead of running a command.
 """
 
 CallNode = Callable[[int, list[bytes]], bytes]
@@ -435,7 +435,7 @@ class Interpreter:
     # -- limits
 
     def spend(self, steps: int) -> None:
-        """Count work toward ``max_script_steps``, and let the event loop run if it is due."""
+        """Count work toward ``max_script_steps``, and let the event loop run periodically."""
         self._steps += steps
         if self._steps > self._poll_at_steps or self._clock() > self._poll_at:
             self._poll()
@@ -548,7 +548,7 @@ class Interpreter:
             self._abort = self._memory_error() if in_lua else error
 
     def _caught(self, from_python: bool) -> Any:
-        """Return the real error of a failed callback if Lua has caught its placeholder,
+        """Return the real error of a failed Python callback if Lua has caught its placeholder,
         ``_FAILURE``.
         """
         self._needs_reset = True
@@ -609,7 +609,7 @@ class Interpreter:
         return reply == b":1\r\n" if version else self._to_lua(reply, 0)[0]
 
     def _on_command_error(self, error: BaseException) -> bytes | None:
-        """Return the error reply for an exception of a ``CallNode``, or abort the script."""
+        """Return the error reply for an exception from a ``CallNode``, or abort the script."""
         reply = self._environment.error_reply(error)
         if reply is None:
             self._abort, self._needs_reset = self._abort or error, True
@@ -806,7 +806,7 @@ def _finished_generator() -> Generator[None, None, None]:
 
 
 def _overflows_stack(bytecode: io.BytesIO, spend: Callable[[int], None]) -> bool:
-    """Return whether a dumped function is or contains a variadic one with over 3 named parameters.
+    """Return whether Lua bytecode contains a variadic function with more than 3 named parameters.
 
     Lua 5.1 can write past its stack when such a function gets too few arguments (CVE-2014-5461).
     """
@@ -987,7 +987,7 @@ class _AbortedError(Exception):
 
 
 class Program:
-    """The protocol of a worker, in which the node and the worker send messages in turn.
+    """The worker's side of the script protocol, in which node and worker alternate messages.
 
     A request is a MessagePack list of the arguments of ``Interpreter.run``, with a random seed in
     place of ``call_node``. A query is a MessagePack list of the arguments of a ``CallNode``. The
@@ -996,7 +996,7 @@ class Program:
     Args:
         arguments: The command line: the two ``ScriptLimits``, the maximum size of a command or
             reply, the Redis version, and the path of the C extension (empty in pure Python).
-        real: Whether this is a process of its own, with a clock, unlike in the simulator.
+        real: Whether the worker is a separate process with a clock. False in the simulator.
     """
 
     def __init__(self, arguments: Sequence[str], *, real: bool = False) -> None:

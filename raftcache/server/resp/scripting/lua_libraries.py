@@ -225,7 +225,7 @@ _SHORT_ESCAPES: Final = {8: b"\\b", 9: b"\\t", 10: b"\\n", 12: b"\\f", 13: b"\\r
 
 
 class Json:
-    """The ``cjson`` library, with the settings that one script has made."""
+    """The ``cjson`` library, with the settings of one script."""
 
     def __init__(self, context: Context) -> None:
         self._context, self._settings = context, _JSON_DEFAULTS

@@ -1,4 +1,4 @@
-"""The part of a script's result that the client's node acts on, besides the reply.
+"""The side effects of a script that the client's node must process, such as Pub/Sub messages.
 
 The leader cannot publish a script's messages, because they must not be sent before the commit and
 must stay in order with the client's other messages. It returns them in the result, together with
@@ -81,7 +81,8 @@ def _record(session: Session, op: Eval, result: Result) -> None:
 
 
 def complete_outcomes(session: Session, count: int | None = None) -> Waiting[None]:
-    """Publish the messages of the client's committed scripts, and complete their flushes.
+    """Publish the Pub/Sub messages of the client's committed scripts, and complete their database
+    flushes.
 
     Args:
         count: The number of leading items of ``session.script_outcomes`` to process, or None for

@@ -2,7 +2,7 @@
 
 A script runs in the node's process unless the caller or ``script_isolation`` requires a worker. If
 it then needs a feature or an amount of work that cannot be bounded there, it is rolled back and run
-again in a worker. Both places give the same results (see the ``lua`` module).
+again in a worker. The results are the same in both processes (see the ``lua`` module).
 
 Scripts run in fibers, and are suspended every few milliseconds. Each suspended script has its own
 interpreter or worker, so a long script does not delay the scripts of other groups.
@@ -44,14 +44,14 @@ MAX_INTERPRETERS: Final = 8
 MAX_WORKERS: Final = 8
 """Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
 NEW_WORKER_DELAY_S: Final = 0.25
-"""Delay before another Lua worker is started while all workers are busy with the same scripts."""
+"""Delay before another Lua worker is started if no worker becomes idle."""
 MAX_ISOLATED_SCRIPTS: Final = 256
-"""Maximum number of scripts for which a node records that they needed a worker process."""
+"""Maximum number of scripts that a node records as requiring a worker process."""
 _MAX_SKIPPED_RUNS: Final = 256
 _MIN_WORKER_TIMEOUT_S: Final = 1.0
 """Minimum time after which an unresponsive worker is killed.
 
-The time is otherwise ``max_script_time``.
+``max_script_time`` applies instead if it is longer.
 """
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
@@ -108,7 +108,7 @@ class _NoHost:
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
         if version != POLL:
-            raise RedisError("ERR commands cannot be called while a library is loaded")
+            raise RedisError("ERR commands cannot be called while a library is being loaded")
         self._time_limit.check(self._now())
         return OK
 
@@ -309,7 +309,7 @@ def _log_message(level: int, text: bytes) -> None:
 
 
 class _Inbox:
-    """The messages from a worker that a fiber has not taken yet."""
+    """The queue of unread messages from a Lua worker process."""
 
     def __init__(self) -> None:
         self._messages: deque[bytes | WorkerError] = deque()
@@ -336,7 +336,7 @@ class _Inbox:
 
 
 class _WorkerPool:
-    """A node's worker processes, and the fibers that wait for one.
+    """A node's Lua worker processes, and the fibers that wait for one.
 
     Short scripts share one worker. Another is started only if long scripts occupy all of them.
     """

@@ -73,8 +73,8 @@ def library_script(source: bytes) -> Script:
 
 
 def script_of(source: Source, function: bytes) -> Script:
-    """Return the ``Script`` that calls ``function`` in the valid library ``source``, or that runs
-    the valid script ``source`` if ``function`` is empty.
+    """Return the ``Script`` that calls ``function`` in the library ``source``, or that runs
+    ``source`` itself if ``function`` is empty. The source must be valid.
     """
     script: Script | None = source.parsed
     if script is None:
@@ -175,8 +175,8 @@ def plan_eval(
 
 
 def check_read_only(no_writes: bool) -> None:
-    """Raise ``RedisError`` unless a script or function that a command such as ``FCALL_RO`` calls
-    has declared the flag ``no-writes``.
+    """Raise ``RedisError`` unless the script or function has the ``no-writes`` flag, which commands
+    such as ``FCALL_RO`` require.
     """
     if not no_writes:
         raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
@@ -244,7 +244,7 @@ def check_numkeys(count: int, args: list[bytes]) -> int:
         raise RedisError("ERR Number of keys can't be negative")
     if count > MAX_KEYS:
         raise LimitError(
-            f"ERR a script declares at most {MAX_KEYS} keys, got {count}; pass the others in ARGV"
+            f"ERR a script can declare at most {MAX_KEYS} keys, got {count}; pass the rest in ARGV"
         )
     return count
 

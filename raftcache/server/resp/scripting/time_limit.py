@@ -2,7 +2,7 @@
 
 The writes to a group wait while one of its scripts runs, so an endless loop must end soon. A fixed
 limit would also end a script that works through a long queue. ``max_script_time`` is therefore
-extended in proportion to the keys and elements that a script has.
+extended in proportion to the keys and elements that a script uses.
 """
 
 from __future__ import annotations
@@ -18,12 +18,11 @@ KEY_S: Final = 0.005
 may have to be read from another node.
 """
 ELEMENT_S: Final = 25e-6
-"""Additional time that a script may run for each of its arguments, keys and elements."""
+"""Additional time that a script may run per argument, key and collection element."""
 CALL_S: Final = 100e-6
 """Extra time that a script may run for each command that it calls.
 
-The number of commands that count is limited to the number of the script's arguments, keys and
-elements.
+At most one command counts per argument, key and collection element.
 """
 
 

@@ -208,7 +208,7 @@ class BlockedCommand:
     def _wait(
         self, awaited: Sequence[WaitCondition], since: float
     ) -> Generator[DeferredPlan | None, Sequence[Result], bytes | None]:
-        """Join the wait queues, and stay in them until the command ends.
+        """Join the wait queues of the command's keys, and stay in them until the command ends.
 
         Returns:
             The reply, or None if the client must join the queues again. That happens if an attempt
@@ -369,7 +369,7 @@ class BlockedCommand:
             self._interrupt()
 
     def _interrupt(self) -> None:
-        """Wake the blocked command as soon as no leader can pop an element for it anymore."""
+        """Wake the blocked command once no group leader can still pop an element on its behalf."""
         if self._waiter is not None:
             self._backend.service.waits.interrupt(self._waiter)
 
