@@ -51,8 +51,8 @@ def encode(*arguments: bytes) -> bytes:
 
 
 class Kind(NamedTuple):
-    """A kind of value: the request that stores one key, and a lower bound on the memory that the
-    key counts toward the budget.
+    """A kind of value: the request that stores one key, and a lower bound on the memory charged for
+    that key.
     """
 
     request: bytes
@@ -206,7 +206,7 @@ class Run:
         self._while_overwriting(actions[phase])
 
     def _count(self, kinds: list[Kind]) -> int:
-        """Return how many keys of ``kinds`` fill the capacity."""
+        """Return the number of keys of ``kinds`` needed to fill the cache."""
         return self._capacity * len(kinds) // sum(kind.charged for kind in kinds)
 
     def _request(self, kinds: list[Kind], number: int, prefix: bytes = b"e") -> tuple[bytes, bytes]:
@@ -263,7 +263,7 @@ class Run:
         self._wait(lambda: self._written > target)
 
     def _wait_for_follower(self, index: int) -> None:
-        """Wait until a node is ready and has applied the entries that the leader has now."""
+        """Wait until a node is ready and has caught up with the leader's current log."""
         self._cluster.wait_until_ready(TIMEOUT_S)
         target = self._applied(0)
 
@@ -308,7 +308,7 @@ class Run:
             raise RuntimeError(f"raftcache {arguments[0]} failed: {result.stderr}")
 
     def stored_bytes(self) -> int:
-        """Return the memory that the entries of all groups count toward their budgets, in bytes."""
+        """Return the total bytes charged to the memory budgets of all groups."""
         status = cluster_status(self._cluster.urls[0]) or {"placement": []}
         return sum(group["bytes"] for group in status["placement"])
 

@@ -39,9 +39,7 @@ SETTLE_S = 0.5
 OBSERVE_S = 1.2
 """Minimum duration of the load after the fault."""
 RESUMED_S = 0.25
-"""The trial continues until every group has acknowledged a write within the most recent period of
-this length.
-"""
+"""A trial ends only when every group has acknowledged a write in the last ``RESUMED_S`` seconds."""
 TIMEOUT_S = 20.0
 
 

@@ -40,13 +40,11 @@ from raftcache.testing.local_cluster import cluster_status
 KEYS = 10_000
 VALUE = "v" * 100
 SESSIONS = 1000
-"""Number of idempotency keys that the requests with a sequence number use in rotation."""
+"""Number of idempotency keys used in rotation by requests with a sequence number."""
 MAX_IDEMPOTENCY_KEYS = 100_000
 """Default value of the setting ``max_idempotency_keys``."""
 HEADROOM = 2
-"""Number of requests to prepare for a load whose requests are valid only once, as a multiple of the
-number of plain writes in one run.
-"""
+"""Number of single-use requests to prepare, as a multiple of the plain writes in one run."""
 SUCCEEDED = '"succeeded":true'
 
 Json = dict[str, Any]
@@ -60,7 +58,7 @@ class Target:
         self.addresses = partial(system.addresses, through)
         self._first_address = self.addresses()[0]
         self.count = 0
-        """Number of requests to prepare for a load whose requests are valid only once."""
+        """Number of single-use requests to prepare for a run."""
 
     def call(self, path: str, body: object, headers: dict[str, str] | None = None) -> Any:
         """Send a JSON ``POST`` request and return the decoded response."""
@@ -85,7 +83,7 @@ class Target:
         return self.store(names("once", self.count))
 
     def unused(self) -> list[str]:
-        """Return one key for each request of a run that has never been written."""
+        """Return a new, unwritten key for each request of a run."""
         return names(uuid.uuid4().hex[:4], self.count)
 
     def rotation(self) -> list[tuple[str, str, int]]:
@@ -151,7 +149,7 @@ class RaftcacheTarget(Target):
                 increment(f"{next(numbers):013d}", 1000)
             if increment(name, 1) != result:
                 return
-        raise ComparedSystemError("raftcache: the idempotency records are below their limit")
+        raise ComparedSystemError("raftcache: could not reach the limit on idempotency records")
 
     def get(self) -> Replay:
         return Replay([_get(key) for key in names("key", KEYS)], 200, marker=VALUE)

@@ -93,7 +93,7 @@ def encode_resp(command: list[bytes]) -> bytes:
 
 
 def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
-    """Return by how many bytes per key the ``used_memory`` of an empty Redis server grows."""
+    """Fill an empty Redis server, and return the growth of ``used_memory`` in bytes per key."""
     with redis.Redis(unix_socket_path=str(socket)) as client:
         before = client.info("memory")["used_memory"]
         template = b"".join(map(encode_resp, commands_for_keys(commands, 1)))
@@ -166,7 +166,7 @@ def main() -> None:
     """Run each measurement in its own process."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=16, help="data to store per shape")
-    parser.add_argument("--shape", default="", help="part of the descriptions to select")
+    parser.add_argument("--shape", default="", help="measure only shapes with this substring")
     parser.add_argument("--churn", action="store_true", help="measure strings under eviction")
     parser.add_argument("--entries", type=int, default=1_000_000)
     parser.add_argument("--policy")

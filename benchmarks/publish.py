@@ -40,7 +40,7 @@ def git(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def changes(*command: str) -> str:
-    """Return the output or error of a Git command, applied to all files but the generated ones."""
+    """Run a Git command on all but the generated files, and return its output or error."""
     result = git(*command, "--", ".", *(f":!{path}" for path in OUTPUTS))
     return result.stdout + result.stderr
 
@@ -97,7 +97,9 @@ def section_process(name: str, quick: bool, pipe: Connection) -> None:
 
 
 def measure_section(name: str, quick: bool) -> dict[str, Any]:
-    """Run ``section_process`` with a time limit, and add the conditions to its results."""
+    """Run ``section_process`` with a time limit, and add the measurement conditions, such as
+    background load, to its results.
+    """
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=section_process, args=(name, quick, theirs))

@@ -6,7 +6,7 @@ Three measurements alternate in rounds, so that background load affects both sid
 
 - The duration of a near cache hit, and of a ``GET`` with redis-py.
 - The client's CPU time for an uncached ``get`` and ``set``, blocking and with asyncio.
-- The duration of a write to a key of which other processes hold copies, and to one without copies.
+- The duration of a write to a key cached by other processes, and to an uncached key.
 
 Redis replies before the client has started to wait. raftcache needs a round trip between its nodes,
 after which the client's CPU caches are colder, especially on a machine with few cores.
@@ -79,7 +79,9 @@ def holders(urls: list[str], count: int) -> Iterator[list[Connection]]:
 
 @contextlib.contextmanager
 def timing(count: int) -> Iterator[dict[str, float]]:
-    """Yield a dictionary that receives the duration and CPU time per call of ``count`` calls."""
+    """Time a block of ``count`` calls. The yielded dictionary receives the duration and CPU time
+    per call.
+    """
     result: dict[str, float] = {}
     started, cpu = time.perf_counter(), time.process_time()
     yield result
@@ -108,7 +110,7 @@ async def time_awaited_calls(count: int, function: Callable[[], Awaitable[object
 def time_writes(
     client: raftcache.Client, pipes: list[Connection], count: int, key: str
 ) -> RunResult:
-    """Measure writes to ``key``, each after every holder has obtained a copy of ``HELD``."""
+    """Measure writes to ``key``. Before each write, every near cache process caches ``HELD``."""
     durations = []
     for _ in range(count):
         while True:

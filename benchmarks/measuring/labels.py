@@ -1,4 +1,4 @@
-"""The names under which the scripts report deployments, and under which the page looks them up."""
+"""Deployment names, shared by the benchmark scripts and the benchmark page."""
 
 DEFAULT = "raftcache, default"
 """The configuration of ``make demo``, with clients connected to all nodes."""
@@ -17,4 +17,4 @@ NEAR_HIT = "raftcache, near cache hit"
 UNCACHED = "raftcache, no near cache"
 REDIS_PY = "redis-py, Redis alone"
 HELD_WRITE = "Write to a near-cache key"
-"""Name of the workload that compares writes to keys that are and are not in near caches."""
+"""Name of the workload that compares writes to keys with and without near cache copies."""

@@ -100,8 +100,8 @@ class CpuMonitor:
 def _cpu_between(before: _Ticks, after: _Ticks) -> float:
     """Return the CPU seconds that processes used between two samples.
 
-    The totals include processes that have exited, but lose the entire time of one that no parent
-    waited for. The time of the processes that are still running is therefore a lower bound.
+    The totals include an exited process only if its parent waited for it. The CPU time of the
+    running processes is therefore used as a lower bound.
     """
     total = sum(map(sum, after.values())) - sum(map(sum, before.values()))
     running = sum(max(0, own - before.get(pid, (0, 0))[0]) for pid, (own, _) in after.items())

@@ -23,7 +23,7 @@ class PrerequisiteError(Exception):
 
 
 def require(programs: Iterable[str]) -> None:
-    """Install those of ``programs``, which are keys of ``PACKAGES``, that are not on ``PATH``."""
+    """Install any of ``programs`` (keys of ``PACKAGES``) that are not on ``PATH``."""
     install_packages(PACKAGES[name] for name in programs if shutil.which(name) is None)
 
 

@@ -27,7 +27,7 @@ from tests.support.clients import packages
 Measured = tuple[Runs, dict[str, Any]]
 
 CLIENTS = 48
-"""Number of concurrent clients, which three nodes can share equally."""
+"""Number of concurrent clients. It divides evenly among three nodes."""
 COMMANDS = (
     *("GET", "GET, pipeline 16", "SET", "SET, pipeline 16", "HGETALL", "HINCRBY"),
     *("Rate-limit script", "Rate-limit script, pipeline 16", "Lock and release"),

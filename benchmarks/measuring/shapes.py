@@ -104,7 +104,7 @@ SHAPES: Final[dict[str, Callable[[], Commands]]] = {
     "stream, 200 left of 1,000": partial(_collection, "stream", 1000, kept=200),
     **{f"stream, {n:,} pending": partial(_pending, n) for n in (1, 1000)},
 }
-"""Functions that return the commands that create one key, by description.
+"""Factories for the commands that create one key, by description of its value.
 
 A number in a description counts the elements, which have 10 bytes unless it states otherwise.
 """
@@ -146,7 +146,7 @@ def fill(machine: Machine, commands: Commands, keys: int) -> None:
 
 
 def charged_bytes(commands: Commands) -> int:
-    """Return the memory that one key counts toward the memory budget."""
+    """Return the bytes charged to the memory budget for one key."""
     machine = Machine()
     fill(machine, commands, 1)
     return machine.stats.bytes

@@ -96,7 +96,8 @@ class ClientHost(ABC):
         """Return whether ``node`` has been healthy and reachable since the time ``since``."""
 
     def detect_hang(self, node: str, description: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which the timeout of a request to a healthy node is a violation.
+        """Return a context manager that reports a violation if a request to a healthy node times
+        out.
 
         By default, timeouts are ignored, because a busy machine can cause them at any time.
         """

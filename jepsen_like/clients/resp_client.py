@@ -35,7 +35,7 @@ return 1
 """
 
 PUSH_KINDS: Final = (b"message", b"pmessage", b"smessage", b"invalidate")
-"""The first elements of the push messages that do not reply to a command."""
+"""Types of the push messages that are not replies to a command."""
 
 Command = tuple[str | int | float | bytes, ...]
 

@@ -37,7 +37,7 @@ CYCLE_S: Final = 3.0
 """Length of the cycle in which each workload sends requests for a while and then pauses."""
 _NAMESPACE: Final = re.compile(r"~\d+~")
 _CYCLE_OFFSET_S: Final = ContextVar("cycle offset", default=0.0)
-"""The time within the cycle at which the current task's workload starts to send requests."""
+"""Offset within ``CYCLE_S`` at which the current task's workload starts sending requests."""
 
 
 class LiveHost(ClientHost):
@@ -154,11 +154,11 @@ class FeatureRounds:
 
     @property
     def checks(self) -> dict[str, int]:
-        """For each workload, how many replies, messages or other items it has checked."""
+        """Number of replies, messages or other items checked by each workload."""
         return {name: self._counts[FEATURES[name].counter] for name in self._names}
 
     def start(self) -> None:
-        """Start a round."""
+        """Start a round of the feature workloads."""
         if not self._names:
             return
         self._rounds += 1

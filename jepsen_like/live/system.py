@@ -73,8 +73,8 @@ class FaultKind(enum.StrEnum):
 
 
 FEATURES: Final = "features"
-"""The capability in ``System.operations`` that shows that a system supports the feature workloads
-(see ``Featured``).
+"""The entry in ``System.operations`` that declares support for the feature workloads (see
+``Featured``).
 """
 ANY_NODE: Final = ""
 """Wildcard for the ``source`` argument of ``Network.reach``.

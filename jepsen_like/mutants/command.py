@@ -100,7 +100,7 @@ def _run(selected: list[Mutant], arguments: argparse.Namespace) -> int:
 
 
 def summarize(results: list[dict[str, Any]]) -> str:
-    """Return Markdown tables of each recorded set's score, and of each mutant's first run."""
+    """Return Markdown tables with the score of each mutant set and the first run of each mutant."""
     sets: dict[str, dict[str, list[dict[str, Any]]]] = {}
     for each in results:
         if "mutant" in each:

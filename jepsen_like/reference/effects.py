@@ -15,7 +15,7 @@ from raftcache.cache.types.collection import TYPES
 
 
 def joined(effects: Effects, stages: list[Stage]) -> Effects:
-    """Return ``effects`` with the contents of ``stages``."""
+    """Return ``effects`` with its changes, reads and events reassembled from ``stages``."""
     changes: dict[bytes, Change] = {}
     for change in (each for stage in stages for each in stage.changes):
         before = changes.get(change.key)

@@ -113,7 +113,7 @@ class EntryGenerator:
         self._collections = CommandGenerator(rng, lambda: f"v{rng.randrange(100)}")
         self._kind = rng.choice(COLLECTIONS)
         self.series_keys = [f"series-{name}" for name in KEYS]
-        """The keys of the collections that the longer series of commands access."""
+        """Keys of the collections reserved for the command series of ``_series``."""
         self._scenario: Iterator[Sequence[Op]] = iter(())
         """The remaining steps of the scenario in progress.
 
@@ -190,8 +190,8 @@ class EntryGenerator:
         return Prepare(b"txn%d" % self._rng.getrandbits(32), ((0, until_ms),), until_ms, part)
 
     def _race(self) -> Iterator[Sequence[Op]]:
-        """Yield the log entries of a scenario in which a key changes after a command on it was
-        evaluated, but before its effects are applied.
+        """Yield the log entries of a race: a key changes after the leader has computed a command's
+        effects, but before they are applied.
         """
         rng = self._rng
         key, other = (b"race%d" % rng.getrandbits(32) for _ in range(2))

@@ -192,7 +192,7 @@ class Step(NamedTuple):
     position: int
     """Number of operations of the log entry that were applied before this change."""
     unix_ms: int
-    """The Unix time at which the change was made or evaluated."""
+    """The Unix time at which the change was applied, or computed by the leader."""
 
 
 class ReferenceSession(NamedTuple):
@@ -308,7 +308,7 @@ class ReferenceModel:
         effect if the transaction commits, or is None if the group voted to abort.
         """
         self.steps: list[Step] = []
-        """All changes of keys by the last log entry, in order."""
+        """All key changes made by the last log entry, in order."""
         self._events: list[Event] = []
         """The keyspace notifications of the current operation."""
         self.used = 0
@@ -571,7 +571,7 @@ class ReferenceModel:
         )
 
     def _drop_outcomes(self) -> None:
-        """Drop the oldest outcomes of transactions while their voting deadline has passed."""
+        """Drop the oldest transaction outcomes whose voting deadline has passed."""
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
 
@@ -1597,7 +1597,7 @@ def same_request(op: Any, earlier: Any) -> bool:
 
 
 def has_call(op: Any) -> bool:
-    """Return whether ``op`` contains a Redis command or script, which a log entry must not."""
+    """Return whether ``op`` contains a Redis command or script. Neither is allowed in the log."""
     match op:
         case Prepare():
             return has_call(op.part)

@@ -84,8 +84,8 @@ def _plain_stream(stream: Any) -> dict[str, Any]:
 
 
 def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
-    """Return ``value`` without what the independent model does not predict: expired hash fields and
-    the ``entries-read`` counters of streams.
+    """Return ``value`` without expired hash fields and ``entries-read`` counters, which the
+    independent model does not predict.
     """
     if value is None:
         return None

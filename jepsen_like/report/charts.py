@@ -24,7 +24,7 @@ CHAR_WIDTH: Final = 6.2
 """Approximate width in pixels of a character in the label of a fault bar."""
 
 MINUTES_FROM_S: Final = 600
-"""Duration from which the time axis is labeled in minutes."""
+"""Minimum run duration for which the time axis is labeled in minutes."""
 PALETTE: Final = (
     *("#1f77b4", "#e07b00", "#2a9d3f", "#c0392b", "#8a63b8"),
     *("#8c564b", "#d65fb0", "#9a9a00", "#17a2b8", "#1b2a49"),

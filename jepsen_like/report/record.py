@@ -29,7 +29,7 @@ def add_record_arguments(parser: argparse.ArgumentParser) -> None:
         " current commit and options",
     )
     parser.add_argument(
-        "--summary", action="store_true", help="print the file of --record as Markdown, and exit"
+        "--summary", action="store_true", help="print the --record file as Markdown, and exit"
     )
 
 

@@ -183,7 +183,7 @@ class Observer:
         """Handle the leader ``node`` advancing its commit index to ``index``."""
 
     def on_transfer(self, node: SimNode, group: int) -> None:
-        """Handle the leader ``node`` starting a leadership transfer."""
+        """Handle the start of a leadership transfer by ``node``."""
 
     def on_configured(self, node: SimNode, group: int) -> None:
         """Handle ``node`` applying a configuration entry."""

@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
 
 CYCLE: Final = 30
-"""Number of consecutive seeds that include every focus and every disaster scenario."""
+"""Number of consecutive seeds needed to cover all of ``FOCUSES`` and every disaster scenario."""
 TRIGGER_PROBABILITY: Final = 0.7
-"""Fraction of runs that inject faults at the coverage marks in the code of their focus."""
+"""Fraction of runs that inject faults at the coverage marks of the features under test."""
 REPEATS: Final = (2, 2, 4)
-"""Possible numbers of times that a run injects the main fault of its focus (see ``TOPICS``)."""
+"""Possible repeat counts for the main fault of the feature under test (see ``TOPICS``)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Focus:
     Their coverage marks trigger faults, and their buggify points and knobs are used more often.
     """
     faults: tuple[str, ...] = ()
-    """Fault families, or their prefixes, of which every run with this focus injects some."""
+    """Fault families, or their prefixes. Every run that tests this feature injects some of them."""
     fault_seconds: tuple[float, float] = (0.3, 1.5)
     """Minimum and maximum duration of these faults, in seconds."""
     options: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)
@@ -64,11 +64,13 @@ class Focus:
     min_seconds: float = 0.0
     """Minimum duration of fault injection, in simulated seconds."""
     clients: Callable[[SimRun], Iterable[Any]] = lambda run: ()
-    """Function that creates the clients of a tester, each of which is a ``SimWorkload``."""
+    """Factory for the ``SimWorkload`` clients that test this feature."""
     strict: bool = False
     """Whether all requests of the clients must succeed once the cluster has recovered."""
     rate: float = 30.0
-    """Approximate CPU cost of the clients, in operations of a worker per second."""
+    """Approximate CPU cost of the clients, as an equivalent number of worker operations per
+    second.
+    """
 
 
 _GROUPS: Final = {"groups": (2, 3, 4)}
@@ -212,7 +214,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
         settings=near.SETTINGS,
     ),
 }
-"""The focuses that add a tester: clients that check one feature, in addition to the workers."""
+"""Features that are checked by dedicated clients (testers), in addition to the workers."""
 
 TOPICS: Final[Mapping[str, Focus]] = {
     "elections": Focus(
@@ -267,10 +269,9 @@ TOPICS: Final[Mapping[str, Focus]] = {
         faults=("reconfigure", "misconfigure", "force-recovery", "stop", "replication"),
     ),
 }
-"""The focuses on a part of the cluster, such as elections, that the requests of any client
-exercise.
+"""Test conditions for cluster mechanisms, such as elections, that any workload exercises.
 
-The first item of ``faults`` is the main fault, which every run with that focus injects.
+The first item of ``faults`` is the main fault, which is always injected.
 """
 
 COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
@@ -280,9 +281,7 @@ COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
         faults=("snapshot", "crash-all", "crash-kill"),
     ),
 )
-"""The focuses on one type of collection, whose workload the workers run instead of those on
-strings.
-"""
+"""Test conditions for each collection type. Its workload replaces the string workloads."""
 
 SPECIAL: Final[Mapping[str, Focus]] = {
     "single-node": Focus(options={"nodes": (1,)}),
@@ -292,8 +291,7 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         faults=("partition-one", "snapshot"), options={"nodes": (5,), "replication": (3,)}
     ),
 }
-"""The focuses for runs with one node, without workers, or with nodes that lack a replica of some
-group.
+"""Test conditions for special configurations: a single node, no workers, or partial replication.
 
 Without workers, the only testers are ``FLUSH_TESTERS`` if the run has ``near``, and otherwise
 ``redis``. They can then send commands that flush or count all keys.
@@ -304,7 +302,9 @@ _FORWARDED: Final = frozenset(("pubsub", "tracking", "watch"))
 """
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
-"""Every focus by name. If the ``options`` of two conflict, the earlier one takes precedence."""
+"""All features that a run can concentrate on, by name. If their ``options`` conflict, the earlier
+entry takes precedence.
+"""
 
 _FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
@@ -316,13 +316,14 @@ _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
 )
 """The lists through which consecutive seeds rotate.
 
-A run takes one item from each list. An item is one or more focus names, separated by spaces.
+A run takes one item from each list. An item is one or more keys of ``FOCUSES``, separated by
+spaces.
 """
 
 
 def select_focus(number: int, rng: random.Random) -> set[str]:
-    """Return the names of the focuses (keys of ``FOCUSES``) for the ``number``-th seed that is not
-    a disaster run.
+    """Return the features to test (keys of ``FOCUSES``) for the ``number``-th seed, not counting
+    disaster runs.
     """
     # Each rotation repeats an item at its own interval, so that all combinations occur eventually.
     items = [
@@ -336,14 +337,14 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
 
 
 def code_of(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules and packages that the named focuses test."""
+    """Return the modules and packages that implement the features ``names``."""
     return tuple(module for name in names for module in FOCUSES[name].code)
 
 
 def focus_faults(
     rng: random.Random, names: Sequence[str], seconds: float, families: Sequence[str]
 ) -> list[Fault]:
-    """Return the faults for the named focuses, in a run that injects faults for ``seconds``.
+    """Return the faults that test the features ``names``, scheduled over ``seconds``.
 
     Args:
         families: The fault families that may be used.

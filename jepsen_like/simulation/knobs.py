@@ -254,8 +254,7 @@ cluster can be required to recover.
 """
 FREQUENT_PROBABILITY: Final = 0.5
 """Probability that a run lowers each limit in ``NATIVE_KNOBS``, ``SHARED_KNOBS``,
-``RARELY_REACHED_MODULES`` and the code that it concentrates on, and that it shortens the
-``TRANSACTION_TIMEOUTS``.
+``RARELY_REACHED_MODULES`` and the code under test. It also applies to ``TRANSACTION_TIMEOUTS``.
 
 These limits are lowered more often than the others in ``KNOBS``, either because few runs reach them
 or because lowering them does not slow down the run.

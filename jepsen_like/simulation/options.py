@@ -70,7 +70,7 @@ failures beyond the cluster's fault tolerance).
 If the user specifies any of these options, no seed selects a disaster scenario.
 """
 NODES: Final = (3, 3, 3, 5)
-"""Possible cluster sizes. The focus ``single-node`` selects the size 1."""
+"""Possible cluster sizes. With ``--focus single-node``, the size is 1."""
 REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
 """Possible replication factors for each cluster size. A factor of 0 means that every node
 replicates every group.

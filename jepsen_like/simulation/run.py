@@ -106,11 +106,11 @@ PAUSE_PROBABILITY: Final = 0.9
 Without the pause, simulating the requests of that phase takes a third of a run's total time.
 """
 MAX_QUIET_CALLBACKS: Final = 12_000
-"""Maximum number of event-loop callbacks in a run so far for which the testers keep running while
-the workers pause for recovery.
+"""Number of event-loop callbacks in a run above which the testers also pause while the cluster
+recovers.
 
-A run with so few callbacks has spent most of its time waiting for failed nodes, and its testers
-have checked little.
+A run with fewer callbacks has spent most of its time waiting for failed nodes, and its testers have
+checked little.
 """
 FAULT_FREE_S: Final = (0.2, 0.2, 1.0)
 """Possible durations of the fault-free load after recovery."""

@@ -57,8 +57,8 @@ ONE_TAG_PROBABILITY: Final = 0.6
 The leader of that group then evaluates the pipelines. Most other pipelines go to the sequencer.
 """
 EPOCH_PROBABILITY: Final = 0.8
-"""Fraction of the pipelines with two hash tags that end with two cross-group transactions, which
-the sequencer can commit together.
+"""Probability that a pipeline with two hash tags ends with two cross-group transactions, which the
+sequencer can commit together.
 """
 PLAIN_PROBABILITY: Final = 0.5
 """Fraction of the pipelines that end with a ``SET`` and a ``GET`` of a key that may be locked.
@@ -356,8 +356,8 @@ class PipelineClient(PooledClient):
     def _results(
         self, unit: Sequence[MicroOp], sizes: Sequence[int], replies: Sequence[Any]
     ) -> list[str | None] | None:
-        """Return the result of each access of a unit, or None if it was not applied because its
-        script was not loaded or a watched key had changed.
+        """Return the result of each read or append in ``unit``, or None if it was not applied
+        because its script was not loaded or a watched key had changed.
 
         Args:
             sizes: For each command of the unit, the number of accesses if it is a script,
@@ -408,7 +408,7 @@ def _tokens(value: Any) -> str:
 
 
 def _encode_unit(unit: Sequence[MicroOp], form: bytes) -> tuple[list[Args], list[int]]:
-    """Express the accesses of a unit as Redis commands.
+    """Encode the reads and appends in ``unit`` as Redis commands.
 
     Args:
         form: ``plain`` for a single command, ``MULTI``, ``WATCH`` for a transaction that is

@@ -93,7 +93,7 @@ class QueueRound:
     finished.
     """
     reads: list[QueueOperation] = field(default_factory=list)
-    """The entries that the client that uses ``XREAD`` received, and its timeouts, in order."""
+    """The entries received by the ``XREAD`` client, and its timeouts, in order."""
 
 
 def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
@@ -413,7 +413,7 @@ class QueueWorkload(SelfCheckingClient):
             await client.close()
 
     def _late_retries(self) -> int:
-        """Return the number of requests so far that were retried after their result was dropped."""
+        """Return the number of requests retried after their idempotency record was dropped."""
         return 0
 
     async def _check_fairness(

@@ -39,8 +39,8 @@ changes.
 """
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
-"""Number of attempts to resume a stream from a recent cursor (see ``RECENT_CURSOR_S``) after which
-at least one must have succeeded.
+"""At least one of this many attempts to resume a watch stream from a recent cursor (see
+``RECENT_CURSOR_S``) must succeed.
 
 This applies if the history is large and no gaps are injected.
 """
@@ -62,7 +62,7 @@ class _Creation(NamedTuple):
 
 
 class WatchStream:
-    """What one watcher watches, and its progress across connections."""
+    """The key or prefix of one watch stream, and its progress across connections."""
 
     def __init__(self, parameter: str, name: bytes, groups: range) -> None:
         self.target = f"/v1/watch?{parameter}={name.decode()}"
@@ -109,15 +109,15 @@ class WatchWorkload(SelfCheckingClient):
         self._list = next(self._names)
         self._creations: list[_Creation] = []
         self._created_before: dict[bytes, int] = {}
-        """For each key that the writer creates, the number of creations that were acknowledged
-        before its request was sent.
+        """For each new key, the number of key creations acknowledged before its own was
+        requested.
         """
         self._attempts = self._resumed = 0
 
     # -- what clients can know about the nodes; the simulator overrides these methods
 
     def _committed(self, group: int) -> int:
-        """Return an index that the log of ``group`` is known to have committed."""
+        """Return a lower bound on the commit index of ``group``."""
         del group
         return 0
 

@@ -1,4 +1,4 @@
-"""Return of unused memory to the operating system, and active defragmentation.
+"""Active defragmentation, and the release of unused memory to the operating system.
 
 When the sizes of the stored values change, a few remaining old values keep mostly empty pages
 resident. Entries and the nodes of collections are in slabs, and are moved out of the sparsest ones
@@ -35,8 +35,8 @@ MAX_STEP_S: Final = 0.02
 STEP_WORK: Final = 100_000
 """Number of hash table slots to defragment between two checks of the clock, about 0.5 ms."""
 RETRY_S: Final = 0.5
-"""Pause after a defragmentation pass that left much unused memory, because snapshots kept entries
-from being moved.
+"""Delay before the next defragmentation pass if snapshots prevented the last one from reclaiming
+enough memory.
 """
 RELEASED_SLABS: Final = 256
 """Maximum number of empty 64 KB slabs that one step returns to the operating system."""
@@ -45,7 +45,7 @@ TRIM_EFFORT: Final = 0.05
 
 
 class Defragmenter:
-    """A background task that keeps the resident memory of the process close to what it uses."""
+    """A background task that keeps resident memory close to allocated memory."""
 
     def __init__(self, node: Node) -> None:
         self._node, self._runtime = node, node.runtime
@@ -64,7 +64,7 @@ class Defragmenter:
         self.step()
 
     def stop(self) -> None:
-        """Stop the periodic calls."""
+        """Stop background defragmentation."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -94,10 +94,9 @@ class Defragmenter:
                 self._retry_at = now() + RETRY_S
 
     def _trim_malloc(self) -> None:
-        """Return the free pages of ``malloc`` to the operating system if the process is large and
-        they may have increased.
+        """Call ``malloc_trim`` if resident memory is high and has grown more than the stored data.
 
-        A small process keeps them, because large requests would cause page faults to get them back.
+        Otherwise, the free pages are kept, so that large requests reuse them without page faults.
         """
         started_at = self._runtime.now()
         if self._malloc_trim is None or started_at < self._trim_at:

@@ -108,8 +108,8 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     """Return whether the cluster is healthy.
 
     Every group must have a leader and be fully replicated, and every node must be ready.
-    Rebalancing must not be blocked, no group may be short of memory, and no group's
-    replicas may have conflicting state digests (hashes of their data).
+    Rebalancing must not be blocked, no group may have a memory alarm, and no group's replicas may
+    have conflicting state digests (hashes of their data).
     """
     has_leaders = all(group["leader"] is not None for group in queried["placement"])
     if queried["under_replicated"]:
@@ -126,7 +126,7 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
 def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
     """Return the memory state of the groups from the node that reports the most problems.
 
-    A node learns of the writes that other nodes have rejected with a delay of a few seconds.
+    Reports of rejected writes take a few seconds to reach the other nodes.
     """
     reports = [view["memory"] for view in (queried, *nodes.values()) if view is not None]
     worst = max(
@@ -243,7 +243,7 @@ def print_status(
         )
     if memory["alarm"]:
         rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
-        problem = "Writes were rejected recently" if rejected else "Memory is short"
+        problem = "Writes were rejected recently" if rejected else "Low memory"
         console.print(f"[red]{problem}[/red]: {escape(memory['alarm'])}\n")
     for name, reason in errors.items():
         console.print(f"[red]{name} is unreachable[/red]: {escape(reason)}\n")
@@ -263,8 +263,8 @@ def memory_notes(memory: ClusterView) -> list[str]:
         for field in ("recent_evictions", "recent_rejected_writes")
     )
     return [
-        f"Fullest group: {group['id']}, at {format_percent(group['bytes'], limit)} of the"
-        f" {format_bytes(limit)} that it can get ({format_bytes(pinned)} cannot be evicted).",
+        f"Fullest group: {group['id']}, at {format_percent(group['bytes'], limit)} of its"
+        f" {format_bytes(limit)} memory limit ({format_bytes(pinned)} cannot be evicted).",
         f"Last minute: {pluralize(evicted, 'key')} evicted, {pluralize(rejected, 'write')} rejected"
         " for lack of memory.",
     ]

@@ -1,4 +1,4 @@
-"""The driver of ``AsyncClient``. It is a separate module because asyncio is slow to import."""
+"""The I/O driver of ``AsyncClient``. It is a separate module because asyncio is slow to import."""
 
 from __future__ import annotations
 

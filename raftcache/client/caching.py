@@ -148,7 +148,7 @@ class Recaching:
                 await self._store(name, data, keys._ttl_ms, token)
                 return data
         except Conflict:
-            _log("not storing %r: it was invalidated, or computing it outlasted the lease", name)
+            _log("not storing %r: it was invalidated, or its refresh lease expired", name)
             return data
         except (OutOfMemory, TooLarge) as error:
             _log("not storing %r: %s", name, error)

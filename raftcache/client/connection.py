@@ -1,4 +1,4 @@
-"""HTTP/1.1 connections on non-blocking sockets, which both drivers can use.
+"""HTTP/1.1 connections on non-blocking sockets, for the blocking and asyncio clients.
 
 httptools (llhttp) parses the responses. Complete HTTP clients, including ``http.client``, take
 several times the CPU per request that redis-py does, and none of them reports whether a failed
@@ -54,7 +54,7 @@ class Node:
         if authorization:
             self.head += b"Authorization: %b\r\n" % authorization
         self.failures = 0
-        """Number of failed attempts. It selects among the addresses of the host name."""
+        """Number of failed attempts, used to rotate through the addresses of the host name."""
         self.reached = False
         """Whether the node has ever responded."""
 
@@ -119,9 +119,7 @@ class Connection:
         self.reusable = False
         """Whether the last response is complete and permits another request."""
         self.unread = b""
-        """The first bytes of a response that the client's fast path has received but left to the
-        regular parser.
-        """
+        """The start of a response that the client's fast path has read but not parsed."""
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
         self._poller = select.poll()
         self._poller.register(sock, select.POLLIN)

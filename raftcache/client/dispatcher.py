@@ -41,14 +41,13 @@ if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
 
 ATTEMPT_TIMEOUT_S: Final = 1.0
-"""Time after which a first attempt is abandoned, unless a quarter of the timeout is shorter."""
+"""Timeout of the first attempt of a request, capped at 25% of the client's timeout."""
 ATTEMPT_GROWTH: Final = 1.5
 """Factor by which the attempt timeout grows after each slow attempt, so that a slow request
 completes.
 """
 MIN_BYTES_PER_S: Final = 2_000_000
-"""Assumed minimum transfer rate, by which the timeout of an attempt with a large body is extended.
-"""
+"""Assumed minimum transfer rate, used to extend the timeout of requests with a large body."""
 NODE_TIMEOUT_FRACTION: Final = 0.8
 """Fraction of an attempt's timeout that is passed to the node as the ``timeout`` parameter."""
 MAX_NODE_TIMEOUT_S: Final = 60.0
@@ -64,7 +63,7 @@ A DNS name or a load balancer may select another node each time.
 MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
 PROBE_AFTER_S: Final = 0.1
-"""Idle time after which a connection is tested before a request that cannot be repeated."""
+"""Idle time after which a connection is checked before sending a non-retryable request."""
 DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
@@ -141,7 +140,9 @@ class Request:
         self.headers, self.body = headers, body
 
     def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
-        """Return the bytes of an attempt, with the ``timeout`` parameter unless it is 0."""
+        """Encode the HTTP request, with ``node_timeout`` as its ``timeout`` parameter unless it is
+        0.
+        """
         target, headers, body = self.target, self.headers, self.body
         if node_timeout and self.accepts_timeout:
             timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
@@ -164,7 +165,8 @@ class ProcessState:
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with its next sequence number."""
         self.computations: dict[Hashable, Any] = {}
-        """The ``get_or_compute`` calls in progress, which other callers for the same key wait for.
+        """The ``get_or_compute`` calls in progress. Other callers for the same key wait for
+        them.
         """
 
 
@@ -240,7 +242,7 @@ class Dispatcher:
         self._process = ProcessState()
 
     def close(self) -> None:
-        """Close the idle connections and reject further attempts."""
+        """Close the idle connections and reject further requests."""
         self.closed = True
         if self.near is not None:
             self.process()

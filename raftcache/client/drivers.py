@@ -1,4 +1,4 @@
-"""The two ways of waiting: by blocking the thread, or by suspending an asyncio task.
+"""I/O drivers, which wait either by blocking the thread or by suspending an asyncio task.
 
 Every operation is written once, as a coroutine that waits only through a ``Driver``. The methods of
 the blocking driver never suspend, so ``run`` executes such a coroutine without an event loop.
@@ -50,7 +50,7 @@ class Driver(Protocol):
         """Return the TCP addresses of a host, in the format of ``socket.getaddrinfo``."""
 
     async def admit(self, timeout: float) -> Callable[[], None] | None:
-        """Wait until another request may be in flight.
+        """Wait until the number of requests in flight is below the limit.
 
         Returns:
             The function to call when the request has ended, or None after the timeout.
@@ -91,7 +91,7 @@ class Driver(Protocol):
 
 
 class BlockingDriver:
-    """The driver of ``Client``."""
+    """The I/O driver of ``Client``, which blocks the calling thread."""
 
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
         poller = select.poll()

@@ -28,9 +28,7 @@ MAX_REQUEST_BYTES: Final = 8192
 MAX_RESPONSE_BYTES: Final = 16_384
 """Number of bytes to read from the socket, which is the maximum size of a TLS record."""
 RECENT_S: Final = 0.001
-"""Time after a response within which the client reuses a connection without testing that it is
-still open.
-"""
+"""Maximum idle time for which a connection is reused without checking that it is still open."""
 _match_head: Final = re.compile(
     rb'HTTP/1\.1 (?:20[01]|(404)) [^\r]*\r\n(?:(?:ETag: "(\d+)"|Content-Length: (\d+)'
     rb"|(?:Date|Content-Type|X-Content-Type-Options|Cache-Control|Raftcache-[\w-]+): [^\r]*)\r\n)*"
@@ -47,7 +45,9 @@ def attempt(dispatcher: Dispatcher, request: Request) -> Result:
 
 
 async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request) -> Result:
-    """Send a ``GET``, or a ``PUT`` with an idempotency key, and wait through ``driver``."""
+    """Send a ``GET``, or a ``PUT`` with an idempotency key, and await the response using
+    ``driver``.
+    """
     if (release := await driver.admit(0)) is None:
         return None
     try:

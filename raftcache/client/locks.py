@@ -55,9 +55,7 @@ class _Hold:
     def __init__(self, token: int, renewed_at: float, released: Event) -> None:
         self.token, self.released = token, released
         self.renewed_at = renewed_at
-        """Time at which the request for the acquisition or the last successful renewal was first
-        sent.
-        """
+        """Time at which the last successful acquire or renew request was first sent."""
         self.lost = False
         self.pid = os.getpid()
 

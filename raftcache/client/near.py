@@ -30,11 +30,13 @@ CLOCK: Final[int | None] = getattr(
 ``time.monotonic`` stops during a suspend, after which an expired lease would seem valid.
 """
 FORGET_AFTER_S: Final = 600.0
-"""Time after its expiration at which the client discards its record of a lease."""
+"""Time for which the client keeps its record of an expired near cache lease."""
 
 
 class _Lease:
-    """A lease from one group's leader. It covers all keys that were cached under its session ID."""
+    """A near cache lease from one group's leader. It covers all keys that were cached under its
+    session ID.
+    """
 
     __slots__ = ("until",)
 
@@ -77,7 +79,7 @@ class Copy:
 
 
 class NearCache:
-    """The copies of one process, and the state of the protocol. All methods are thread-safe.
+    """The cached keys of one process, and their leases. All methods are thread-safe.
 
     Args:
         copies: The store for the copies, which determines their eviction. It is emptied.
@@ -103,8 +105,8 @@ class NearCache:
         self._peek: Callable[[bytes], Copy] = MethodType(Cache.__getitem__, copies)
         self.lock = threading.Lock()
         self.holder: str | None = None
-        """The client ID that reads pass to request a lease, or None while the revocation connection
-        is down.
+        """The client ID with which reads request a near cache lease, or None while the WebSocket to
+        ``/v1/leases`` is disconnected.
         """
         self.prefixes: tuple[bytes, ...] = ()
         """Prefixes of the keys that the cluster allows to be cached."""
@@ -133,8 +135,8 @@ class NearCache:
     def _revalidate(self, copy: Copy) -> Copy | None:
         """Return ``copy`` if its lease has been renewed since the last check.
 
-        Only this counts as a use for the eviction policy, which therefore sees at most one hit per
-        lease period.
+        Only this call counts as an access for the eviction policy, which therefore sees at most one
+        hit per lease period.
         """
         with self.lock:
             if self.copies.get(copy.key) is not copy:
@@ -143,8 +145,8 @@ class NearCache:
             return copy if self.now() < copy.until else None
 
     def begin_read(self, key: bytes) -> Copy:
-        """Register a read that requests a lease. Call this before the request is sent, and call
-        ``end_read`` in any case.
+        """Register a read that requests a near cache lease. Call this before the request is sent,
+        and call ``end_read`` in any case.
         """
         copy = Copy(key, self.now())
         with self.lock:

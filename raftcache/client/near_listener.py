@@ -1,6 +1,6 @@
-"""The thread that receives the revocations for a near cache, on a WebSocket to any node.
+"""The thread that receives revocations of near cache copies, over a WebSocket to any node.
 
-It is a thread also under asyncio, so that a blocked event loop does not delay the writes of other
+A thread is used even under asyncio, so that a blocked event loop does not delay the writes of other
 processes. wsproto implements the WebSocket protocol.
 """
 
@@ -28,7 +28,7 @@ from raftcache.client.near import NearCache
 
 PING_INTERVAL_S: Final = 1.0
 SILENCE_S: Final = 3.0
-"""Time without data from the node after which the thread connects to another one."""
+"""Time without data after which the near cache listener connects to another node."""
 CONNECT_TIMEOUT_S: Final = 1.0
 RETRY_INTERVAL_S: Final = 0.2
 """Pause before reconnecting after the connection to every node has failed."""
@@ -37,9 +37,11 @@ REJECTED_INTERVAL_S: Final = 10.0
 permission.
 """
 STARTUP_WAIT_S: Final = 0.25
-"""Time for which the first reads of a process wait for the connection, so that they are cached."""
+"""Maximum time that initial reads wait for the near cache listener to connect, so that their
+results can be cached.
+"""
 STOP_WAIT_S: Final = 0.5
-"""Time for which closing the client waits for the thread to release the leases."""
+"""Maximum time that ``close`` waits for the listener thread to release the near cache leases."""
 
 _log: Final = logging.getLogger("raftcache.client")
 
@@ -49,7 +51,7 @@ class _RejectedError(Exception):
 
 
 class NearListener:
-    """A near cache together with its thread, which starts at the first read of each process.
+    """A near cache and its listener thread, which starts at the first read in each process.
 
     Raises:
         ValueError: Another client is using ``copies``.
@@ -57,7 +59,7 @@ class NearListener:
 
     def __init__(self, dispatcher: Dispatcher, copies: Cache[Any, Any]) -> None:
         if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
-            raise ValueError("The cache in near belongs to another client. Create one per client.")
+            raise ValueError("The near cache is in use by another client. Create one per client.")
         self.cache: NearCache = NearCache(copies)
         self._dispatcher = weakref.ref(dispatcher)
         self._stopped: bool = False
@@ -70,12 +72,12 @@ class NearListener:
         self._pid = os.getpid()
         self._thread: threading.Thread | None = None
         self._sockets: tuple[socket.socket, ...] = ()
-        """The two ends of the channel that wakes the thread when it must stop."""
+        """The socket pair that wakes the listener thread when it must stop."""
         self._connection: Connection | None = None
         self._starting_until = 0.0
 
     def after_fork(self) -> None:
-        """Discard the parent's copies, thread and sockets."""
+        """Discard the cached copies, thread and sockets inherited from the parent process."""
         self.cache.after_fork()
         for each in (*self._sockets, self._connection):
             if each is not None:
@@ -83,7 +85,9 @@ class NearListener:
         self._reset()
 
     async def holder_for(self, driver: Driver, key: bytes) -> str | None:
-        """Return the ID with which a read of ``key`` requests a lease, or None for a plain read."""
+        """Return the client ID for requesting a near cache lease on ``key``, or None for an
+        uncached read.
+        """
         if self._thread is None:
             self._start()
         while self._starting_until and monotonic() < self._starting_until:
@@ -234,7 +238,7 @@ _forking: Final = threading.local()
 
 
 def _before_fork() -> None:
-    """Keep other threads from modifying the caches, so that the child gets consistent ones."""
+    """Lock all near caches, so that the child process inherits them in a consistent state."""
     _forking.locks = [listener.cache.lock for listener in list(_listeners)]
     for lock in _forking.locks:
         lock.acquire()

@@ -1,4 +1,4 @@
-"""The operations on keys, written once for both drivers."""
+"""The operations on keys, shared by the blocking and asyncio clients."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """Number of operations, and size of their values, at which a batch is split."""
 MAX_LEASE_READS: Final = 8
-"""Number of keys that one ``get_many`` reads individually for the near cache. A batch grants no
-leases.
+"""Maximum number of keys that ``get_many`` reads individually to fill the near cache. Results of
+batch reads cannot be cached.
 """
 MAX_CONFLICT_INTERVAL_S: Final = 0.05
-"""Longest pause before an update or a transaction runs again."""
+"""Maximum delay before an update or a transaction is retried after a conflict."""
 DELETION_TIMEOUT_S: Final = 3600.0
 IF_ABSENT: Final = b"If-None-Match: *\r\n"
 _JSON: Final = b"Content-Type: application/json\r\n"

@@ -46,7 +46,7 @@ def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float
 
     Raises:
         TypeError: The duration is neither a number nor a ``timedelta``.
-        InvalidRequest: The duration is not positive. The message calls it ``name``.
+        InvalidRequest: The duration is not positive. The message includes ``name``.
     """
     value = duration.total_seconds() if isinstance(duration, timedelta) else duration
     try:
@@ -66,7 +66,7 @@ def milliseconds(duration: Duration, name: str = "ttl") -> int:
 
 
 def integer(value: int, name: str, minimum: int = -(2**63)) -> int:
-    """Return ``value`` as a signed 64-bit integer. The messages call it ``name``.
+    """Return ``value`` as a signed 64-bit integer. Error messages include ``name``.
 
     Raises:
         TypeError: The value is not an integer.

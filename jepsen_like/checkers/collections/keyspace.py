@@ -48,7 +48,7 @@ class Keyspace:
         """Return the modifiable data of ``key``, which is empty if the key is missing.
 
         Raises:
-            ErrorReplyError: The key has another type than ``kind``.
+            ErrorReplyError: The key is not of type ``kind``.
         """
         found, data = self.values.get(key) or (kind, [] if kind == "list" else {})
         if found != kind:

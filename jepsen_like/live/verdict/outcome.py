@@ -131,6 +131,6 @@ class RunOutcome:
     """
     program: ProgramExit | None = None
     feature_checks: dict[str, int] = field(default_factory=dict)
-    """For each feature workload, how many replies, messages or other items it has checked."""
+    """Number of replies, messages or other items checked by each feature workload."""
     usage: UsageLog | None = None
     """The resource usage of the nodes, in a soak test."""

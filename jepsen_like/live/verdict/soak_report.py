@@ -35,7 +35,7 @@ RESULTS: Final = {True: "**Keeps growing**", False: "Leveled off", None: "Not ch
 def write(
     directory: Path, run_summary: RunSummary, outcome: RunOutcome, arguments: Sequence[str]
 ) -> None:
-    """Write both files. ``arguments`` are those of ``python -m jepsen_like``."""
+    """Write ``soak.md`` and ``soak.svg``. ``arguments`` are those of ``python -m jepsen_like``."""
     assert outcome.usage is not None
     (directory / "soak.svg").write_text(render_timeline(outcome, outcome.usage), encoding="utf-8")
     text = render_markdown(run_summary, outcome.usage, arguments)

@@ -21,7 +21,7 @@ MIB: Final = 2**20
 RESTART_SHARE: Final = 2 / 3
 """Fraction of a soak test's duration during which faults may restart nodes."""
 MIN_PHASE_S: Final = 480.0
-"""Minimum duration of a phase for it to be checked. Bounded buffers take minutes to fill."""
+"""Minimum duration of a soak phase for the growth check. Bounded buffers take minutes to fill."""
 MIN_SAMPLES: Final = 5
 """Minimum number of resource samples in each quarter of a soak phase.
 

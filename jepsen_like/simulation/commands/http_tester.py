@@ -86,7 +86,7 @@ class HttpTester(Tester):
         self._keys = [tag + name for name in KEYS]
         self._states = [KeyspaceState()]
         self._session = f"{self._name}-{next(self._serial)}"
-        """The ``Idempotency-Key`` of the requests on these keys that have a sequence number."""
+        """The ``Idempotency-Key`` for requests with a sequence number on the current keys."""
         self._sequenced.clear()
 
     def _disconnect(self) -> None:

@@ -212,7 +212,7 @@ class KeyspaceState:
         to the key ends the lease, but the key's expiration does not.
         """
         self.recache_tokens: dict[QualifiedKey, int] = {}
-        """The token of each key's last lease that was granted to an HTTP client."""
+        """The token of the last refresh lease granted to an HTTP client, by key."""
         self.tokens: dict[QualifiedKey, int] = {}
         """Highest CAS token observed for each key, including deleted keys."""
         self.version = 0

@@ -66,7 +66,7 @@ class CounterRegister:
     versions: dict[int, int] = field(default_factory=dict)
     """The value that clients observed for each version (``ETag``) of the key."""
     reads: list[tuple[float, float, int]] = field(default_factory=list)
-    """The start time, end time and result of each read that no data loss can have affected."""
+    """The start time, end time and result of each read that is unaffected by data loss."""
 
 
 class DisasterWorkloads:

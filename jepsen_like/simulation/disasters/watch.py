@@ -1,4 +1,4 @@
-"""A watch stream that is followed through disasters, from node to node."""
+"""A watch client that resumes its stream on different nodes during disaster scenarios."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ EVENT_TIMEOUT_S: Final = 3.0
 
 
 class DisasterWatcher:
-    """Creates keys, and checks that a stream of their prefix has no gap without a ``resync``.
+    """Creates keys, and checks that a watch stream on their prefix reports every gap with a
+    ``resync``.
 
     Since the last ``resync``, the stream must report every new key that still exists, and every key
     that it has reported must still exist. A group that loses writes must thus cause a ``resync``.

@@ -33,8 +33,8 @@ class FaultContext:
         fault runs at a time.
         """
         self.busy_leader: str | None = None
-        """The leader that has just replicated a command, if the fault that is starting has waited
-        for that event.
+        """The target of a fault that was delayed until a command is replicated: the leader that has
+        just replicated one.
 
         The fault then targets this node.
         """

@@ -190,7 +190,7 @@ def _move(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _move_with_stale_leader(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Move replicas, and isolate or pause a leader at one of the steps until it is deposed."""
+    """Move replicas, and during the move isolate or pause a leader until it is deposed."""
     arm_trigger(context, rng, math.inf, LEADER_STEP_MARKS, ("depose",), rng.choice((1, 2)))
     _move(context, rng, seconds)
 

@@ -51,16 +51,18 @@ from raftcache.cluster.txn.overlay import UNCOMMITTED, ClusterOverlay
 
 
 class Evaluation(list[tuple[Any, Result]]):
-    """The operations that one overlay has evaluated, each with its result."""
+    """The operations evaluated on one ``Overlay`` of a state machine, each with its result."""
 
     def __init__(
         self, evaluated: Iterable[tuple[Any, Result]], notifies: bool, reply_bytes: int = 0
     ) -> None:
         super().__init__(evaluated)
         self.notifies = notifies
-        """Whether the overlay recorded keyspace notifications."""
+        """Whether keyspace notifications were recorded during the evaluation."""
         self.reply_bytes = reply_bytes
-        """``Prepare.reply_bytes``, if the operation is the part of a cross-group transaction."""
+        """``Prepare.reply_bytes``, if the operation is one group's part of a cross-group
+        transaction.
+        """
 
     def events_difference(self, found: Iterable[Event], steps: Iterable[Step]) -> str:
         """Describe how the logged notifications differ from those of a replay, if they do."""
@@ -72,8 +74,8 @@ class Evaluation(list[tuple[Any, Result]]):
 
 @dataclass
 class _CrossGroupEvaluation:
-    """A cross-group evaluation at the sequencer, and the parts of its effects that the groups have
-    validated so far.
+    """Cross-group operations evaluated by the sequencer, and the parts of their effects validated
+    so far.
     """
 
     evaluation: Evaluation
@@ -83,7 +85,7 @@ class _CrossGroupEvaluation:
     ``Entry.date``, both as Unix times), or None for a missing key.
     """
     remaining: int
-    """Number of parts of the effects that their groups have not validated yet."""
+    """Number of parts of the effects that still await validation by their group."""
     keys: dict[bytes, tuple[ReferenceEntry | None, ReferenceEntry | None, int]] = field(
         default_factory=dict
     )
@@ -142,13 +144,13 @@ class _CrossGroupEvaluation:
 
 
 class Evaluations:
-    """The evaluations whose effects have not been applied yet."""
+    """A record of the commands that leaders have executed, kept until their effects are applied."""
 
     def __init__(self) -> None:
         self._pending: dict[Any, list[Evaluation]] = {}
         self._parts: dict[Any, list[_CrossGroupEvaluation]] = {}
-        """The pending cross-group evaluations, indexed by each part of their effects that is not
-        validated yet.
+        """The pending cross-group evaluations, indexed by each unvalidated part of their
+        effects.
         """
         self.on_read_set: Callable[[Any, dict[bytes, int]], None] = lambda op, versions: None
         """A callback for each evaluated script or cross-group operation.
@@ -251,8 +253,8 @@ class Evaluations:
         return _replay(aborted, evaluation, effects) or _replay(committed, evaluation, effects)
 
     def take(self, op: Any, result: Result) -> list[tuple[Any, Result]]:
-        """Return the original operations, with their results, whose effects were applied by the
-        logged operation ``op``.
+        """Return the client operations and results from which the logged operation ``op`` was
+        computed.
         """
         effects = effects_in(op)
         waiting = None if effects is None else self._pending.get(_identity(effects))
@@ -349,7 +351,7 @@ def _detached(result: Result) -> Result:
 
 
 def _identity(effects: Effects) -> Any:
-    """Return a value that identifies ``effects``, even if several overlays start from the same
+    """Return an identifier of ``effects`` that distinguishes evaluations starting from the same
     state.
     """
     times = effects.time_ms, effects.unix_ms

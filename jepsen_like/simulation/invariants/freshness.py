@@ -62,7 +62,7 @@ class FreshnessChecker:
         self._requested_in: dict[tuple[str, str, int, int], int] = {}
         """Term of each unanswered ``ReadIndex``, by (follower, leader, group, request ID)."""
         self._following: set[tuple[str, int, int]] = set()
-        """Each (node, group, term) for which the node has learned which node is the leader."""
+        """Each (node, group, term) in which the node knows the leader."""
         self._transferred = [0] * cluster.groups
         """The highest term in which a replica has received ``TimeoutNow``, by group."""
         self._grants: dict[tuple[str, int], tuple[int, float]] = {}

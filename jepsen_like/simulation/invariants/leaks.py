@@ -140,9 +140,7 @@ def _open_segments(node: SimNode, _: Any) -> int:
 
 
 def _lease_sessions(node: SimNode, leases: Any) -> int:
-    """Return the number of near cache sessions that a leader may still keep, because they have not
-    been idle for too long.
-    """
+    """Return the number of near cache sessions on a leader that are within their idle timeout."""
     idle_s = (near_leases.IDLE_LEASES + 2) * node.settings.near_cache_lease
     return sum(node.now() < each.until + idle_s for each in leases.sessions.values())
 

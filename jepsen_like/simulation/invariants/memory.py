@@ -32,8 +32,8 @@ class MemoryChecker:
         self._capacities: Counter[str] = Counter()
         """The highest memory capacity that each node has had. A budget may predate a reduction."""
         self._untracked: set[str] = set()
-        """The nodes whose status reports were missing or outdated when the controller planned the
-        budgets.
+        """The nodes whose status reports were missing or outdated when the controller computed the
+        memory budgets.
 
         Their replicas may still hold memory that the controller has counted as released.
         """

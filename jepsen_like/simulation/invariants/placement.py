@@ -19,12 +19,14 @@ from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMo
 
 VARIANTS: Final = 12
 MAX_MOVES: Final = 200
-"""Number of moves after which a plan counts as endless."""
+"""Number of replica moves after which a rebalancing plan is considered nonterminating."""
 MEMORY: Final = 1000
 
 
 def check_plans(cluster: Cluster) -> None:
-    """Report a violation if the plan for a variant of ``cluster`` breaks a placement rule."""
+    """Report a violation if the rebalancing plan for a variant of ``cluster`` breaks a placement
+    rule.
+    """
     rng = cluster.scheduler.make_rng("plans")
     placement = [cluster.committed(group).voters for group in range(cluster.groups)]
     for _ in range(VARIANTS):
@@ -57,7 +59,7 @@ def variant(rng: random.Random, names: Sequence[str], placement: Sequence[Voters
 
 
 def plan_problems(state: ClusterState) -> Iterator[str]:
-    """Describe each rule that the plan for ``state`` breaks."""
+    """Describe each placement rule that the rebalancing plan for ``state`` violates."""
     moves, placement = [*islice(plan(state), MAX_MOVES)], [*state.placement]
     if len(moves) == MAX_MOVES:
         yield f"the plan does not end: {moves[-2:]}"
@@ -104,7 +106,9 @@ def _move_problems(state: ClusterState, move: ReplicaMove) -> Iterator[str]:
 
 
 def _result_problems(state: ClusterState) -> Iterator[str]:
-    """Describe what a plan has left undone, given healthy nodes and ample memory."""
+    """Describe the placement defects left after rebalancing, given healthy nodes and ample
+    memory.
+    """
     staying = {name: node for name, node in state.nodes.items() if not node.leaving}
     zones = {node.zone for node in staying.values()} - {""}
     for voters in state.placement:

@@ -17,7 +17,7 @@ from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
 from raftcache.cache.ops import Result, Status
 
 ReadSet = Mapping[bytes, int]
-"""The version of each key that an evaluation has used, or 0 if the key was missing."""
+"""The version of each key that a script or transaction has read, or 0 for a missing key."""
 
 
 class ReadSetChecker:

@@ -90,7 +90,8 @@ RESTORE_PROBABILITIES: Final = (0.03, 0.3)
 The second value applies while a cross-group transaction holds locks, and the first one otherwise.
 """
 NOTIFY_PROBABILITY: Final = 0.3
-"""Fraction of the state machines restored from a snapshot whose keyspace notifications are checked.
+"""Probability of checking the keyspace notifications of a state machine restored from a
+snapshot.
 """
 _NOTIFY: Final = ConfigOverride(events="KEAn")
 MAX_KEYS: Final = 1000

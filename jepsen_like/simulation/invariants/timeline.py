@@ -35,17 +35,15 @@ class KeyState:
     position: int = 0
     group: int = 0
     index: int = 0
-    """Index of the log entry with which ``group`` installed the state."""
+    """Index of the log entry of ``group`` that wrote this state."""
     installed_at: float = math.inf
     """Simulated time at which that log entry was first applied, or infinity until then."""
     voted: bool = False
     """Whether the state took effect at the last vote of a cross-group transaction, before its group
-    installed it.
+    applied the write.
     """
     lapsed: bool = False
-    """Whether the log entry that installed this state expired, evicted or flushed the key or some
-    of its fields.
-    """
+    """Whether this state's log entry expired, evicted or flushed the key or some of its fields."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,8 +76,8 @@ class Timeline:
         """The highest Unix time that any group has reached."""
         self._times: list[float] = []
         self._uninstalled: dict[bytes, tuple[int, ReferenceEntry | None]] = {}
-        """The writes of committed cross-group transactions that are not installed yet: the group
-        and the new entry, by key.
+        """The writes of committed cross-group transactions that their groups have not applied yet:
+        the group and the new entry, by key.
         """
         self._flags = [""] * len(models)
         self._steps: list[list[Step] | None] = [None] * len(models)
@@ -96,7 +94,7 @@ class Timeline:
         return bisect_left(self._times, time_s)
 
     def time_ms(self, group: int) -> int:
-        """Return the time by which the keys of ``group`` expire, as of its last log entry."""
+        """Return the expiration clock of ``group`` as of its last log entry."""
         return self._models[group].time_ms
 
     def on_entry(self, group: int, index: int, model: ReferenceModel) -> None:

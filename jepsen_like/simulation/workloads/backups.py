@@ -1,4 +1,5 @@
-"""The backup workload, checked against the timeline, and restores of its backups.
+"""The backup workload, extended to check backups against the history of each key and to restore
+them.
 
 The type, contents, flags and expiration time of every key must equal those in the reference model
 at one position between the request and the response. Some keys of each backup are then restored
@@ -62,8 +63,8 @@ class SimBackupWorkload(BackupWorkload):
         super().__init__(target)
         self._cluster, self._timeline, self._marks = cluster, timeline, marks
         self._epochs: list[set[int]] = []
-        """For each group, the offsets from its group clock to Unix time that its leaders used
-        during the current backup.
+        """The offsets from group clock to Unix time that leaders used during the current backup, by
+        group.
 
         They are recorded here because a leader's offset may not be in the log yet.
         """

@@ -1,8 +1,9 @@
 """Workload for near caches, with the client's real ``NearCache`` class.
 
-Each holder has a clock that drifts. It may process messages late, be paused or suspended, fork,
-reconnect, or never acknowledge. Its reads, from memory or not, enter the linearizability check
-together with writes of every kind. In addition, these invariants are checked directly:
+Each client process (*holder*) has a clock that drifts. It may process messages late, be paused or
+suspended, fork, reconnect, or never acknowledge. Its reads, from memory or not, enter the
+linearizability check together with writes of every kind. In addition, these invariants are checked
+directly:
 
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
@@ -69,7 +70,7 @@ MAX_READS_WITHOUT_HIT: Final = 60
 A failed request or a change of the settings resets the count.
 """
 FIRST_PROCESS: Final = 10**7
-"""The history's process ID of the first operation. Each operation has an ID of its own."""
+"""Process ID of the first operation in the history. Each operation has an ID of its own."""
 SET_UNDECLARED: Final = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end return 1"
 OTHER_WRITES: Final = (
     *("SET {a} 1", "SET {a} 1", "MSETNX {a} 1 {b} 2", "INCR {a}", "APPEND {a} 1", "GETDEL {a}"),
@@ -78,7 +79,7 @@ OTHER_WRITES: Final = (
     *("MULTI; GET {a}; INCR {b}; EXEC", "MULTI; DEL {a}; RPUSH {a} x; PEXPIRE {a} 50; EXEC"),
     *("DELETE /v1/keys?prefix={a}", "POST /v1/keys/{a}/incr", "POST /v1/keys/{a}/expire?ttl=1s"),
 )
-"""Write commands on two additional keys that near cache clients hold.
+"""Write commands on two additional keys kept in near caches.
 
 These keys are checked by the invariants, but not for linearizability.
 """
@@ -181,7 +182,7 @@ class NearWorkload(SelfCheckingClient):
             self._record("del", key, (), None, self._target.now(), False)
 
     def start(self) -> None:
-        """Start the writer and the holders."""
+        """Start the writer and the near cache clients."""
         super().start()
         for holder in self._holders:
             self._start_holder(holder)
@@ -191,7 +192,7 @@ class NearWorkload(SelfCheckingClient):
         self._target.spawn(self._use(holder))
 
     def stop(self) -> None:
-        """Stop the clients, and check that reads were served from memory."""
+        """Stop the clients, and check that reads were served from a near cache."""
         super().stop()
         self._configure(changed=False)
         if self._requested >= MAX_READS_WITHOUT_HIT and not self._hits:
@@ -376,7 +377,7 @@ class NearWorkload(SelfCheckingClient):
             self._check_copies(holder)
 
     async def _read(self, holder: _Holder, key: str) -> bool:
-        """Read ``key`` as the client does, and return whether that took a request."""
+        """Read ``key`` through the near cache, and return whether a request was sent."""
         cache, start = holder.cache, self._target.now()
         self._check_copies(holder)
         if (found := cache.get(key.encode())) is not None:
@@ -411,7 +412,7 @@ class NearWorkload(SelfCheckingClient):
         return True
 
     async def _await_revocation(self, holder: _Holder) -> None:
-        """Delay a response, so that the next revocation may overtake it."""
+        """Delay the response to a read, so that a near cache revocation may arrive first."""
         holder.acknowledged.clear()
         with suppress(TimeoutError):
             await asyncio.wait_for(holder.acknowledged.wait(), 0.3)
@@ -495,7 +496,7 @@ class NearWorkload(SelfCheckingClient):
                 for write in leases._delayed.values():
                     waits = leases.blocks(write.name) and node.now() < write.expires_at
                     if waits and any(write.keys & x.keys for x in leases.sessions.values()):
-                        details = f"{node.name} has granted one of {sorted(map(repr, write.keys))}"
+                        details = f"{node.name} has leased a key in {sorted(map(repr, write.keys))}"
                         self._scheduler.violation("near cache grant delays a write", details)
 
 

@@ -1,4 +1,4 @@
-"""Subscribers to the keyspace notifications of all keys, checked against the timeline.
+"""Subscribers to the keyspace notifications of all keys, checked against the reference model.
 
 For each key, a subscriber must receive a contiguous part of the reference model's events. That part
 must include every event that was committed after the subscription began, until the subscriber is
@@ -93,7 +93,7 @@ class NotificationWorkload(PushClient):
         self._published = 0
         """Number of batches of Pub/Sub messages that all nodes have sent."""
         self._received: Counter[str] = Counter()
-        """Number of those batches that each node's current process has received."""
+        """Number of Pub/Sub batches that each node has received since it last started."""
         self._excused_at: dict[str, float] = {}
         """Simulated time at which each node last detected that it had missed events, which allows
         it to disconnect subscribers.
@@ -200,8 +200,7 @@ class NotificationWorkload(PushClient):
         return indexes
 
     def _missing(self, subscription: _Subscription, ends: list[int]) -> str:
-        """Describe an event that the subscriber has not received although it precedes its group's
-        log index in ``ends``.
+        """Describe an undelivered event that precedes its group's log index in ``ends``.
 
         Return an empty string if there is none.
         """
@@ -268,5 +267,5 @@ class NotificationWorkload(PushClient):
         ):
             self._host.violation(
                 "subscriber disconnected needlessly",
-                f"{server.name} reaches a majority, has the same replicas and has missed nothing",
+                f"{server.name} reaches a majority, has the same replicas and missed no events",
             )

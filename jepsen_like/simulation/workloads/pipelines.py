@@ -1,4 +1,4 @@
-"""The pipeline workload, with a check of its strings after each log entry.
+"""The pipeline workload, with a check of its string keys after each log entry.
 
 A string's expiration time must correspond to the last token that a script has appended, and no
 token may occur twice.

@@ -107,5 +107,5 @@ class SimPubSubWorkload(PubSubWorkload):
         # A node that counts more messages than were sent does not notice when it misses them.
         for name, each in node.channels._senders.items():
             if max(each.known, each.received) > (sent := self._batches[name, each.incarnation]):
-                details = f"{node.name} has {each} for {name}, whose last number is {sent}"
+                details = f"{node.name} has {each} for {name}, which last sent batch {sent}"
                 self._host.violation("wrong Pub/Sub sequence number", details)

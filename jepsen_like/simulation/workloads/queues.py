@@ -1,5 +1,5 @@
-"""The queue workload, with checks of the order in which blocked clients are served, and that a
-leader pops nothing for the clients of a silent node.
+"""The queue workload, with two more checks: blocked clients are served in order, and no element is
+popped for a client of an unresponsive node.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from jepsen_like.workloads.queues import QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
 
 MAX_SILENCE_S: Final = 0.3
-"""The documented time without a message from a node after which a leader stops popping elements for
-that node's blocked clients.
+"""The documented timeout after which a leader stops popping elements for the blocked clients of an
+unresponsive node.
 """
 
 
@@ -37,7 +37,7 @@ class SimQueueWorkload(QueueWorkload):
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
         self._evaluated: set[Any] = set()
-        """The blocked clients whose commands a leader has begun to evaluate."""
+        """The blocked clients whose commands a leader has begun to execute."""
 
     def _on_node(self, server: SimNode) -> None:
         server.waits._is_alive = partial(self._is_alive, server.name, server.waits._is_alive)  # type: ignore[method-assign]

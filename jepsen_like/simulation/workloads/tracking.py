@@ -1,4 +1,4 @@
-"""Client-side caches of the keys of all clients, checked against the timeline.
+"""Workload for client-side caching of any key, checked against the history of that key.
 
 A cached reply must be invalidated within the documented bound after the key's next change, whatever
 its cause, and also while the client is blocked. In the default modes, the invalidation for a
@@ -27,9 +27,9 @@ MODES: Final = ("", "", "", "NOLOOP", "OPTIN", "OPTOUT", "BCAST", "BCAST PREFIX 
 MAX_DEFERRAL_S: Final = 0.25
 """The documented time for which a node may delay an invalidation until after a reply."""
 RECENT_CHANGES: Final = 60
-"""Number of recent changes from whose keys a client selects those that it reads."""
+"""Number of recent key changes from which a client selects the keys to read."""
 PREFIX_BYTES: Final = 64
-"""Length of the part of a longer string that a client reads."""
+"""Number of leading bytes that a client reads from a long string."""
 _READS: Final[dict[str, Args]] = {
     "string": (b"GET",),
     "list": (b"LRANGE", b"0", b"-1"),
@@ -265,7 +265,7 @@ class SimTrackingWorkload(PushClient):
                 )
 
     def _first_change(self, key: bytes, copy: _Copy, before: float) -> KeyState | None:
-        """Return the first change of ``key`` after the cached read, if it was installed before the
+        """Return the first change of ``key`` after the cached read, if it was applied before the
         simulated time ``before``.
         """
         states = self._timeline.during(key, copy.first, self._timeline.position)

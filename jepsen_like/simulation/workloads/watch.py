@@ -114,8 +114,8 @@ class SimWatchWorkload(WatchWorkload):
         self._unchecked.clear()
 
     def _set_fresh(self, node: SimNode, set_fresh: Any, recording: Any, fresh_at: float) -> None:
-        """Wrap a node's confirmation that a change history is up to date, and check that it has
-        every change committed before ``fresh_at``.
+        """Wrap the call that marks a node's change history as up to date, and check that the
+        history has every change committed before ``fresh_at``.
         """
         before = self._host.time_s - (node.now() - fresh_at) * (1 + DRIFT)
         for index, entry in reversed(self._log[recording.group].items()):

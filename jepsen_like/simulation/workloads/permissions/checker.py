@@ -27,7 +27,7 @@ from raftcache.cluster.metadata.users import ACK_TIMEOUT_S, GROUP, NO_USERS, Use
 from raftcache.server.acl.rules import unpack_all
 
 TOKEN: Final = re.compile(r"token\d+x")
-"""The pattern of the unique value that each write stores, by which its effect can be recognized."""
+"""Pattern of the unique value that identifies each write."""
 
 
 class _Table(NamedTuple):
@@ -54,7 +54,7 @@ class PermissionChecker:
         self._last = UserTable()
         self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
         self._self_renewed_at: defaultdict[str, float] = defaultdict(float)
-        """For each node, the simulated time until which it knew of no users, and so could renew its
+        """For each node, the last simulated time at which it had no users, and so could renew its
         ACL lease without confirmation.
         """
         self._stored_tokens: set[str] = set()
@@ -110,7 +110,7 @@ class PermissionChecker:
         return max(replaced_at, self._self_renewed_at[node]) + LEASE_S * CLOCK_MARGIN
 
     def check_leases(self) -> None:
-        """Check that no node trusts a replaced table for longer than ``acl_lease``."""
+        """Check that no node trusts an outdated user table for longer than ``acl_lease``."""
         for name, node in self._cluster.nodes.items():
             version, remaining_s = node.users.table.version, node.users._valid_until - node.now()
             until = self._scheduler.now + remaining_s
@@ -148,15 +148,17 @@ class PermissionChecker:
     # -- enforcement
 
     def _tables(self, node: str, since: float) -> list[_Table]:
-        """Return the tables that ``node`` has had from the simulated time ``since`` until now."""
+        """Return the user tables that ``node`` has had from the simulated time ``since`` until
+        now.
+        """
         history = self._adopted[node]
         return history[max(0, sum(each.since < since for each in history) - 1) :]
 
     def check(
         self, node: str, since: float, needs: Sequence[Need], permitted: bool, request: object
     ) -> None:
-        """Check that ``node`` was right to permit or deny ``request``, according to a user table
-        that it has had since the time ``since``.
+        """Check the decision of ``node`` to permit or deny ``request`` against its user tables
+        since the time ``since``.
         """
         tables = self._tables(node, since)
         self._cluster.counts["ACL decisions checked"] += 1

@@ -130,7 +130,7 @@ class PermissionWorkload(SelfCheckingClient):
         super().__init__(target)
         self._checker, self._marks = PermissionChecker(cluster, checker), marks
         self._rules = Rules()
-        """The user's latest ACL rules whose change was acknowledged."""
+        """The user's ACL rules as of the last acknowledged change."""
         self._tokens = count()
 
     def start(self) -> None:
@@ -304,8 +304,8 @@ class PermissionWorkload(SelfCheckingClient):
                     database = 1 - database if request.args[0] == b"SELECT" else database
 
     def _after_wait(self, since: float, timed_out: bool) -> float:
-        """Return the time as of which a blocking request needed its permissions: near the end of
-        its wait if it timed out, otherwise ``since``.
+        """Return the time from which to check the permissions of a blocking request: shortly before
+        its timeout if it timed out, otherwise ``since``.
         """
         waited_until = since + 0.9 * BLOCK_S
         return waited_until if timed_out and waited_until < self._host.time_s else since
@@ -330,7 +330,7 @@ class PermissionWorkload(SelfCheckingClient):
             self._checker.on_denied(TOKEN.findall(str(requests)))
 
     async def _subscribe(self, node: str, opened: list[Any]) -> None:
-        """Receive messages, keyspace notifications and invalidations."""
+        """Receive Pub/Sub messages, keyspace notifications and client tracking invalidations."""
         pinged_at = [self._host.time_s] * 2
 
         def on_push(push: list[Any]) -> None:
