@@ -129,6 +129,7 @@ class WriteAheadLog:
         self._recovered: dict[int, RecoveredLog] = {}
         """Recovered logs of groups that have not registered yet."""
         self._unsynced_tail: UnsyncedTail | None = None
+        """The last recovered block, until its records are known to be durable."""
         self._groups: dict[int, LoggedGroup] = {}
         self._dirty: dict[LoggedGroup, None] = {}
         """Groups with pending writes, in request order."""
@@ -247,10 +248,20 @@ class WriteAheadLog:
     def _rewrite_tail(self, tail: UnsyncedTail) -> None:
         """Rewrite the last recovered block, which may exist only in the page cache.
 
-        Writing identical bytes at the same offset is safe.
+        Writing identical bytes at the same offset is safe. If that fails, the header of the next
+        segment excludes the block. The previous process may have acknowledged its records, so the
+        first block of that segment must contain all of them.
         """
-        self._unsynced_tail = None
-        self._submit(tail.segment, tail.block, tail.records)
+        if tail.segment.file is not None:
+            self._submit(tail.segment, tail.block, tail.records)
+            return
+        payload = encode_payload(BlockPayload(tail.records, self._segment_start()))
+        segment = self.segments.find_space(len(payload) + HEADER_BYTES, urgent=True)
+        if segment is None:
+            self.segments.prepare(len(payload) + HEADER_BYTES)
+        else:
+            block = encode_block(segment.number, 0, 0, payload, self.seed)
+            self._submit(segment, block, tail.records)
 
     def _write_next(self) -> None:
         records = self._next_records()
@@ -318,7 +329,7 @@ class WriteAheadLog:
             self._on_success(block)
 
     def _on_success(self, block: _Block) -> None:
-        self._failures = 0
+        self._failures, self._unsynced_tail = 0, None
         segments, segment = self.segments, block.segment
         is_first = segments.on_written(segment, block.size)
         release = self._may_have_obsolete

@@ -603,3 +603,26 @@ def test_durable_data_survives_random_crashes(seed: int, monkeypatch: pytest.Mon
         ):
             workload.resume(log)
             workload.check(expected)
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_last_block_survives_a_failed_rewrite_and_a_second_crash(
+    machine: NodeStorageHost, failures: int
+) -> None:
+    log = open_settled_logs(machine)[0]
+    fill(log, b"a" * 100, b"b" * 100)
+    machine.run()
+    acknowledged = commands(log)
+    log = machine.restart_all()[0]
+    machine.wal.segments.segment_bytes = 400  # a new block holds only one of the entries
+    write, errors = machine.runtime.write_durably, [OSError("injected")] * failures
+
+    def fail() -> None:
+        raise errors.pop()
+
+    machine.runtime.write_durably = lambda file, data, offset: (  # type: ignore[method-assign]
+        machine.runtime.in_thread(fail) if errors else write(file, data, offset)
+    )
+    machine.run_until(lambda: log.durable_index > 1)
+    assert not errors
+    assert commands(machine.restart_all()[0]) == acknowledged
