@@ -12,6 +12,7 @@ An unsafe change affects clients only after two or three more faults, so the rul
 - Every replica uses the latest configuration in its log or snapshot.
 - A leader commits only entries that a majority of the voters has.
 - No node deletes a replica that the group relies on.
+- Only a leaving or dead node without replicas is removed. A removal is not undone until a restart.
 - A node has capacity for a group before it receives a replica.
 - A member's recorded ``max_memory`` is reduced only if a majority has the lower value, or with
   explicit confirmation.
@@ -25,7 +26,7 @@ from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
 from raftcache.raft.configuration import Configuration
-from raftcache.raft.member_list import MemberEntry
+from raftcache.raft.member_list import ALL_INCARNATIONS, MemberEntry, MemberList
 
 
 class MembershipChecker:
@@ -40,6 +41,40 @@ class MembershipChecker:
 
     def _violation(self, kind: str, node: SimNode, group: int, details: str) -> None:
         self._cluster.scheduler.violation(kind, f"group {group} on {node.name}: {details}")
+
+    def on_node(self, node: SimNode) -> None:
+        """Instrument ``node`` to check each membership list that it proposes as the controller."""
+        propose = node.controller._propose
+
+        def traced_propose(members: MemberList) -> None:
+            for problem in self._list_problems(node, members):
+                self._violation("wrong membership change", node, 0, problem)
+            propose(members)
+
+        node.controller._propose = traced_propose  # type: ignore[method-assign]
+
+    def _list_problems(self, node: SimNode, members: MemberList) -> Iterator[str]:
+        topology, listed = node.topology, {each.profile.id: each for each in members.members}
+        for name, incarnation in topology.member_list.removed:
+            if name not in listed and name not in dict(members.removed):
+                yield f"the removal of {name} is no longer recorded"
+            elif name in listed and incarnation and len(self._cluster.settings_history[name]) == 1:
+                yield f"{name} was removed, and rejoins without a restart"
+        for name, entry in topology.listed.items():
+            requested = entry.remove_up_to == ALL_INCARNATIONS
+            if name in listed:
+                if requested and not listed[name].remove_up_to:
+                    yield f"the removal of {name} is canceled"
+            elif any(name in voters for voters in topology.placement):
+                yield f"{name} is removed, but still has replicas"
+            elif requested and dict(members.removed).get(name, -1) < node.peers.incarnation_of(
+                name
+            ):
+                yield f"the removal of {name} is not recorded for its running process"
+            elif not entry.remove_up_to and node.peers.connected(name):
+                yield f"{name} is removed as dead, but is connected"
+            elif not entry.remove_up_to and len(listed) < topology.member_list.replication:
+                yield f"the automatic removal of {name} leaves too few members"
 
     def _last_in_log(self, node: SimNode, group: int, end: int) -> tuple[int, Configuration] | None:
         """Return the index and value of the latest configuration up to ``end`` in a replica's log

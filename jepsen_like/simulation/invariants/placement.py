@@ -11,13 +11,15 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster
+from raftcache.cluster.control.decommission import rejection_reason
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove, Voters, plan
+from raftcache.cluster.messages import RemoveRequest
 
-VARIANTS: Final = 12
+VARIANTS: Final = 30
 MAX_MOVES: Final = 200
 """Number of replica moves after which a rebalancing plan is considered nonterminating."""
 MEMORY: Final = 1000
@@ -31,7 +33,7 @@ def check_plans(cluster: Cluster) -> None:
     placement = [cluster.committed(group).voters for group in range(cluster.groups)]
     for _ in range(VARIANTS):
         state = variant(rng, cluster.names, placement)
-        if problem := next(plan_problems(state), None):
+        if problem := next(chain(plan_problems(state), _removal_problems(rng, state)), None):
             cluster.scheduler.violation("wrong rebalancing plan", f"{problem} in {state}")
             return
 
@@ -43,15 +45,16 @@ def variant(rng: random.Random, names: Sequence[str], placement: Sequence[Voters
     nodes = {
         name: NodeState(MEMORY * rng.choice(sizes), rng.choice([*zones] or [""])) for name in names
     }
-    for name in rng.sample(names, min(len(names) - 1, rng.choice((0, 0, 1, 2)))):
+    for name in rng.sample(names, min(len(names) - 1, rng.choice((0, 0, 1, 2, 3)))):
         up, leaving = rng.random() < 0.5, rng.random() < 0.5
         lost, draining = not up and rng.random() < 0.5, up and not leaving
         nodes[name] = nodes[name]._replace(up=up, leaving=leaving, lost=lost, draining=draining)
     replication = rng.choice((1, 3, 3, 3, 5))
     counts = [replication + rng.choice((0, 0, 0, -1, 1)) for _ in range(rng.randint(0, 6))]
     groups = [*placement, *((*rng.sample(names, min(max(1, x), len(names))),) for x in counts)]
-    used = [rng.randrange(2 * MEMORY // len(groups)) for _ in groups]
-    if rng.random() < 0.6:
+    total = MEMORY * rng.choice((2, 4))
+    used = [rng.randrange(total // len(groups)) for _ in groups]
+    if rng.random() < 0.4:
         used = [0] * len(groups)
     pinned = [size * rng.randint(0, 2) // 2 for size in used]
     leaderless = frozenset(x for x in range(len(groups)) if rng.random() < 0.05)
@@ -103,6 +106,41 @@ def _move_problems(state: ClusterState, move: ReplicaMove) -> Iterator[str]:
     evicts = sum(state.sizes[x] for x in (*hosted, move.group)) > target.memory_bytes
     if evicts and source and not departs and target.memory_bytes < source.memory_bytes:
         yield "evicts keys in order to move a replica to a smaller node"
+    if evicts and source and source.lost and not source.leaving:
+        # Balancing may also move such a replica, but only to a node with more memory per group.
+        count = sum(move.source in voters for voters in state.placement)
+        balances = target.memory_bytes * count > source.memory_bytes * (len(hosted) + 1)
+        if not balances:
+            yield "evicts keys in order to replace a dead node"
+    others_down = any(not nodes[name].up for name in before if name != move.source)
+    if others_down and not departs and len(before) % 2:
+        yield "raises the quorum while a voter is down"
+
+
+def _removal_problems(rng: random.Random, state: ClusterState) -> Iterator[str]:
+    """Describe why a random request to remove nodes should not have been accepted."""
+    staying = [name for name, node in state.nodes.items() if not node.leaving]
+    names = rng.sample(staying, min(len(staying), rng.randint(1, 2)))
+    request = RemoveRequest((*names,), rng.random() < 0.3, rng.random() < 0.5)
+    if rejection_reason(state, [*state.nodes], request) is not None:
+        return
+    minimum = 1 if request.allow_under_replication else min(state.replication, len(staying))
+    if len(staying) - len(names) < minimum:
+        yield f"{request} is accepted, but leaves too few nodes"
+    nodes = {
+        name: NodeState(node.memory_bytes, node.zone, leaving=node.leaving or name in names)
+        for name, node in state.nodes.items()
+    }
+    before = dict(enumerate(state.placement))
+    moves = plan(state._replace(nodes=nodes, leaderless=frozenset()))
+    after = before | {move.group: move.voters for move in moves}
+    for name, node in nodes.items():
+        hosted = [group for group, voters in after.items() if name in voters]
+        if hosted and name in names:
+            yield f"{request} is accepted, but cannot complete"
+        overfull = sum(state.sizes[group] for group in hosted) > node.memory_bytes
+        if overfull and not request.evict and any(name not in before[x] for x in hosted):
+            yield f"{request} is accepted, but evicts keys on {name}"
 
 
 def _result_problems(state: ClusterState) -> Iterator[str]:
