@@ -17,7 +17,7 @@ from typing import Any
 
 from jepsen_like.reference import ReferenceEntry
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.cache.ops import Decide, Prepare
+from raftcache.cache.ops import Decide, Forget, Prepare
 from raftcache.cluster.txn.coordinator import TXN_BYTES
 
 Change = Mapping[bytes, ReferenceEntry | None]
@@ -69,6 +69,11 @@ class CommitTracker:
                 self._on_yes(group, op, change)
         elif type(op) is Decide:
             self._on_decision(group, op)
+        elif type(op) is Forget:
+            for txn in op.txns:
+                transaction = self._transaction(txn)
+                if not transaction.votes <= transaction.committed:
+                    self._report(group, txn, "was discarded, but not all groups have committed it")
         elif change:
             self._notify(change)
 

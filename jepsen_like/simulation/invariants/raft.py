@@ -35,6 +35,7 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
+from jepsen_like.simulation.invariants.backups import check_confirmations
 from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.crash_consistency import CrashConsistencyChecker
 from jepsen_like.simulation.invariants.divergence import DivergenceChecker
@@ -148,6 +149,8 @@ class InvariantChecker(Observer):
 
     def on_node(self, node: SimNode) -> None:
         self._memory.on_node(node)
+        self.members.on_node(node)
+        check_confirmations(node, lambda group: self._applied[group][0])
         self._rpc_replies.on_node(node)
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
