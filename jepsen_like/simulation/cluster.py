@@ -31,7 +31,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
-from raftcache.cache.ops import Result
+from raftcache.cache.ops import Decide, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
@@ -93,6 +93,7 @@ data.
 """
 SPARE_MACHINES: Final = 4
 """Number of extra machines, and so the maximum number of nodes that can join after bootstrap."""
+COMMIT_STEP_DELAY_S: Final = 0.1
 DUPLICATE_DELAYS_S: Final = (0.0, 0.001, 0.02, 0.3, 2.0)
 """Possible delivery delays of a duplicated message."""
 
@@ -349,6 +350,7 @@ class SimNode(Node):
         for handler in ("on_forward", "on_reply"):
             handle = partial(self._handle_forwarding, getattr(self.router, handler))
             setattr(self.router, handler, handle)
+        self.router.submit = partial(self._submit_with_faults, self.router.submit)  # type: ignore[method-assign]
         cluster.observer.on_node(self)
 
     @property
@@ -544,6 +546,19 @@ class SimNode(Node):
 
     # -- message faults
 
+    def _submit_with_faults(
+        self, submit: Callable[..., None], ops: Any, *args: Any, **options: Any
+    ) -> None:
+        """Submit ``ops``, but sometimes let a two-phase commit step time out and arrive late."""
+        is_step = type(ops) is tuple and ops and type(ops[0]) in (Decide, QueryVote)
+        if is_step and self._sim.delays_commit_step():
+            deadline, finish = args
+            late = partial(submit, ops, deadline, lambda results: None, **options)
+            self.runtime.call_later(COMMIT_STEP_DELAY_S, late)
+            self.runtime.call_soon(finish, (Result(Status.UNKNOWN),))
+        else:
+            submit(ops, *args, **options)
+
     def _with_faults(self, raft: RaftGroup) -> MessageHandler:
         """Wrap a group's message handler so that faults can duplicate messages and interrupt
         snapshot transfers.
@@ -645,6 +660,8 @@ class Cluster:
         self.rng = scheduler.make_rng("duplicates")
         self.duplication = 0.0
         """Probability that a Raft message is delivered twice."""
+        self.delays_commit_step: Callable[[], bool] = lambda: False
+        """Returns whether the next decision or vote query of a two-phase commit times out."""
         self.on_snapshot_chunk: Callable[[SimNode, str], None] | None = None
         """Callback invoked with the receiver and the sender of each snapshot chunk."""
         self.on_replicated: list[Callable[[str], None]] = []

@@ -57,6 +57,7 @@ from jepsen_like.simulation.focus import (
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
+from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
@@ -129,6 +130,8 @@ DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
 With 0, data is delivered as soon as it arrives. With a positive interval, requests from different
 clients arrive together and share batches.
 """
+LATE_STEP_PROBABILITY: Final = 0.05
+"""Fraction of the decisions and vote queries of two-phase commits that time out under buggify."""
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
 """Possible fractions of a random fault schedule that a run injects in addition to the faults for
 the feature under test.
@@ -263,6 +266,11 @@ class SimRun:
         scheduler.environment_first = network.quantum > 0.0
         if any(fault.family == "replay" for fault in self.faults):
             self.cluster.network.recorded_port = PEER_PORT
+        if options.buggify:
+            draw = scheduler.make_rng("commit steps").random
+            self.cluster.delays_commit_step = lambda: (
+                not self.marks.suspended and draw() < LATE_STEP_PROBABILITY
+            )
         self.invariants = InvariantChecker(self.cluster)
         small = self.cluster.small_memory
         self.target = SimTarget(self.cluster)
@@ -364,6 +372,8 @@ class SimRun:
         if not scheduler.violations:
             self.invariants.state_checker.end_snapshots()
             self.invariants.leaks.check()
+        if self.options.focus and not scheduler.violations:
+            fuzz_replica(cluster)
 
     def _settle(self) -> None:
         """Check that the cluster recovers and rebalances without the nodes that faults have killed

@@ -10,6 +10,8 @@
   confirms reads with a quorum.
 - ``membership``: voters change one at a time, and every replica move completes.
 - ``placement``: planned replica moves respect zones, capacity and majorities, and end.
+- ``replica_fuzzer``: a node with modeled peers keeps its guarantees under dense faults.
+- ``backups``: a leader confirms a backup only if its group has not changed.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
 - ``timeline``: the states of every key over time, against which clients' observations are checked.
 - ``read_sets``: the keys that a script has read were all current at one instant of its request.
