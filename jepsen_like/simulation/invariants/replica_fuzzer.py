@@ -12,7 +12,7 @@ import traceback
 from dataclasses import dataclass
 from itertools import takewhile
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -109,7 +109,7 @@ class _Group:
         network.incarnations, network.incarnation_of = {}, lambda name: 1
         network.merge_incarnations = network.incarnations.update
         self.process = runtime.process
-        self.machine: Any = _Machine(runtime)
+        self.machine = cast(Any, _Machine(runtime))
         log = GroupLog.open(runtime, wal, self.id, f"/group-{self.id}")
         self.raft = RaftGroup(self.id, INITIAL, OPTIONS, log, self.machine, network)
 
