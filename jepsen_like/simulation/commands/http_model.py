@@ -249,7 +249,8 @@ def _check_write(
     if request.method == "DELETE":
         return state.remove(key)
     version = int(actual.headers[b"etag"].strip(b'"'))
-    if any(version <= other.version for other in state.keys.values()):
+    # Versions are comparable only within a group, which keys with a hash tag are known to share.
+    if any(version <= x.version for name, x in state.keys.items() if name == key or b"{" in key):
         return False
     old = ModelEntry(b"0", 0) if entry is None else entry
     value, expiry, flags = old.value, old.expiry, old.flags
@@ -286,14 +287,33 @@ def _check_batch(
     if len(results) != len(request.parts):
         return False
     codes = [result["code"] for result in results]
-    if request.atomic and 424 in codes:  # one operation failed, so none was applied
-        return sum(code != 424 for code in codes) == 1 and bool({409, 412} & set(codes))
+    if request.atomic and {409, 412, 424} & set(codes):  # an operation failed, so none was applied
+        return _check_abort(state, request, results)
     for part, result in zip(request.parts, results, strict=True):
         if not request.atomic:
             state.advance_time()
         if not check_response(state, part, _to_response(part, result)):
             return False
     return True
+
+
+def _check_abort(
+    state: KeyspaceState, request: ModelRequest, results: list[dict[str, Any]]
+) -> bool:
+    """Return whether the failures that an aborted batch reports are justified.
+
+    Each group reports at most one. Only keys with a hash tag are known to share a group.
+    """
+    keys = [part.key for part in request.parts]
+    failed = [index for index, result in enumerate(results) if result["code"] != 424]
+    for index in failed:
+        part, actual = request.parts[index], _to_response(request.parts[index], results[index])
+        if actual.status not in (409, 412):
+            return False
+        # The response omits the versions of earlier writes, on which the failure may depend.
+        if part.key not in keys[:index] and not check_response(state, part, actual):
+            return False
+    return 0 < len(failed) == len({keys[index].partition("}")[0] for index in failed})
 
 
 def _to_response(part: ModelRequest, result: dict[str, Any]) -> Response:

@@ -48,7 +48,7 @@ EncodedRequest = tuple[str, str, bytes, list[str]]
 class HttpTester(Tester):
     """An HTTP test client that checks responses against a model.
 
-    Its keys are all in one Raft group, and no other client uses them.
+    No other client uses its keys, which are either in one Raft group or in random groups.
     """
 
     protocol = "http"
@@ -59,11 +59,6 @@ class HttpTester(Tester):
     ) -> None:
         super().__init__(f"http{number}", cluster, target, think_s)
         self._connections: dict[tuple[str, bool], RequestConnection] = {}
-        self._tags = (f"{{{self._name}-{tag}}}" for tag in count(1))
-        """Generator of unique hash tags, one for each set of keys that this client uses.
-
-        A tag determines the keys' Raft group. The client skips tags whose group may evict keys.
-        """
         self._serial = count(1)
         self._short_timeout = False
         """Whether the last request had a timeout so short that it may fail even without faults."""
@@ -72,6 +67,8 @@ class HttpTester(Tester):
         self._sequenced: deque[tuple[EncodedRequest, Response]] = deque(maxlen=2)
         """The last two requests that had an ``Idempotency-Sequence`` header, with their responses.
         """
+        self._sequenced_key = ""
+        """The key of the requests in ``_sequenced``, if the client's keys span groups."""
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
         self._late_retries = 0
@@ -82,7 +79,9 @@ class HttpTester(Tester):
         self._switch_keys()
 
     def _switch_keys(self) -> None:
-        tag = next(self._unevictable_prefixes((b"",))).decode()
+        prefixes = self._unevictable_prefixes(tuple(name.encode() for name in KEYS))
+        tag = self._rng.choice((next(prefixes), next(prefixes))).decode()
+        self._spans_groups = "{" not in tag and self._cluster.groups > 1
         self._keys = [tag + name for name in KEYS]
         self._states = [KeyspaceState()]
         self._session = f"{self._name}-{next(self._serial)}"
@@ -99,6 +98,8 @@ class HttpTester(Tester):
         return self._sent_at > self._fault_free_since + TIMEOUT_S and not self._short_timeout
 
     async def _step(self) -> None:
+        if self._rng.random() < 0.05:
+            self._switch_keys()
         self._sent_at, request = self._scheduler.now, self._generate_request()
         if self._rng.random() < 0.03:
             await self._check_endpoint()
@@ -106,6 +107,8 @@ class HttpTester(Tester):
             await self._check_listing()
         elif self._rng.random() < 0.1:
             await self._exercise_prefix_deletion()
+        elif self._rng.random() < (0.25 if self._spans_groups else 0.05):
+            await self._exercise_atomicity()
         elif self._rng.random() < 0.18:
             exercises = self._exercise_recache, self._exercise_lock, self._exercise_rate_limit
             await self._rng.choice(exercises)()
@@ -223,6 +226,18 @@ class HttpTester(Tester):
         ):
             await self._send_and_check(request)
 
+    async def _exercise_atomicity(self) -> None:
+        """Send atomic batches in which a single operation, of each kind in turn, can fail."""
+        rng = self._rng
+        for method in rng.sample(("PUT", "DELETE", "INCR", "EXPIRE", "CHECK"), 4):
+            parts = [ModelRequest("PUT", key, b"text", in_batch=True) for key in self._keys]
+            conditions = [{"If-Match": '"1"'}, {"If-Match": "*"}, {"If-None-Match": "*"}]
+            headers = rng.choice(conditions + [{}] * 3 * (method == "INCR"))
+            index = rng.randrange(len(parts))
+            parts[index] = replace(parts[index], method=method, headers=headers, ttl_ms=100_000)
+            await self._send_and_check(ModelRequest("BATCH", parts=tuple(parts), atomic=True))
+        await self._send_and_check(ModelRequest("GET", rng.choice(self._keys)))
+
     async def _exercise_rate_limit(self) -> None:
         """Create a counter with a TTL, and increment it with another TTL, which must not apply."""
         key = self._rng.choice(self._keys)
@@ -316,10 +331,15 @@ class HttpTester(Tester):
         """
         method, target, body, lines = _encode(request)
         idempotent = sequenced or (method not in ("GET", "HEAD") and self._rng.random() < 0.4)
+        # Each group stores and drops the results for an idempotency key separately.
+        idempotent &= not (self._spans_groups and request.parts)
         # Only writes are deduplicated. The reads of a retried batch return current values.
         methods = {part.method for part in request.parts}
         repeatable = idempotent and "GET" not in methods and methods != {"CHECK"}
         sequenced |= idempotent and request.method != "BATCH" and self._rng.random() < 0.3
+        if sequenced and self._spans_groups and request.key != self._sequenced_key:
+            self._sequenced.clear()
+            self._sequenced_key = request.key
         if sequenced:
             lines.append(f"Idempotency-Key: {self._session}")
             lines.append(f"Idempotency-Sequence: {next(self._serial)}")
