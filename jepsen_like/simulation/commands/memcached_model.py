@@ -330,6 +330,8 @@ class MetaCommand:
         args = actual[0].split(b" ")
         returned = {arg[:1]: arg[1:] for arg in args[1:]}
         expected = [b"VA", b"%d" % len(entry.value)] if with_value else [b"HD"]
+        if args[0] != expected[0]:
+            return False
         for letter in self.flags:
             if letter in b"ct":
                 value, is_valid = (

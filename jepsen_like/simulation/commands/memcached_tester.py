@@ -42,6 +42,7 @@ CAS_VERBS: Final = (b"set", b"add", b"replace", b"append", b"prepend", b"incr", 
 MULTI_STEP_WRITES: Final = (b"prepend", b"prepend", b"decr", b"ma", b"md", b"ms")
 """Commands that a node may implement as a read followed by a conditional write."""
 WRITES: Final = (*CAS_VERBS, b"set", b"append", b"cas", b"touch", *MULTI_STEP_WRITES)
+CREATING_WRITES: Final = (b"ma", b"ma", b"add", b"set", b"ms")
 END: Final = TextRequest((b"mn",))
 QUIT: Final = TextRequest((b"quit",))
 
@@ -77,7 +78,7 @@ class MemcachedTester(PipelinedTester):
             await self._recache(key)
         elif roll < 0.39:
             await self._quit(key)
-        elif roll < 0.55:
+        elif roll < 0.62:
             await self._race(key)
         else:
             connection_id = await self._pick_connection()
@@ -162,11 +163,13 @@ class MemcachedTester(PipelinedTester):
         """Send two writes, or two requests for the refresh lease, on different connections."""
         rng = self._rng
         store = TextRequest((b"set", key, b"0", rng.choice((b"0", b"100")), b"1"), b"3")
-        setup = store if rng.random() < 0.8 else TextRequest((b"delete", key))
+        setup = store if rng.random() < 0.6 else TextRequest((b"delete", key))
         first = await self._text_connection()
         await self._send_and_check(first, [setup, self._verifying_read(False, key)])
         requests = [self._write(MULTI_STEP_WRITES, key), self._write(WRITES, key)]
-        if rng.random() < 0.2:
+        if setup is not store and rng.random() < 0.8:
+            requests = [self._write((b"ma",), key, b"N"), self._write(CREATING_WRITES, key, b"N")]
+        elif rng.random() < 0.3:
             requests = [TextRequest((b"mg", key, b"v", b"N100", b"R200"))] * 2
         while _is_binary(second := await self._connect()):
             self._drop(second)
@@ -187,11 +190,12 @@ class MemcachedTester(PipelinedTester):
         self._check_race(checks, self._describe_state)
         await self._send_and_check(first, [TextRequest((b"mg", key, b"v", b"c", b"t", b"f"))])
 
-    def _write(self, names: Sequence[bytes], key: bytes) -> TextRequest:
+    def _write(self, names: Sequence[bytes], key: bytes, flags: bytes = b"") -> TextRequest:
         """Generate one of the commands ``names``, in a form that always gets a reply."""
         name = self._rng.choice(names)
-        request = self._generator.text(name, key, b"I" * (name == b"md"))
-        return self._write(names, key) if noreply(request) or _is_quiet(request) else request
+        request = self._generator.text(name, key, flags + b"I" * (name == b"md"))
+        silent = noreply(request) or _is_quiet(request)
+        return self._write(names, key, flags) if silent else request
 
     async def _quit(self, key: bytes) -> None:
         """Check that ``quit`` closes the connection after the preceding reply."""

@@ -23,6 +23,11 @@ from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.strict import PooledClient, StrictClient
 
+FAST_STEPS: Final = 25
+"""Number of steps that a tester sends at 10 times its usual rate.
+
+A slow tester would otherwise send only a few of its many kinds of request in a short run.
+"""
 WALL_JUMPS_S: Final = 100_000.0
 """Maximum wall-clock error, in seconds, that the model tolerates once a fault has made a wall clock
 jump.
@@ -52,6 +57,7 @@ class Tester(StrictClient):
         None.
         """
         super().__init__(name, target, think_s)
+        self._usual_think_s, self._steps = self._think_s, 0
         self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
         self._states = [KeyspaceState()]
         self._tags = (f"{{{name}-{tag}}}" if tag % 2 else f"{name}-{tag}." for tag in count(1))
@@ -65,6 +71,9 @@ class Tester(StrictClient):
         """Switch to fresh keys, which are known not to exist."""
 
     async def _attempt(self) -> None:
+        self._steps += 1
+        fast = self._steps < FAST_STEPS and self._scheduler.now < self._fault_free_since
+        self._think_s = self._usual_think_s / (10 if fast else 1)
         try:
             await self._step()
         except OutcomeUnknown as error:
