@@ -144,7 +144,9 @@ class EntryGenerator:
         if (step := next(self._scenario, None)) is not None:
             ops[:0] = step
         elif rng.random() < SCENARIO_PROBABILITY:
-            self._scenario = rng.choice((self._race, self._race, self._memory_pressure))()
+            self._scenario = rng.choice(
+                (self._race, self._race, self._memory_pressure, self._edits)
+            )()
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
@@ -210,6 +212,28 @@ class EntryGenerator:
         )
         command = operation_for(COMMANDS_BY_NAME[argv[0].decode()], argv[1:])
         yield *rng.choice(changes), self._prepare([command]) if rng.random() < 0.6 else command
+
+    def _edits(self) -> Iterator[Sequence[Op]]:
+        """Yield the log entries of a scenario with overlapping overwrites of a stored string.
+
+        The string is so long that the log contains the overwrites instead of the new value. In
+        between, the string is read, copied, renamed or given a TTL, and some writes are undone.
+        """
+        rng = self._rng
+        key, other = (b"edited%d" % rng.getrandbits(32) for _ in range(2))
+
+        def edit() -> Execute:
+            offset = b"%d" % rng.choice((0, 1, 2, 398))
+            return Execute(
+                "setrange", rng.choice((key, key, key, other)), (offset, rng.randbytes(3))
+            )
+
+        yield (Set(key, rng.randbytes(400), rng.choice((0, 2000))),)
+        for _ in range(2):
+            uses = Get(key), Expire(key, 2000), Move(key, other, copy=rng.random() < 0.7)
+            ops = (edit(), edit(), *rng.sample(uses, rng.randrange(3)), edit())
+            undone = Atomic((edit(), Check(key, Condition(Match.ABSENT))))
+            yield edit(), undone, self._prepare(ops) if rng.random() < 0.2 else Atomic(ops)
 
     def _memory_pressure(self) -> Iterator[Sequence[Op]]:
         """Yield the log entries of a scenario that lowers the memory budget and fills it with keys,
