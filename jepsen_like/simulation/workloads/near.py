@@ -10,7 +10,8 @@ directly:
   faster clock could expire its key.
 - A leader knows every copy that it could renew, keeps a session while one of its copies is valid,
   renews no lease during a revocation, and proposes no write right after its election.
-- No copy of a key is granted while a write to that key is waiting, or if the key is evictable.
+- No copy of a key is granted while a write to that key is waiting or in flight, or if the key is
+  evictable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -37,7 +38,23 @@ from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
+from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.written_keys import ALL_KEYS
+from raftcache.cache.ops import (
+    AcquireLease,
+    Append,
+    Atomic,
+    Clear,
+    Delete,
+    Expire,
+    Idempotent,
+    Incr,
+    Prepare,
+    Result,
+    Set,
+    SetMany,
+    Status,
+)
 from raftcache.client.near import Copy, NearCache
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
@@ -427,9 +444,34 @@ class NearWorkload(SelfCheckingClient):
             self._check_copies(holder)
         for node, replica in self._cluster.replicas(group):
             leases = replica.leases
+            if not isinstance(leases.on_propose, partial):
+                leases.on_propose = partial(self._on_propose, node, replica, leases.on_propose)  # type: ignore[method-assign]
             is_new = node.now() < leases._elected_at + self._lease_s / 2  # the shortest lease
             if is_new and any(ALL_KEYS not in keys for _, keys in leases._in_flight):
                 self._scheduler.violation("new leader ignores near cache leases", node.name)
+
+    def _on_propose(
+        self, node: SimNode, replica: Replica, on_propose: Callable[..., None], batches: Any
+    ) -> None:
+        """Request leases on the keys that a new log entry writes, which the leader must deny.
+
+        A holder's own request rarely arrives in the short time before the entry is applied.
+        """
+        on_propose(batches)
+        raft, held = replica.raft, [key.encode() for key in (*self._keys, *OTHER_KEYS)]
+        term, index = raft.log.term, raft.log.last_index + 1
+        keys = [key for ops in batches for op in ops for key in held if _writes(op, key)]
+
+        def request() -> None:
+            if raft.log.term == term and raft.applied_index < index and not raft.closed:
+                ops = [AcquireLease(key, holder="probe", node=node.name) for key in keys]
+                reads = Results([Result(Status.NOT_FOUND)] * len(ops))
+                if any(each.parts for each in replica.leases.grant(ops, reads, 0)):
+                    details = f"{node.name} granted one of {keys} before applying entry {index}"
+                    self._scheduler.violation("near cache copy granted during a write", details)
+
+        if keys:
+            node.process.call_soon(request)
 
     def _check_copies(self, holder: _Holder) -> None:
         cache = holder.cache
@@ -498,6 +540,22 @@ class NearWorkload(SelfCheckingClient):
                     if waits and any(write.keys & x.keys for x in leases.sessions.values()):
                         details = f"{node.name} has leased a key in {sorted(map(repr, write.keys))}"
                         self._scheduler.violation("near cache grant delays a write", details)
+
+
+def _writes(op: Any, key: bytes) -> bool:
+    """Return whether ``op`` is known to write ``key`` if its conditions hold."""
+    match op:
+        case Idempotent():
+            return _writes(op.op, key)
+        case Prepare():
+            return _writes(op.part, key)
+        case Atomic():
+            return any(_writes(each, key) for each in op.ops)
+        case SetMany():
+            return key in dict(op.items)
+        case Set() | Delete() | Incr() | Append() | Expire():
+            return op.key == key
+    return bool(op == Clear())
 
 
 def _text(value: bytes | None) -> str | None:
