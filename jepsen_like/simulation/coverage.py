@@ -72,6 +72,7 @@ COUNTERS: Final = (
     "restored keys checked",
     "commands on shared keys",
     "races checked",
+    "transcripts replayed",
     "function calls checked",
     "pipelined units",
     "watch events",

@@ -41,6 +41,7 @@ from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, Fault, applicable, 
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.commands.redis_tester import RedisTester
+from jepsen_like.simulation.commands.transcripts import TranscriptClient
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
@@ -54,6 +55,7 @@ from jepsen_like.simulation.focus import (
     code_of,
     focus_faults,
 )
+from jepsen_like.simulation.invariants.delivery import DeliveryChecker
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
@@ -234,7 +236,7 @@ class SimRun:
         faults: list[Fault] | None = None,
         trace: Callable[[str], None] | None = None,
     ) -> None:
-        self.options = options
+        self._seed, self.options = seed, options
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
         self.marks = Marks(seed, options.buggify, lambda: scheduler.now, code_of(options.focus))
         scheduler.trace = trace
@@ -272,6 +274,8 @@ class SimRun:
                 not self.marks.suspended and draw() < LATE_STEP_PROBABILITY
             )
         self.invariants = InvariantChecker(self.cluster)
+        delivery = DeliveryChecker(scheduler.violation)
+        self.invariants.state_checker.node_listeners.append(delivery.on_node)
         small = self.cluster.small_memory
         self.target = SimTarget(self.cluster)
         supported = supported_workloads(self.target)
@@ -370,6 +374,7 @@ class SimRun:
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
         if not scheduler.violations:
+            TranscriptClient(cluster, self.target).check(self._seed)
             self.invariants.state_checker.end_snapshots()
             self.invariants.leaks.check()
         if self.options.focus and not scheduler.violations:

@@ -16,6 +16,7 @@ declared, and a test fails until the model covers it.
 - ``memcached_model``: model of the memcached text, meta and binary protocols.
 - ``memcached_generator``: generator of memcached commands.
 - ``memcached_tester``: tester for the memcached API.
+- ``transcripts``: fixed sequences of requests on several connections, with their replies.
 - ``contention``: Redis clients that contend for a few shared keys.
 - ``shared_keys``: checker that validates the replies of those Redis clients against the log.
 """

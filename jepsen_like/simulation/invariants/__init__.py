@@ -13,6 +13,7 @@
 - ``replica_fuzzer``: a node with modeled peers keeps its guarantees under dense faults.
 - ``backups``: a leader confirms a backup only if its group has not changed.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
+- ``delivery``: wait queues, Pub/Sub channels and change feeds lose nothing silently.
 - ``timeline``: the states of every key over time, against which clients' observations are checked.
 - ``read_sets``: the keys that a script has read were all current at one instant of its request.
 - ``freshness``: every read observes a sufficiently recent log index.

@@ -1,0 +1,107 @@
+"""Invariants of the components that deliver elements, messages and key changes to clients.
+
+A client notices a violation only if a second rare event follows, such as a leader failure. These
+checks therefore run at the step that must preserve each invariant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from jepsen_like.simulation.cluster import SimNode
+from raftcache.cache.commands.blocking import available
+from raftcache.cache.keyspace.notifications import is_event_enabled
+from raftcache.cache.ops import Idempotent
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.messages import Interest
+from raftcache.cluster.replica.replica import Replica
+
+
+class DeliveryChecker:
+    """Checks the wait queues, retried pops, Pub/Sub channels and change feeds of every node."""
+
+    def __init__(self, violation: Callable[[str, str], None]) -> None:
+        self._violation = violation
+
+    def on_node(self, node: SimNode) -> None:
+        """Install the checks on a new node."""
+        hooks: tuple[tuple[object, str, Callable[..., None]], ...] = (
+            (node.waits, "on_timer", self._check_wait_queues),
+            (node.exactly_once, "_attempt", self._check_session),
+            (node.channels, "on_timer", self._check_subscribers),
+            (node.feeds, "on_changes", self._check_forwarding),
+        )
+        for owner, method, check in hooks:
+            setattr(owner, method, partial(check, node, getattr(owner, method)))
+
+    def _check_wait_queues(self, node: SimNode, on_timer: Callable[[], None]) -> None:
+        """Check that a leader has work pending for every blocked client that could proceed."""
+        for queues in node.waits._queues.values():
+            replica = queues._replica
+            applying = replica.raft.applied_index < replica.raft.commit_index
+            if queues.outdated or queues._requested or applying:
+                continue
+            for key, conditions in queues._queues.items():
+                if key in queues._changed or key in replica.machine.participant.locks:
+                    continue
+                for condition, ((_, first), *_) in conditions.items():
+                    if first not in queues._woken and available(queues._value(key), condition):
+                        details = f"{node.name} does not serve {first}, which awaits {condition}"
+                        self._violation("blocked client not woken", details)
+        on_timer()
+
+    def _check_session(
+        self, node: SimNode, attempt: Callable[..., None], op: Idempotent, finish: FinishCallback
+    ) -> None:
+        """Check that no other write can take the idempotency session of an unfinished write."""
+        if any(session == op.session for session, _ in node.exactly_once._idle):
+            self._violation("idempotency session released early", f"{op} on {node.name}")
+        attempt(op, finish)
+
+    def _check_subscribers(self, node: SimNode, on_timer: Callable[[], None]) -> None:
+        """Check that a node disconnects its subscribers while it cannot reach a majority."""
+        before, members = _subscribers(node), node.topology.listed.keys()
+        if before and 2 * len(members & {node.name, *node.peers.connected_nodes}) > len(members):
+            before.clear()
+        on_timer()
+        if before and before & _subscribers(node):
+            self._violation("subscriber connected to a minority", node.name)
+
+    def _check_forwarding(
+        self,
+        node: SimNode,
+        on_changes: Callable[..., None],
+        replica: Replica,
+        index: int,
+        keys: list[bytes],
+        cleared: bool,
+    ) -> None:
+        """Check that a remote change feed either receives the changes of a log entry, or ends."""
+        machine, followers = replica.machine, node.feeds._followers
+        events, flags = machine.cache.table.events or (), machine.settings.events
+        kinds = Interest.KEYS if keys or cleared else Interest(0)
+        if any(is_event_enabled(event, flags) for event, _ in events):
+            kinds |= Interest.EVENTS
+        due = {x for x, each in followers.get(replica, {}).items() if each.request.interest & kinds}
+        if not due:
+            on_changes(replica, index, keys, cleared)
+            return
+        send = node.peers.send
+
+        def record(receiver: str, *args: Any, **options: Any) -> bool:
+            due.discard(receiver)
+            return send(receiver, *args, **options)
+
+        with patch.object(node.peers, "send", record):
+            on_changes(replica, index, keys, cleared)
+        if skipped := sorted(due.intersection(followers.get(replica, ()))):
+            details = f"{node.name} did not send entry {index} of group {replica.id} to {skipped}"
+            self._violation("change feed has an unreported gap", details)
+
+
+def _subscribers(node: SimNode) -> set[object]:
+    topics = node.channels.subscriptions.topics.values()
+    return {each for names in topics for subscribers in names.values() for each in subscribers}
