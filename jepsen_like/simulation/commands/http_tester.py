@@ -69,6 +69,8 @@ class HttpTester(Tester):
         """
         self._sequenced_key = ""
         """The key of the requests in ``_sequenced``, if the client's keys span groups."""
+        self._unvisited: list[str] = []
+        """The paths that ``_check_endpoint`` requests before it repeats one."""
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
         self._late_retries = 0
@@ -286,7 +288,8 @@ class HttpTester(Tester):
     async def _check_endpoint(self) -> None:
         """Request a random non-key ``GET`` endpoint and check only its status code."""
         paths = [each.path for each in ENDPOINTS if each.method == "GET" and not each.accesses_data]
-        path = self._rng.choice(sorted({*paths} - {*EXCLUDED}))
+        self._unvisited = self._unvisited or sorted({*paths} - {*EXCLUDED})
+        path = self._unvisited.pop(self._rng.randrange(len(self._unvisited)))
         response = await self._send("GET", path, b"", [])
         if response.status != 200 and not (path == "/readyz" and response.status == 503):
             self._report("unexpected reply", f"{path} returned status {response.status}")
