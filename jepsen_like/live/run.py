@@ -24,7 +24,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from jepsen_like.clients.keys import Key, KeyPool
 from jepsen_like.clients.measurements import Measurements
@@ -226,6 +226,7 @@ class LiveRun:
         restarts_until = plan.seconds * RESTART_SHARE if plan.soak else math.inf
         injector = Injector(self.faults, plan.faults, restarts_until)
         injecting = asyncio.gather(injector.run(self.clock()), self._run_rounds(injector))
+        injecting.add_done_callback(self._stop_after_error)
         try:
             async with asyncio.timeout(max(0.0, plan.seconds - self.clock())):
                 if plan.command is None:
@@ -237,6 +238,11 @@ class LiveRun:
         finally:
             self.faults.end()
             await injecting
+
+    def _stop_after_error(self, injecting: asyncio.Future[Any]) -> None:
+        """Stop the run if fault injection has failed, because a fault may still be active."""
+        if not injecting.cancelled() and injecting.exception() is not None:
+            self.stop()
 
     async def _run_rounds(self, injector: Injector) -> None:
         """Periodically let the cluster recover, and start a new round of the feature workloads."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from pathlib import Path
@@ -65,6 +66,17 @@ def test_unexpected_node_exit_is_a_violation(tmp_path: Path) -> None:
     fake.down.add("n3")
     outcome, _ = run_fake(fake, tmp_path, seconds=0.5)
     assert "node exited" in {violation.kind for violation in outcome.violations}
+
+
+def test_run_stops_when_a_fault_cannot_be_ended(tmp_path: Path) -> None:
+    class Stuck(FakeSystem):
+        async def resume(self, node: str) -> None:
+            raise OSError("cannot resume")
+
+    plan = RunPlan(3600.0, 1, True, ("register",), (Fault(0.1, 0.1, "pause-one", 1),))
+    with pytest.raises(ExceptionGroup) as raised:
+        uvloop.run(asyncio.wait_for(LiveRun(Stuck(), plan, tmp_path).execute(), 60))
+    assert raised.group_contains(OSError, match="cannot resume")
 
 
 def test_run_with_undecided_key_is_not_valid(tmp_path: Path) -> None:
