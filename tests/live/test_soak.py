@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import pkgutil
@@ -24,7 +25,7 @@ from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.features import LiveHost
 from jepsen_like.live.injector import Injector
 from jepsen_like.live.system import SystemOptions, Usage
-from jepsen_like.live.systems import usage_probe
+from jepsen_like.live.systems import raftcache_containers, usage_probe
 from jepsen_like.live.systems.raftcache_processes import local
 from jepsen_like.live.verdict import results, soak_report
 from jepsen_like.live.verdict.history_checker import HistoryChecker, tolerance_of
@@ -128,6 +129,20 @@ async def test_duty_cycle_delays_requests_until_the_next_cycle(
     with patch("asyncio.sleep") as sleep:
         await host.think(think_s)
     sleep.assert_awaited_once_with(slept_s)
+
+
+async def test_container_is_not_paused_during_a_usage_probe() -> None:
+    system, events = raftcache_containers.DockerRaftcache(SystemOptions()), []
+
+    async def docker(command: str, *_: str) -> str:
+        events.append(f"{command} started")
+        await asyncio.sleep(0)
+        events.append(f"{command} ended")
+        return "1 2 3"
+
+    with patch.object(raftcache_containers, "docker", docker), patch.object(system, "running"):
+        await asyncio.gather(system.usage("n1"), system.pause("n1"), system.usage("n1"))
+    assert events == ["exec started", "exec ended", "pause started", "pause ended"]
 
 
 def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> None:

@@ -412,13 +412,15 @@ class DockerRaftcache(RaftcacheSystem):
 
     async def usage(self, node: str) -> Usage | None:
         """Measure the node from inside its container. Return None if it is stopped or paused."""
-        if not self.running(node) or node in self._paused:
-            return None
         probe = ("python3", "-ISc", inspect.getsource(usage_probe), "1", "/data")
-        try:
-            found = await docker("exec", self._container(node), *probe)
-        except DockerError:
-            return None
+        # If a container is paused while `docker exec` starts, `docker unpause` blocks forever.
+        async with self._locks[node]:
+            if not self.running(node) or node in self._paused:
+                return None
+            try:
+                found = await docker("exec", self._container(node), *probe)
+            except DockerError:
+                return None
         return Usage(*map(int, found.split())) if found else None
 
     async def _docker_if_running(self, *arguments: str) -> None:
