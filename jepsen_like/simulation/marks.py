@@ -24,7 +24,7 @@ A buggify point is a rare code path that the simulator takes at random.
 ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
-    "vote on an epoch lost": 0.35,
+    "reply to a shared prepare dropped": 0.35,
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
     "key in a pipeline presumed locked": 0.3,

@@ -109,8 +109,8 @@ PAUSE_PROBABILITY: Final = 0.9
 Without the pause, simulating the requests of that phase takes a third of a run's total time.
 """
 MAX_QUIET_CALLBACKS: Final = 12_000
-"""Number of event-loop callbacks in a run above which the testers also pause while the cluster
-recovers.
+"""Number of event-loop callbacks after which a run saves CPU time by pausing its testers while the
+cluster recovers from the last fault.
 
 A run with fewer callbacks has spent most of its time waiting for failed nodes, and its testers have
 checked little.

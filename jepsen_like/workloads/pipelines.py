@@ -52,9 +52,9 @@ DEPTHS: Final = (1, 2, 4, 8)
 RACE_PROBABILITY: Final = 0.4
 """Fraction of rounds in which the clients try to provoke an anomaly."""
 ONE_TAG_PROBABILITY: Final = 0.6
-"""Fraction of the ordinary rounds in which all commands use the same hash tag.
+"""Probability that all commands of a randomly generated round use the same hash tag.
 
-The leader of that group then evaluates the pipelines. Most other pipelines go to the sequencer.
+Such commands run on one group's leader. Most others run as cross-group transactions.
 """
 EPOCH_PROBABILITY: Final = 0.8
 """Probability that a pipeline with two hash tags ends with two cross-group transactions, which the
@@ -245,7 +245,7 @@ class PipelineClient(PooledClient):
             tags = [shared.choice(tags)] if shared.random() < ONE_TAG_PROBABILITY else tags
             drawn = [self._draw_unit(tags) for _ in range(rng.choice(DEPTHS))]
         if len(tags) > 1 and rng.random() < EPOCH_PROBABILITY:
-            if not self._number:  # a read that the epochs of the other clients may fracture
+            if not self._number:  # a read that other clients' transactions may fracture
                 order = rng.sample(keys.names, len(keys.names))
                 drawn.append(([("get", key) for key in order], b"undeclared"))
             first_tag, second_tag = rng.sample(keys.tags, 2)
@@ -445,7 +445,8 @@ def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
     """Return the command that performs ``accesses`` in one script.
 
     Args:
-        form: The name of the command, or ``undeclared`` for an ``EVAL`` that declares one key.
+        form: The name of the command, or ``undeclared`` for an ``EVAL`` that lists only one of
+            the keys that it accesses.
     """
     keys = [access[1].encode() for access in accesses]
     args = [x.encode() for _, key, *token in accesses for x in (key, "".join(token))]

@@ -602,7 +602,7 @@ def _sequencer_metrics(sequencer: SequencerCounters) -> Iterable[Metric]:
     )
     yield _Counter(
         "raftcache_sequencer_unmerged_transactions",
-        "Total number of cross-group transactions that the sequencer ran outside an epoch.",
+        "Total number of cross-group transactions that did not share a two-phase commit.",
         value=sequencer.unmerged,
     )
 

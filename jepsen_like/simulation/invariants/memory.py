@@ -123,7 +123,7 @@ class MemoryChecker:
         if controller is None or not controller.budgets.allocation.grants:
             return ["no memory allocation exists"]
         return [
-            f"group {group} on {node.name} has not reached its memory budget: {grant}"
+            f"group {group} on {node.name} has not adopted its planned memory budget: {grant}"
             for group, grant in enumerate(controller.budgets.allocation.grants)
             for node, replica in cluster.replicas(group)
             if replica.machine.settings.budget_revision != grant.revision

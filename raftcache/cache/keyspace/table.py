@@ -429,8 +429,8 @@ class Table:
         """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
 
         The table uses these records to determine the version at which a missing key was removed.
-        They include keys that were created and deleted within one transaction, epoch or
-        ``Effects``, because a client may have read and cached the value in between.
+        They include keys that were created and deleted within one batch of commands that commit
+        together, because a read in the same batch may have returned the value to a caching client.
         """
         bucket = hash_of(key) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))

@@ -39,16 +39,13 @@ _T = TypeVar("_T")
 FANOUT = 32
 """Maximum number of elements in a leaf, and of children in a branch."""
 _MAX_CHUNK_ELEMENTS: Final = 256
+"""Maximum number of elements that ``walk`` copies at a time."""
 _CHUNK_BYTES: Final = 256 * 1024
+"""Maximum number of bytes that ``walk`` copies at a time. A larger element is copied on its own."""
 _EAGER_ELEMENTS: Final = 32
 _EAGER_BYTES: Final = 4096
 """Size in bytes up to which ``walk`` copies all elements at once, which is cheaper than lazy
 iteration.
-"""
-"""Maximum number of elements (``_MAX_CHUNK_ELEMENTS``) and of bytes (``_CHUNK_BYTES``) that
-``walk`` copies at a time.
-
-An element that exceeds the byte limit is copied on its own.
 """
 
 

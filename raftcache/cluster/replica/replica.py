@@ -187,7 +187,7 @@ class EpochSource(Protocol):
 
         Args:
             now_ms: The current reading of the group clock.
-            logged_ms: The epoch recorded in the group's log, or 0 if the log has none.
+            logged_ms: The clock epoch recorded in the group's log, or 0 if the log has none.
         """
         ...
 

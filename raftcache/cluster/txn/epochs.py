@@ -185,7 +185,7 @@ class Epoch(Coordinator):
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
         mark("votes on a transaction epoch received")
-        if votes[-1].status is _OK and buggify("vote on an epoch lost"):
+        if votes[-1].status is _OK and buggify("reply to a shared prepare dropped"):
             votes = [*votes[:-1], Result(Status.UNKNOWN)]
         super()._on_votes(txn, voters, sequential, votes)
 

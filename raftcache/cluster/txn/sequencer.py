@@ -214,7 +214,7 @@ class Sequencer:
     def submit(self, batch: Batch) -> None:
         """Execute each operation of ``batch`` atomically, and each client's operations in order.
 
-        The attempt always ends as ``APPLIED``. The results report the outcome of each operation.
+        The batch's status is ``APPLIED`` even if operations fail. Each has its own result.
         """
         now, slots = self._runtime.now(), self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
@@ -410,7 +410,7 @@ class Sequencer:
     # -- execution
 
     def _run_epoch(self, commit: _Commit) -> None:
-        mark("epoch started")
+        mark("transaction epoch started")
         self._end_epoch()
         self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
         finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)
@@ -424,7 +424,7 @@ class Sequencer:
         elif result.status is Status.UNKNOWN:
             self._on_results(commit, [_UNKNOWN] * len(commit.members))
         else:
-            mark("epoch aborted")
+            mark("transaction epoch aborted")
             self.counters.aborted_epochs += 1
             transient = result.status in (Status.ABORTED, Status.UNAVAILABLE)
             for member in () if result == DECLINED else commit.members:

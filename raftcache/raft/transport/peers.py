@@ -534,8 +534,8 @@ class Peers:
         """An earlier incarnation (process start ID) of this node whose state is known to be lost,
         or 0.
 
-        It is reset once the loss is recorded on disk. Until then, the node also rejects the peers
-        that have no record of that incarnation.
+        It is reset once the loss is recorded on disk. Until then, the node rejects every peer
+        handshake.
         """
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}

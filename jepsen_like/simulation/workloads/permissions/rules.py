@@ -30,7 +30,7 @@ class Need(NamedTuple):
     databases: Sequence[int] = ()
     channel: str = ""
     password: str = ""
-    """If not empty, the request only has to authenticate with this password."""
+    """The password of an authentication request, or an empty string for any other request."""
 
 
 class ModelSelector(NamedTuple):
