@@ -273,6 +273,9 @@ class DataDirectory:
             if group < self.bootstrap_config.groups and states.get(group) is not LogState.REMOVED:
                 groups.append(group)
             elif group in self.wal.unregistered_groups:
+                # Sync the ``state`` file's rename. Otherwise, a power failure could bring back a
+                # state that declares the emptied log complete.
+                self._runtime.disk.make_directory(self._directory(group))
                 self.remove(group)
         return groups
 
