@@ -102,6 +102,8 @@ class GroupLog(Log):
         The WAL may also have records of an earlier log of the same group, which was discarded at
         startup. Those records do not count.
         """
+        self._replaces_old_log = False
+        """Whether this log replaces one that was discarded at startup."""
         self._paged: PagedRecords | None = None
         """The WAL locations of the log entries that were not loaded into memory at startup, or None
         if none remain.
@@ -151,7 +153,7 @@ class GroupLog(Log):
         log.may_have_lost_state = is_new or state is LogState.OUTDATED
         recovered = wal.register(log)
         if recovered is not None:
-            log.durable = recovered.durable
+            log.durable, log._replaces_old_log = recovered.durable, is_new
         if recovered is None or is_new:
             wal.request_write(log)  # ``end_recovery`` needs a durable record
         else:
@@ -402,6 +404,9 @@ class GroupLog(Log):
     ) -> bool:
         """Write a snapshot durably. Return False on failure or if the log was closed meanwhile."""
         if self._closed or header.index in self._snapshots.storing:
+            return False
+        if self._replaces_old_log and not self._in_wal:
+            # ``durable`` still names a deleted snapshot of the old log. The leader retries.
             return False
         if header.index in (self._snapshot_index, self.durable.snapshot):
             # An identical snapshot with this index exists. Leave its file untouched, because
