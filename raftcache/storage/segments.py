@@ -139,6 +139,8 @@ class Segments:
         self._closed = False
         self._reusable: list[tuple[float, str]] = []
         """Monotonic time of release and path of each segment that awaits reuse, oldest first."""
+        self._skipped: list[Segment] = []
+        """Spare segments that will not be used and have yet to be deleted, oldest first."""
 
     # -- allocation
 
@@ -235,27 +237,51 @@ class Segments:
             return False
         if self.current is not None:
             self.current.close()
-        while (spare := self.spares.pop(0)) is not segment:
-            spare.close()  # too small for that block
-        self.current = segment
+        while self.spares[0] is not segment:
+            self._skip_spare()  # too small for that block
+        self.current = self.spares.pop(0)
         self.retained.append(segment)
         self.prepare()
         return True
 
-    def abandon(self, segment: Segment) -> None:
+    def abandon(self, segment: Segment, block_bytes: int, *, erasable: bool) -> None:
         """Stop using ``segment`` after a failed write, which leaves its on-disk content unknown.
 
         Earlier segments are closed too. If the failed write was the first block of ``segment`` and
         did reach the disk, its header records where the preceding WAL ends, and replay would ignore
         anything appended to an earlier segment.
+
+        Args:
+            block_bytes: Size of the block that failed.
+            erasable: False if a previous process may have acknowledged that block at its location.
         """
         segment.close()
-        while segment in self.spares:
-            self.spares.pop(0).close()
+        if erasable and self.spares[-1:] == [segment] and not self._allocating:
+            # Allocate the same file again, so that repeated failures do not fill the disk.
+            self.next_number = self.spares.pop().number
+        while self.spares and self.spares[0].number <= segment.number:
+            self._skip_spare()
         if self.current is not None:
             self.current.close()
             self.current = None
-        self.prepare()
+        self.prepare(block_bytes)
+
+    def _skip_spare(self) -> None:
+        spare = self.spares.pop(0)
+        spare.close()
+        self._skipped.append(spare)
+
+    def take_skipped(self) -> list[str]:
+        """Return the paths of the unused segments that precede the newest retained one.
+
+        They can be deleted. Replay rejects a gap in the numbering after that segment.
+        """
+        paths = []
+        while (
+            self._skipped and self.retained and self._skipped[0].number < self.retained[-1].number
+        ):
+            paths.append(self._skipped.pop(0).path)
+        return paths
 
     # -- old segments
 

@@ -331,6 +331,9 @@ class WriteAheadLog:
     def _on_success(self, block: _Block) -> None:
         self._failures, self._unsynced_tail = 0, None
         segments, segment = self.segments, block.segment
+        # Do not count this block yet, because replay must succeed without the last block.
+        if skipped := segments.take_skipped():
+            self._delete(skipped)
         is_first = segments.on_written(segment, block.size)
         release = self._may_have_obsolete
         for record in block.records:
@@ -357,9 +360,10 @@ class WriteAheadLog:
             self._schedule()
 
     def _on_failure(self, block: _Block, error: BaseException) -> None:
-        """Handle a failed write by scheduling the same entries for a different segment."""
+        """Handle a failed write by scheduling the same entries for an empty segment."""
         _log.error("WAL write failed, retrying", error=str(error))
-        self.segments.abandon(block.segment)
+        is_tail = self._unsynced_tail is not None and self._unsynced_tail.segment is block.segment
+        self.segments.abandon(block.segment, block.size, erasable=not is_tail)
         for record in block.records:
             self.request_write(self._groups[record.group])
         self._failures += 1

@@ -36,6 +36,7 @@ from tests.support.storage import (
     NodeStorageHost,
     PowerCutError,
     commands,
+    fail_writes,
     fill,
     fill_segments,
     install,
@@ -615,14 +616,7 @@ def test_last_block_survives_a_failed_rewrite_and_a_second_crash(
     acknowledged = commands(log)
     log = machine.restart_all()[0]
     machine.wal.segments.segment_bytes = 400  # a new block holds only one of the entries
-    write, errors = machine.runtime.write_durably, [OSError("injected")] * failures
-
-    def fail() -> None:
-        raise errors.pop()
-
-    machine.runtime.write_durably = lambda file, data, offset: (  # type: ignore[method-assign]
-        machine.runtime.in_thread(fail) if errors else write(file, data, offset)
-    )
+    errors = fail_writes(machine, failures)
     machine.run_until(lambda: log.durable_index > 1)
     assert not errors
     assert commands(machine.restart_all()[0]) == acknowledged

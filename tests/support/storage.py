@@ -226,3 +226,16 @@ def fill_segments(host: NodeStorageHost, group_log: GroupLog, count: int) -> lis
         fill(group_log, added[-1])
         host.run(0.01)
     return added
+
+
+def fail_writes(host: StorageHost, count: int) -> list[OSError]:
+    """Make the next ``count`` WAL writes of the process fail, and return the pending errors."""
+    write, errors = host.runtime.write_durably, [OSError("injected")] * count
+
+    def fail() -> None:
+        raise errors.pop()
+
+    host.runtime.write_durably = lambda file, data, offset: (  # type: ignore[method-assign]
+        host.runtime.in_thread(fail) if errors else write(file, data, offset)
+    )
+    return errors
