@@ -82,8 +82,10 @@ class HttpTester(Tester):
 
     def _switch_keys(self) -> None:
         prefixes = self._unevictable_prefixes(tuple(name.encode() for name in KEYS))
+        if self._cluster.groups == 1:  # the model checks keys with a hash tag more strictly
+            prefixes = (prefix for prefix in prefixes if b"{" in prefix)
         tag = self._rng.choice((next(prefixes), next(prefixes))).decode()
-        self._spans_groups = "{" not in tag and self._cluster.groups > 1
+        self._spans_groups = "{" not in tag
         self._keys = [tag + name for name in KEYS]
         self._states = [KeyspaceState()]
         self._session = f"{self._name}-{next(self._serial)}"

@@ -48,7 +48,8 @@ class TranscriptClient:
         scheduler, target = self._cluster.scheduler, self._target
         if not target.running:
             target.spawn(self._run(seed * TRANSCRIPTS_PER_RUN))
-            scheduler.run_until(lambda: not target.running, scheduler.now + TIMEOUT_S)
+            if not scheduler.run_until(lambda: not target.running, scheduler.now + TIMEOUT_S):
+                target.violation("request hung", f"a transcript did not end within {TIMEOUT_S:g} s")
 
     async def _run(self, first: int) -> None:
         # A request with an unknown outcome could affect all later transcripts.
@@ -118,9 +119,10 @@ class TranscriptClient:
     async def _await_push(self, client: str, expected: str) -> str:
         """Wait for the push message ``expected``, or for a disconnection if that is "closed"."""
         pushes = self._pushes[client]
+        # A node may invalidate all keys at any time.
+        alternative = "invalidate nil" if expected.startswith("invalidate") else None
         for _ in range(round(2 * REPLY_TIMEOUT_S / POLL_INTERVAL_S)):
-            # A node may invalidate all keys at any time.
-            if any(x == "invalidate nil" or fnmatchcase(x, expected) for x in map(_text, pushes)):
+            if any(x == alternative or fnmatchcase(x, expected) for x in map(_text, pushes)):
                 pushes.clear()
                 return expected
             if self._connections[client].lost:
