@@ -8,6 +8,7 @@ however long the run is.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import re
 import traceback
@@ -102,7 +103,10 @@ class LiveHost(ClientHost):
 
     async def think(self, seconds: float) -> None:
         phase_s = (self.time_s + seconds - _CYCLE_OFFSET_S.get()) % CYCLE_S
-        await asyncio.sleep(seconds + (CYCLE_S - phase_s if phase_s > self._active_s else 0.0))
+        if phase_s > self._active_s:
+            # Pause for whole tenths of a second, to keep the small offsets between racing clients.
+            seconds += math.ceil((CYCLE_S - phase_s) * 10) / 10
+        await asyncio.sleep(seconds)
 
     def address(self, node: str, protocol: str) -> tuple[str, int]:
         return self._featured.address(node, protocol)

@@ -19,6 +19,7 @@ the simulator verifies after each log entry.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import math
 import random
@@ -348,7 +349,7 @@ class PipelineClient(PooledClient):
         # A fractured read of undeclared keys, which the sequencer does not order with the writes.
         # The reads of the remaining keys leave time for a write between those of its two keys.
         if self._number:
-            await self._host.think((self._number - 1) * 6 * self._host.latency_s)
+            await asyncio.sleep((self._number - 1) * 6 * self._host.latency_s)
             return [([append(two), append(other)], b"MULTI")]
         rest = sorted({*keys.names} - {one, two, other})
         return [([("get", key) for key in (one, two, *rest, other)], b"undeclared")]

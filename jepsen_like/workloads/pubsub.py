@@ -345,10 +345,11 @@ class TrackingWorkload(PushClient):
                     self._host.violation("client cache misses own write", f"{key!r} < {written}")
             # The node was running when it replied. By its next reply, it has checked its clock.
             setting = partial(self._host.duration_setting, connection.node)
-            await self._host.think(POLL_INTERVAL_S + setting("heartbeat_interval"))
+            await asyncio.sleep(POLL_INTERVAL_S + setting("heartbeat_interval"))
             await connection.execute((b"ping",))
             bound_s = max(setting("readonly_staleness"), 4 * setting("heartbeat_interval"))
             self._check_cache(connection, began - bound_s * (1 + DRIFT))
+            await self._host.think(0.0)
 
     def _store_reply(self, cache: dict[bytes, int], commands: list[Args], reply: Any) -> None:
         if commands and (command := commands.pop(0))[0] == b"get" and not isinstance(reply, Error):

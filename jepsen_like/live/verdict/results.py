@@ -48,6 +48,7 @@ def summarize(
         "seed": plan.seed,
         "seconds": plan.seconds,
         "rate": plan.rate,
+        "duty_cycle": plan.duty_cycle,
         "concurrency": plan.concurrency,
         "workloads": plan.workloads,
         "started": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(started)),
