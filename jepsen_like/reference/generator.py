@@ -61,6 +61,7 @@ from raftcache.cache.ops import (
     Scan,
     Set,
     SetMany,
+    Simple,
     Stage,
     TakeRefreshLease,
 )
@@ -230,7 +231,8 @@ class EntryGenerator:
 
         yield (Set(key, rng.randbytes(400), rng.choice((0, 2000))),)
         for _ in range(2):
-            uses = Get(key), Expire(key, 2000), Move(key, other, copy=rng.random() < 0.7)
+            uses: list[Simple] = [Get(key), Expire(key, 2000)]
+            uses.append(Move(key, other, copy=rng.random() < 0.7))
             ops = (edit(), edit(), *rng.sample(uses, rng.randrange(3)), edit())
             undone = Atomic((edit(), Check(key, Condition(Match.ABSENT))))
             yield edit(), undone, self._prepare(ops) if rng.random() < 0.2 else Atomic(ops)
