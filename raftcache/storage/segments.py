@@ -127,6 +127,8 @@ class Segments:
         first.
         """
         self.next_number = 1
+        self._failed_number = 0
+        """Number of the latest segment that is allocated again because its first write failed."""
         self.full = False
         """Whether the disk counts as full, because the last attempt to allocate a segment
         failed.
@@ -177,9 +179,16 @@ class Segments:
             allocating = self._runtime.in_thread(lambda: disk.rename(old, path))
         else:
             zeros = max(block_bytes, self._last_block_bytes) < LARGE_BLOCK_BYTES
-            allocating = self._runtime.in_thread(
-                lambda: disk.allocate(path, size, write_zeros=zeros)
-            )
+            has_failed_block = number == self._failed_number
+
+            def allocate() -> DataFile:
+                if has_failed_block:
+                    # Unsynced zeros would hide that block from a restart, although a power failure
+                    # could still bring it back.
+                    disk.replace(path, b"")
+                return disk.allocate(path, size, write_zeros=zeros)
+
+            allocating = self._runtime.in_thread(allocate)
         allocating.add_done_callback(on_allocated)
 
     def _retry_prepare(self, block_bytes: int) -> None:
@@ -257,8 +266,8 @@ class Segments:
         """
         segment.close()
         if erasable and self.spares[-1:] == [segment] and not self._allocating:
-            # Allocate the same file again, so that repeated failures do not fill the disk.
-            self.next_number = self.spares.pop().number
+            # Replace the file, so that repeated failures do not fill the disk.
+            self.next_number = self._failed_number = self.spares.pop().number
         while self.spares and self.spares[0].number <= segment.number:
             self._skip_spare()
         if self.current is not None:

@@ -294,12 +294,21 @@ class _Group:
         assert not raft.is_leader, "a leader without a quorum did not step down"
 
 
-def _check_write_order(wal: WriteAheadLog) -> None:
-    """Check that each write follows all earlier ones, because even a failed write may persist."""
-    submit, positions = wal._submit, [(0, 0)]
+def _check_write_order(wal: WriteAheadLog, disk: SimDisk) -> None:
+    """Check that each write follows all earlier ones, because even a failed write may persist.
+
+    A segment's first write may be repeated once its file has been durably replaced.
+    """
+    submit, positions, files = wal._submit, [(0, 0)], list[object]()
 
     def traced_submit(segment: Segment, block: bytes, records: list[LogRecord]) -> None:
-        assert (segment.number, segment.end) >= positions[-1], "WAL written out of order"
+        file = disk._durable[segment.path]
+        replaced = segment.number == positions[-1][0] and file is not files[-1]
+        position = segment.number, segment.end
+        assert position >= positions[-2 if replaced else -1], "WAL written out of order"
+        if replaced:
+            positions.pop()
+        files.append(file)
         positions.append((segment.number, segment.end + len(block)))
         submit(segment, block, records)
 
@@ -315,7 +324,7 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
         runtime = SimRuntime(scheduler, Network(scheduler), disk, "node")
         wal = WriteAheadLog.open(runtime, "/log")
         wal.segments.segment_bytes = 4096
-        _check_write_order(wal)
+        _check_write_order(wal, disk)
         for group in groups:
             group.open(runtime, wal)
             group.check()
