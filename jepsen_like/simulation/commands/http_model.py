@@ -313,7 +313,18 @@ def _check_abort(
         # The response omits the versions of earlier writes, on which the failure may depend.
         if part.key not in keys[:index] and not check_response(state, part, actual):
             return False
-    return 0 < len(failed) == len({keys[index].partition("}")[0] for index in failed})
+    failed_tags = {keys[index].partition("}")[0] for index in failed}
+    for part in request.parts:
+        # A group that has voted to commit has ended the refresh leases of its writes.
+        key = state.qualify(part.key.encode())
+        may_have_voted = part.key.partition("}")[0] not in failed_tags
+        if (
+            may_have_voted
+            and part.method in ("PUT", "DELETE", "INCR")
+            and key in state.recache_leases
+        ):
+            state.recache_leases[key] = state.interval.start
+    return 0 < len(failed) == len(failed_tags)
 
 
 def _to_response(part: ModelRequest, result: dict[str, Any]) -> Response:
