@@ -424,7 +424,7 @@ class Router:
             return
         leader = (
             None
-            if self.leaders.no_leader_expected(batch.group)
+            if self.leaders.no_leader_expected(batch.group) and _depends_on_leader(batch)
             else self.leaders.select_node(batch.group)
         )
         if leader is None or buggify("batch parked") or not self.forwarder.send(leader, batch):
@@ -703,7 +703,7 @@ class Router:
             for batch in list(self.outstanding):
                 if not batch.sent_to and self.forwarder.is_in_progress(batch):
                     batch.extend(now + self.limits.default_timeout)
-                stranded = batch.group in leaderless_groups and batch.kind is not _SEQUENCE
+                stranded = batch.group in leaderless_groups and _depends_on_leader(batch)
                 if batch.deadline <= now or stranded:
                     self._give_up(batch)
         for group in list(self._parked):
@@ -713,6 +713,13 @@ class Router:
         """Fail all outstanding requests."""
         while self.outstanding:
             self._give_up(next(iter(self.outstanding)))
+
+
+def _depends_on_leader(batch: Batch) -> bool:
+    """Return whether ``batch`` can complete only if its group has a leader."""
+    if batch.kind is _STALE_READ:
+        return batch.max_staleness_s is not None
+    return batch.kind is not _SEQUENCE
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:

@@ -163,6 +163,34 @@ def test_isolated_replica_serves_stale_reads() -> None:
     assert stage.stale(key, via).value == b"x"
 
 
+def test_stale_read_in_progress_survives_the_timer_without_a_leader() -> None:
+    stage = Stage()
+    node = stage.node(via := stage.followers(0)[0])
+    stage.isolate(via)
+    stage.wait(5.0)
+    read = node.read(stage.key_of(0), node.now() + LONG_S, Consistency.STALE)
+    node.router.on_timer()
+    assert stage.result(read).status is Status.NOT_FOUND
+
+
+def test_stale_read_is_forwarded_to_a_group_without_a_leader() -> None:
+    stage = Stage(size=4, groups=1, replication=3)
+    survivor, *others = replicas = stage.node().topology.placement[0]
+    (via,) = {*stage.cluster.names} - {*replicas}
+    stage.set(b"key", b"x")
+    stage.wait(0.5)
+    for name in others:
+        stage.cluster.crash(name, power=False)
+    stage.wait(4.0)
+    assert stage.read(b"key", via).status is Status.UNAVAILABLE
+    assert stage.stale(b"key", via).value == b"x"
+    stage.cluster.crash(survivor, power=False)
+    stage.wait(4.0)
+    started = stage.scheduler.now
+    assert stage.stale(b"key", via).status is Status.UNAVAILABLE
+    assert stage.scheduler.now - started < FAIL_FAST_S
+
+
 def test_initial_members_may_start_sequentially() -> None:
     cluster = Cluster(Scheduler("apart"), 3, 3, durable_mode=True, replication=1)
     cluster.bootstrap()
