@@ -863,6 +863,8 @@ class Evaluator:
             if not submission.progress:
                 submission.since = now  # resubmitting the batch would gain nothing
         for_each([*self._submissions], lambda each: self._end_if_due(each, now, _NOT_APPLIED))
+        if self._runnable:  # ended batches would accumulate behind a large command
+            self._runnable = deque(each for each in self._runnable if not each.submission.ended)
         if self.blocked:
             self.release()
 

@@ -1226,6 +1226,8 @@ class Replica:
             self.locks.expire_waiters()
         self._isolated(self.leases.on_timer)
         self._isolated(self.evaluator.on_timer)
+        if self.applying or self.evaluator.started:
+            self._isolated(self._expire_queued)
         if (self.applying or self.evaluator.active) and self.busy:
             self._decline_votes()
         if not self.raft.is_leader:
@@ -1237,6 +1239,17 @@ class Replica:
                 self._run_leader_duties()
         elif self._recency.due:
             self._recency.clear()
+
+    def _expire_queued(self) -> None:
+        """Drop the write batches that have timed out while they waited for a large command.
+
+        They no longer count toward the router's queue limits, so they would accumulate.
+        """
+        now = self._runtime.now()
+        for queue in (self._small, self._large):
+            if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
+                queue[:] = [batch for batch in queue if not batch.is_abandoned(now)]
+                for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
 
     def _decline_votes(self) -> None:
         """Reject the queued two-phase commit ``Prepare`` batches as ``BUSY``, so that their

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -139,6 +140,27 @@ def test_suspended_evaluation_delays_only_the_writes_of_its_group(stage: Stage) 
     script.resume()
     stage.until(lambda: bool(write))
     assert results == [OK] and write[0].number == 2 and script.runs == 1
+
+
+@pytest.mark.parametrize("evaluated", [False, True])
+def test_suspended_evaluation_retains_no_timed_out_write(stage: Stage, evaluated: bool) -> None:
+    """Such a write no longer counts toward the limits of the router's queue."""
+    script, key = SuspendedScript(stage), stage.key_of(0, 1)
+    results, node = script.start(), stage.node(script.leader)
+    op = call("sadd", key, b"a") if evaluated else Incr(key)
+    waiting = submit(stage, script.leader, op)
+
+    def finish(results: Sequence[Result]) -> None:
+        assert results[0].status is Status.UNAVAILABLE
+
+    node.submit((op,), node.now() + 0.1, finish)
+    request = weakref.ref(finish)
+    del finish
+    stage.wait(0.5)
+    assert request() is None
+    script.resume()
+    stage.until(lambda: bool(waiting))
+    assert results == [OK] and waiting[0].status <= Status.CREATED
 
 
 def test_log_entry_has_the_unix_time_of_its_evaluation(
