@@ -575,7 +575,8 @@ class Coordinator:
         # Rejected for a permanent reason.
         elif reason is not None and not maybe_applied:
             parts = self._results(votes) if reason.parts else ()
-            self._finish((Result(reason.status, reason.version, flags=reason.flags, parts=parts),))
+            result = Result(reason.status, reason.version, reason.value, flags=reason.flags)
+            self._finish((replace(result, parts=parts),))
         # No lock to wait for, or no time left.
         elif Status.ABORTED not in statuses or owner.runtime.now() >= self._deadline:
             self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))

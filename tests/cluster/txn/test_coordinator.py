@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
+from raftcache.cluster.batches import ENCODED_TOO_LARGE
 from raftcache.cluster.txn import coordinator
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -262,3 +263,9 @@ def test_request_past_its_deadline_is_not_applied(stage: Stage, keys: tuple[int,
         assert {each.status for each in results} == {Status.UNAVAILABLE}
     stage.wait(1.0)
     assert [stage.read(name).status for name in names] == [Status.NOT_FOUND] * len(names)
+
+
+def test_rejected_transaction_keeps_the_error_message(stage: Stage) -> None:
+    value = bytes(stage.node().router.limits.max_frame)
+    op = Atomic((Set(stage.key_of(0), value), Set(stage.key_of(1), b"v")))
+    assert run_transaction(stage, op) == ENCODED_TOO_LARGE
