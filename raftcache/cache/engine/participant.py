@@ -52,6 +52,11 @@ MAX_AHEAD_MS: Final = 120_000
 The time is measured from the state machine time (the timestamp of the last applied log entry). The
 group votes no on a transaction with a later deadline.
 """
+_UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
+"""Reasons for a no vote that are not stored in the transaction's idempotency session.
+
+A retry may succeed, for example with a larger share of the reply size limit.
+"""
 
 Lockable = bytes | str
 """The name of a lock: either a key, or the name that ``session_lock`` returns for an idempotency
@@ -184,6 +189,11 @@ class Participant:
         reservation = _reserve_in_table(cache, op) or self._reserve(cache, sessions, op)
         result, changes, cost, events = reservation
         if result.status is not Status.OK:
+            # A delayed attempt must not commit after the client has received this rejection.
+            # A failure of ``Effects`` is not final until the other groups have validated theirs.
+            is_final = result.status not in _UNRECORDED and not isinstance(op.part, Effects)
+            if session is not None and is_final:
+                sessions.remember(cache, *session, result)
             return self._vote_no(op, result)
         locked = tuple(dict.fromkeys(all_keys(op.part)))
         since_ms = now_ms + min(max(op.hold_ms, 0), MAX_AHEAD_MS)

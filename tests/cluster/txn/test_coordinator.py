@@ -78,6 +78,19 @@ def test_transaction_retry_in_same_session_returns_first_result(stage: Stage) ->
     assert (stage.read(one).value, stage.read(two).value) == (b"1", b"5")
 
 
+@pytest.mark.parametrize("failing", [0, 1])
+def test_rejected_transaction_is_not_applied_by_delayed_attempt(stage: Stage, failing: int) -> None:
+    keys = stage.key_of(0), stage.key_of(1)
+    stage.write(Set(keys[failing], b"text"))
+    op = Idempotent(b"session", 0, Atomic(tuple(map(Incr, keys))))
+    rejected = run_transaction(stage, op)
+    assert rejected.status is Status.NOT_AN_INTEGER
+    stage.write(Delete(keys[failing]))
+    assert run_transaction(stage, op, "n2") == rejected
+    assert {stage.read(key).status for key in keys} == {Status.NOT_FOUND}
+    assert run_transaction(stage, Idempotent(b"session", 1, op.op)).status is Status.OK
+
+
 def test_transaction_retry_is_stale_once_any_group_has_a_later_write(stage: Stage) -> None:
     one, two = stage.key_of(0), stage.key_of(1)
     op = Idempotent(b"session", 0, Atomic((Incr(one), Incr(two))))
