@@ -126,7 +126,7 @@ class NearListener:
                 failed.clear()
                 self._wait(None, RETRY_INTERVAL_S)
                 continue
-            pause_s = 0.0
+            pause_s, started = 0.0, monotonic()
             try:
                 self._listen(node)
             except _RejectedError as error:
@@ -135,7 +135,8 @@ class NearListener:
             except (OSError, ProtocolError, ValueError) as error:
                 _log.debug("near cache connection to %s failed: %s", node.url, error)
             finally:
-                if self.cache.holder is not None:
+                # An isolated node accepts the connection, but closes it at the first ping.
+                if self.cache.holder is not None and monotonic() - started > SILENCE_S:
                     failed.clear()
                 self.cache.holder, self._starting_until = None, 0.0
                 if self._connection is not None:

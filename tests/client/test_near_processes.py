@@ -191,3 +191,13 @@ def test_near_cache_moves_to_another_node(cluster: Cluster, writer: raftcache.Cl
         assert client.get("near:f") == b"new"
         hold(client, "near:f")
         assert not near_of(client).holder.endswith("1")
+
+
+def test_listener_skips_all_addresses_of_isolated_node(shared: Cluster) -> None:
+    """An isolated node accepts the WebSocket, and closes it at the first ping."""
+    isolated = shared.node(1).http_url
+    urls = [isolated, isolated.replace("127.0.0.1", "localhost"), shared.node(2).http_url]
+    with raftcache.Client(urls, near=cachetools.LRUCache(1), discover=False, timeout=60) as client:
+        hold(client, "near:isolated")
+        shared.partition(1)
+        wait_until(lambda: (near_of(client).holder or "").endswith(".n2"), "a connection to node 2")
