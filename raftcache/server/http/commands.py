@@ -7,6 +7,7 @@ converted to JSON. The formats follow the Upstash REST API
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
@@ -56,6 +57,16 @@ _PROBLEMS: Final = {
     "WRONGTYPE": ProblemType.WRONG_TYPE,
 }
 """Problem types by Redis error code. Any other code maps to ``COMMAND_FAILED``."""
+_SCRIPT_COMMANDS: Final = (b"EVAL", b"EVALSHA", b"FCALL")
+_NODE_ERROR: Final = re.compile(
+    r"(CLUSTERDOWN|TRYAGAIN|MISCONF) .*(was not applied|nothing was changed)|UNCERTAIN "
+    r"|CLUSTERDOWN This node|OOM command not allowed|NOPERM (User|No permissions) "
+    r"|ERR max number of clients"
+)
+"""Matches the errors that the node returns in place of a script's reply.
+
+Any other error may come from the script itself, which keeps its earlier writes.
+"""
 _ABORTED_FOR_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
 _INTERRUPTED: Final = "Command execution was interrupted. Some commands may have been applied."
 
@@ -167,7 +178,7 @@ async def commands(request: web.Request, query: Query) -> web.Response:
     if atomic:
         await _open_transaction(reader, len(calls), tick)
     elif not is_list:
-        reader.raise_if_error()
+        reader.raise_if_error(is_script=_to_bytes(calls[0][0]).upper() in _SCRIPT_COMMANDS)
     async with server.encode_lock:
         chunks = [b'{"results":[' if is_list else b""]
         for index in range(len(calls)):
@@ -199,11 +210,15 @@ def _parse(body: bytes) -> CommandsRequest | list[Argument]:
     return CommandsRequest(parsed) if True in kinds else parsed
 
 
+def _to_bytes(argument: Argument) -> bytes:
+    return argument.data if type(argument) is Binary else str(argument).encode()
+
+
 async def _encode_commands(calls: list[list[Argument]], atomic: bool, tick: Tick) -> bytes:
     """Encode ``calls`` as RESP requests."""
     requests = []
     for index, call in enumerate(calls):
-        args = [each.data if type(each) is Binary else str(each).encode() for each in call]
+        args = [*map(_to_bytes, call)]
         is_wrapper = atomic and index in (0, len(calls) - 1)
         if not (is_wrapper or is_supported(args[0])):
             name = args[0].decode().upper()
@@ -258,11 +273,17 @@ class ReplyConverter:
             elif type_byte in b"$=":
                 self._offset += int(text) + 2
 
-    def raise_if_error(self) -> None:
-        """Raise ``ProblemError`` if the next reply is an error."""
+    def raise_if_error(self, *, is_script: bool = False) -> None:
+        """Raise ``ProblemError`` if the next reply is an error.
+
+        Args:
+            is_script: Whether the reply is from a script that may have written keys.
+        """
         self._skip_pushes()
         if self._data.startswith(b"-", self._offset):
             text = self.read_line()[1].decode(errors="replace")
+            if is_script and not _NODE_ERROR.match(text):
+                raise ProblemError(ProblemType.COMMAND_FAILED, text)
             full = text.startswith("ERR max number of clients")
             code = "OOM" if text.startswith(_ABORTED_FOR_MEMORY) else text.partition(" ")[0]
             kind = _PROBLEMS.get(code, ProblemType.COMMAND_FAILED)

@@ -11,8 +11,11 @@ from typing import Any, cast
 import aiohttp
 import pytest
 
+from raftcache.cache.commands.rendering import ERRORS
+from raftcache.cache.ops import Status
 from raftcache.server.http import HttpServer
 from raftcache.server.http.commands import ReplyConverter
+from raftcache.server.http.problems import ProblemError, http_status_of
 from tests.support.http import wire
 from tests.support.http.openapi import fuzz
 from tests.support.resp.server import Served, served
@@ -96,6 +99,30 @@ async def test_commands_rejected_return_problem_and_change_nothing(http: Command
     assert await http.result("EXISTS", "k") == 0
     async with http.session.get("/v1/keys/s") as response:
         assert response.status == 409 and "/v1/commands" in await response.text()
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        "redis.call('LPUSH', KEYS[1], 1)",
+        "redis.pcall('LPUSH', KEYS[1], 1)",
+        "redis.error_reply('TRYAGAIN rate limit reached')",
+    ],
+)
+async def test_script_error_after_write_is_not_reported_as_not_applied(
+    http: CommandsClient, failure: str
+) -> None:
+    status, _ = await http.post(["eval", f"redis.call('INCR', KEYS[1]) return {failure}", 1, "n"])
+    assert (status, await http.result("GET", "n")) == (422, "1")
+
+
+@pytest.mark.parametrize(
+    "status", [Status.UNAVAILABLE, Status.UNKNOWN, Status.STORAGE_FULL, Status.OUT_OF_MEMORY]
+)
+def test_script_rejected_by_node_keeps_its_status(status: Status) -> None:
+    with pytest.raises(ProblemError) as caught:
+        ReplyConverter(f"-{ERRORS[status]}\r\n".encode()).raise_if_error(is_script=True)
+    assert caught.value.kind.status == http_status_of(status)
 
 
 async def test_commands_blocking_pop_is_canceled_on_disconnect(http: CommandsClient) -> None:
