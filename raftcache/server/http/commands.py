@@ -136,7 +136,8 @@ async def commands(request: web.Request, query: Query) -> web.Response:
     a whole transaction fails, the response is a problem document.
 
     In replies, maps become objects and sets become arrays. Strings that are not valid UTF-8 become
-    `{{"$base64": "..."}}`, or `"$base64:..."` when used as an object key.
+    `{{"$base64": "..."}}`, or `"$base64:..."` when used as an object key. An object key that
+    starts with `$base64` is encoded too.
 
     `Idempotency-Key` is not supported. Once the replies exceed {max_response_bytes} bytes, the
     remaining commands fail without effect; a write that was already applied still returns its
@@ -340,6 +341,8 @@ class ReplyConverter:
         elif type_byte in b":," and text[-1:].isdigit():  # infinity is encoded as a string
             return text
         try:
-            return _encode(text.decode())
+            if not (is_key and text.startswith(b"$base64")):  # a client would decode such a key
+                return _encode(text.decode())
         except UnicodeDecodeError:
-            return b'"$base64:' + _encode(text)[1:] if is_key else _encode(Binary(text))
+            pass
+        return b'"$base64:' + _encode(text)[1:] if is_key else _encode(Binary(text))

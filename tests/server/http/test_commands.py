@@ -64,6 +64,16 @@ async def test_commands_convert_all_reply_types_to_json(http: CommandsClient) ->
     assert len(http.node.server.connections) == 1
 
 
+@pytest.mark.parametrize(
+    ("field", "encoded"), [("$base64", "JGJhc2U2NA=="), ("$base64:aWQ=", "JGJhc2U2NDphV1E9")]
+)
+async def test_commands_encode_map_key_that_resembles_binary_data(
+    http: CommandsClient, field: str, encoded: str
+) -> None:
+    await http.result("HSET", "h", field, field)
+    assert await http.result("HGETALL", "h") == {f"$base64:{encoded}": field}
+
+
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_commands_report_errors_individually(http: CommandsClient, atomic: bool) -> None:
     commands = [["RPUSH", "l", "a", "b"], ["INCR", "l"], ["LRANGE", "l", 0, -1], ["GET", "other"]]
