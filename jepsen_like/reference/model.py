@@ -837,6 +837,9 @@ class ReferenceModel:
             result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
             self._roll_back(before, version)
+            retryable = Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED
+            if result.status not in retryable and not isinstance(op.part, Effects):
+                self._store_outcome(op, result)
             return result
         writes = {key: self.entries.get(key) for key in self._writes}
         self._roll_back(before, self.version)  # the versions stay consumed
@@ -974,13 +977,16 @@ class ReferenceModel:
             events = [*transaction.events, *(("expired", key) for key in expired)]
             self._step(Cause.COMMIT, transaction.writes, events)
             self.prepared[op.txn] = transaction._replace(committed=True)
-            if transaction.op.session is not None:
-                (name, seq), result = transaction.op.session, transaction.result
-                size = session_bytes(name, result)
-                self._store_session(
-                    name,
-                    ReferenceSession(seq, request_of(transaction.op), result, self.time_ms, size),
-                )
+            self._store_outcome(transaction.op, transaction.result)
+
+    def _store_outcome(self, op: Prepare, result: Result) -> None:
+        """Store the result of a cross-group transaction in its idempotency session, if any."""
+        if op.session is not None:
+            name, seq = op.session
+            size = session_bytes(name, result)
+            self._store_session(
+                name, ReferenceSession(seq, request_of(op), result, self.time_ms, size)
+            )
 
     def _session(self, name: bytes) -> ReferenceSession | None:
         """Return the idempotency session ``name``, or None if there is no such session.
