@@ -32,6 +32,8 @@ _MODELED_ERRORS: Final = ("WRONGTYPE", "NOGROUP", "BUSYGROUP")
 
 It does not predict errors for invalid arguments.
 """
+_STREAM_PARTS: Final = {"consumers": "consumers", "pending": "pending", "owned": "pending"}
+"""Containers of a stream, each with the item of a modeled consumer group whose rows it stores."""
 
 
 class SemanticsError(Exception):
@@ -146,6 +148,11 @@ def check_call(
         if key in changes and value is not None and value[0] == "hash":
             first_ms = min((at_ms for _, at_ms in value[1].values() if at_ms), default=0)
             compare("the next expiration", changes[key].next_expiry_ms(), first_ms)
+        if key in changes and value is not None and value[0] == "stream":
+            # ``plain`` omits the rows of deleted groups, and the index of the pending entries.
+            for part, rows in _STREAM_PARTS.items():
+                count = sum(len(group[rows]) for group in value[1]["groups"].values())
+                compare(f"the size of {part!r}", len(getattr(changes[key], part)), count)
         compare(repr(each), _modeled(value, unix_ms), _modeled(after.get(text(each)), unix_ms))
     notified = [(event, text(name_of(key))) for event, key in result.events if event != "del"]
     compare("the list of notifications", notified, events)
