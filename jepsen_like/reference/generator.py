@@ -86,6 +86,7 @@ SERIES_COMMANDS: Final = 8
 
 Such a series may start a generated log entry.
 """
+RETRIES_PROBABILITY: Final = 0.05
 SCENARIO_PROBABILITY: Final = 0.2
 """Probability that a log entry starts a scenario of several entries, if none is in progress."""
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
@@ -142,6 +143,8 @@ class EntryGenerator:
             ops[:0] = self._recipe(max(model.version, min_version) + 1)
         if rng.random() < SERIES_PROBABILITY:
             ops[:0] = self._series(now_ms + epoch_ms)
+        if rng.random() < RETRIES_PROBABILITY:
+            ops += self._retries()
         if (step := next(self._scenario, None)) is not None:
             ops[:0] = step
         elif rng.random() < SCENARIO_PROBABILITY:
@@ -183,6 +186,16 @@ class EntryGenerator:
         if rng.random() < 0.1:
             ops.append(Move(first, second, copy=rng.random() < 0.5))
         return ops
+
+    def _retries(self) -> Sequence[Op]:
+        """Generate writes of one idempotency session, with repeated, outdated and reused sequence
+        numbers.
+        """
+        rng = self._rng
+        name = b"retried%d" % rng.getrandbits(32)
+        pushes = Execute("rpush", name, (b"a",)), Execute("lpush", name, (b"b",))
+        writes = rng.choice((pushes, (Incr(name), Delete(name))))
+        return [Idempotent(name, rng.randint(1, 2), op) for op in rng.choices(writes, (3, 1), k=4)]
 
     def _prepare(self, ops: Sequence[Any]) -> Prepare:
         """Wrap ``ops`` in the ``Prepare`` of a cross-group transaction, which a later log entry
