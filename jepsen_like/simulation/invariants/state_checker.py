@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from jepsen_like.reference import EvictionError, ReferenceEntry, ReferenceModel
 from jepsen_like.reference.calls import time_independent_reply
 from jepsen_like.reference.generator import EntryGenerator
-from jepsen_like.reference.model import effects_in, keys_of, read_result
+from jepsen_like.reference.model import Cause, effects_in, keys_of, read_result
 from jepsen_like.reference.semantics import SemanticsError, check_backup, events_by_key
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
@@ -443,7 +443,7 @@ class _GroupChecker:
         except msgspec.MsgspecError:
             self._effects[index] = found
             return ""
-        before = model.settings
+        before, version = model.settings, model.version
         applied = model.assembled(without_postponed(command, found))
         results = self._apply(applied, found)
         expected = expected_effects(model, results, found)
@@ -452,7 +452,8 @@ class _GroupChecker:
             return problem
         self._record(applied, results)
         self._budgets.on_entry(command, model)
-        if problem := effects_difference(found, expected) or model_difference(machine, model):
+        problem = effects_difference(found, expected) or model_difference(machine, model)
+        if problem := problem or undetected_write(machine, model, version):
             return problem
         if self._restored is not None:
             self._restored.cache.table.evicted = []
@@ -613,12 +614,14 @@ class _GroupChecker:
             notifies = notifies and (machine.cache.notifies or command.ops[:1] == (_NOTIFY,))
             machine.cache.table.events = [] if notifies else None
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
+            version = model.version
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
             for op, result in zip(command.ops, found.results, strict=True):
                 self._evaluations.take(op, result)
             problem = self._replayed or effects_difference(found, expected)
             problem = problem or model_difference(machine, model)
+            problem = problem or undetected_write(machine, model, version)
             if problem := problem or events_difference(machine, model):
                 return f"a state machine restored from a snapshot applied {command.ops}: {problem}"
             if self._rng.random() < RESTORE_PROBABILITIES[bool(machine.participant.locks)]:
@@ -975,6 +978,20 @@ def model_difference(machine: Machine, model: ReferenceModel) -> str:
     ):
         if found != expected:
             return f"{subject} is {found}, expected {expected}"
+    return ""
+
+
+def undetected_write(machine: Machine, model: ReferenceModel, version: int) -> str:
+    """Describe a write of the last log entry that a ``ReadUnchanged`` would miss, if there is one.
+
+    Args:
+        version: The group's version counter before the entry.
+    """
+    last_causes = {key: step.cause for step in model.steps for key in step.entries}
+    for key, cause in last_causes.items():
+        written = cause not in (Cause.EXPIRATION, Cause.EVICTION)
+        if written and not machine.cache.changed_since(version, (key,)):
+            return f"{key!r} was written, but is reported as unchanged since version {version}"
     return ""
 
 
