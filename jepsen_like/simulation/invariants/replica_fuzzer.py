@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import traceback
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from types import SimpleNamespace
 from typing import Any, Final, cast
@@ -30,6 +31,7 @@ from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.proposals import ProposalOutcome
 from raftcache.raft.recovery import RecoveryPhase
 from raftcache.runtime.buggify import simulated
 from raftcache.storage.format import LogRecord
@@ -41,6 +43,7 @@ STEPS: Final = 300
 PEERS: Final = ("a", "b", "c", "d")
 INITIAL: Final = Configuration(1, ("node", *PEERS))
 OPTIONS: Final = RaftOptions(election_timeout_s=0.2, log_retention_bytes=2000)
+PROPOSALS: Final = (b"1st!", b"2nd!", b"3rd!")
 
 Entries = list[tuple[bytes, int]]
 """The command and the term of each log entry, starting at index 1."""
@@ -99,6 +102,8 @@ class _Group:
         self.sent: dict[type, Any] = {}
         """The last message of each type that the replica has sent."""
         self.delayed: list[tuple[_Leader, wire.GroupMessage]] = []
+        self.outcomes: list[tuple[bytes, ProposalOutcome]] = []
+        """The outcomes that the replica has reported for ``PROPOSALS``."""
 
     def open(self, runtime: SimRuntime, wal: WriteAheadLog) -> None:
         """Start the replica from the contents of the disk."""
@@ -260,6 +265,7 @@ class _Group:
     def lead_minority(self, scheduler: Scheduler) -> None:
         """Elect the replica, and check that it decides nothing while only one follower keeps up."""
         raft, rng, decided = self.raft, self.rng, list[Any]()
+        inherited = self.leaders[raft.log.last_term - 1].log[: raft.log.last_index]
         raft.election.campaign()
         term, commit = raft.log.term, raft.commit_index
         raft.network.incarnations["b"] = 2  # this voter has restarted since its vote
@@ -283,15 +289,44 @@ class _Group:
                         round_ = check.round - (not current)
                         raft.on_message(name, wire.LeaderCheckReply(self.id, term - age, round_))
             if tick == 1:
-                raft.propose(b"lost", None, lambda outcome, _: decided.append(outcome))
+                for payload in PROPOSALS:
+                    raft.propose(payload, None, partial(self._on_outcome, payload))
                 raft.confirm_read(decided.append, lease=rng.random() < 0.5)
                 raft.transfers.begin("b")
             assert tick != 7 or not raft.transfers.active, "a transfer did not time out"
             raft.on_timer()
             scheduler.run(scheduler.now + OPTIONS.election_timeout_s / 2)
+        decided += self.outcomes
         assert raft.commit_index <= commit and not any(decided), f"a minority decided {decided}"
         assert wire.TimeoutNow not in self.sent, "leadership transferred to a lagging follower"
         assert not raft.is_leader, "a leader without a quorum did not step down"
+        appended = [NO_OP, *(COMMAND + payload for payload in PROPOSALS)]
+        log = inherited + [(command, term) for command in appended]
+        if len(log) == raft.log.last_index:
+            self._follow_successor(
+                scheduler, log[: rng.randint(max(commit, len(inherited)), len(log))]
+            )
+
+    def _on_outcome(self, payload: bytes, outcome: ProposalOutcome, _result: None) -> None:
+        self.outcomes.append((payload, outcome))
+
+    def _follow_successor(self, scheduler: Scheduler, kept: Entries) -> None:
+        """Commit ``kept`` under a new leader, and check the outcomes of the replica's proposals."""
+        term = self.raft.log.term
+        successor = _Leader("a", term + 1, [*kept, (NO_OP, term + 1)], len(kept) + 1)
+        self.leaders[term - 1 :] = successor, successor  # the list is indexed by term
+        self.delayed.clear()
+        catch_up = self.rng.choice((self.append, self.send_snapshot))
+        for _ in range(4):
+            catch_up()
+            scheduler.run(scheduler.now + 0.05)
+        for payload, outcome in self.outcomes:
+            committed = (COMMAND + payload, term) in kept
+            expected = ProposalOutcome.APPLIED if committed else ProposalOutcome.NOT_APPLIED
+            assert outcome in (expected, ProposalOutcome.UNKNOWN), f"{outcome}, expected {expected}"
+        if self.raft.applied_index > len(kept):
+            completed = sorted(payload for payload, _ in self.outcomes)
+            assert completed == [*PROPOSALS], f"expected one outcome per proposal: {self.outcomes}"
 
 
 def _check_write_order(wal: WriteAheadLog, disk: SimDisk) -> None:
