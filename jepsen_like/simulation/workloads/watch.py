@@ -89,6 +89,7 @@ class SimWatchWorkload(WatchWorkload):
     def _on_node(self, node: SimNode) -> None:
         recorder = node.watches.recorder
         recorder._append = partial(self._append, node.name, recorder._append)  # type: ignore[method-assign]
+        recorder._trim = partial(self._trim, node.name, recorder._trim)  # type: ignore[method-assign]
         recorder._set_fresh = partial(self._set_fresh, node, recorder._set_fresh)  # type: ignore[method-assign]
 
     def _append(
@@ -97,6 +98,19 @@ class SimWatchWorkload(WatchWorkload):
         # The first replica records an entry before the reference model has applied it.
         self._unchecked.append((node, recording.group, recording.history.end.index, record))
         append(recording, record, *args)
+
+    def _trim(self, node: str, trim: Any, recording: Any) -> None:
+        """Wrap the trimming of a change history, and check the first record that a stream would
+        receive if it resumed at the new start.
+        """
+        history = recording.history
+        size = history and history.bytes
+        trim(recording)
+        if history and history.bytes != size:
+            after = history.start.index
+            self._unchecked += [
+                (node, recording.group, after, x) for x in history.page(after, 1)[:1]
+            ]
 
     def _check_records(self) -> None:
         for node, group, after, record in self._unchecked:
