@@ -113,9 +113,15 @@ class BackupWorkload:
         operations = [
             {"op": "incr", "key": source, "by": -amount},
             {"op": "incr", "key": destination, "by": amount},
+            *self._extra_writes(rng, source),
+            *self._extra_writes(rng, destination),
         ]
         body = json.dumps({"atomic": True, "operations": operations}).encode()
         await self._request(rng, "POST", "/v1/batch", body)
+
+    def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
+        """Return further batch operations for a transfer, in the group of ``account``."""
+        return []
 
     async def _increment(self, rng: random.Random) -> None:
         key, began = rng.choice(self._counters), self._host.now()

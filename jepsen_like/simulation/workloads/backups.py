@@ -79,6 +79,15 @@ class SimBackupWorkload(BackupWorkload):
                 if node.process is self._cluster.scheduler.current:
                     epochs.add(replica.epoch_ms)
 
+    def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
+        # Transfers are often prepared during a backup, so they also create and delete keys.
+        stored, deleted = (f"{{{account}}}{name}" for name in rng.sample("ab", 2))
+        option = rng.choice(("flags", "ttl_ms"))
+        return [
+            {"op": "set", "key": stored, "value": "v", option: rng.randrange(60_000, 90_000)},
+            {"op": "delete", "key": deleted},
+        ]
+
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
         self._epochs = [set() for _ in range(self._cluster.groups)]
