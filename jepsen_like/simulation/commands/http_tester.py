@@ -168,7 +168,8 @@ class HttpTester(Tester):
                 headers.pop("If-None-Match", None)  # with a list of tags, the request is invalid
         fencing_token = None
         if not headers and method not in ("GET", "HEAD") and rng.random() < 0.2:
-            fencing_token = rng.choice((entry.fencing_token, entry.version)) if entry else 1
+            tokens = (entry.fencing_token, entry.version, entry.version + 1) if entry else ()
+            fencing_token = rng.choice((*tokens, 1))
         ttl_ms = rng.choice((None, None, rng.randint(1, 3000), 100_000))
         if method == "EXPIRE":
             ttl_ms = rng.choice((0, rng.randint(1, 3000), 100_000))
@@ -219,11 +220,13 @@ class HttpTester(Tester):
         await self._send_and_check(acquire)
         entry = self._states[0].keys.get(lock.encode())
         held = replace(acquire, fencing_token=entry.fencing_token if entry else 1)
+        take_over = replace(acquire, value=b"7", ttl_ms=50_000)
         parts = replace(held, method="CHECK"), ModelRequest("PUT", other, b"guarded")
         guarded = ModelRequest("BATCH", parts=parts, atomic=True)
         for request in (
             replace(held, method="EXPIRE"),
-            rng.choice((held, held, acquire, replace(acquire, headers={"If-None-Match": "*"}))),
+            rng.choice((held, take_over, replace(acquire, headers={"If-None-Match": "*"}))),
+            *(replace(held, method=method) for method in rng.sample(("EXPIRE", "PUT", "INCR"), 3)),
             guarded,
             replace(held, method="DELETE"),
             guarded,
