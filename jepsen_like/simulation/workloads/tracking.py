@@ -181,6 +181,11 @@ class SimTrackingWorkload(PushClient):
             nested = sent[-1] == (b"EXEC",)
             cache.requests += [None] * (len(sent) - 1) + [(read, self._timeline.position, nested)]
             commands += sent
+        if b"OPTOUT" in cache.mode and self._random.random() < 0.5:
+            # An untracked read affects neither an existing copy of its key nor later reads.
+            sent = [(b"CLIENT", b"CACHING", b"NO"), *self._wrap((b"GET", self._own_key))]
+            cache.requests += [None] * len(sent)
+            commands += sent
         cache.overtaken.clear()
         cache.reader.send(*commands)
         for _ in commands:

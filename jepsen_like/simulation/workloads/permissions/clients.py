@@ -51,9 +51,12 @@ _SIMPLE: Final = (
 _COMMANDS: Final = (
     *(*_SIMPLE, *_SIMPLE, "APPEND <W>t $", "GETDEL <RW>s", "GETEX <RW>s PERSIST", "STRLEN <>s"),
     *("COPY <R>s <W>t REPLACE", "RENAME <RW>s <W>t", "LMOVE <RW>l <W>l LEFT LEFT", "MOVE <RW>t 1"),
-    *("SUNIONSTORE <W>u <R>u", "ZADD <W>z 1 m", "ZADD <RW>z INCR 1 m", "PUBLISH <C>c $"),
+    *("ZADD <W>z 1 m", "ZADD <RW>z INCR 1 m", "PUBLISH <C>c $"),
     *("SPUBLISH <C>c $", f"KEYS {PREFIX}*", f"SCAN 0 MATCH {PREFIX}* COUNT 500"),
-    *("FLUSHDB", "RANDOMKEY"),
+    *("FLUSHDB", "RANDOMKEY", "SUNIONSTORE <W>u <R>u <R>u <R>u", "SDIFFSTORE <W>u <R>u <R>u"),
+    *("ZUNIONSTORE <W>z 3 <R>z <R>z <R>z", "BITOP OR <W>b <R>b <R>b <R>b", "SMOVE <RW>u <W>u m"),
+    *("ZRANGESTORE <W>z <R>z 0 -1", "SINTERCARD 3 <R>u <R>u <R>u", "LMPOP 2 <RW>l <RW>l LEFT"),
+    *("XREAD STREAMS <R>x <R>x 0 0", "UNLINK <W>t <W>z <W>h"),
 )
 _HTTP: Final = (
     *2 * (("GET /v1/keys/<R>s", "get"), ("PUT /v1/keys/<W>s $", "set")),
