@@ -8,6 +8,7 @@ history, whether or not a stream is connected to that node.
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -20,7 +21,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
 from raftcache.cluster.messages import ChangeRecord
-from raftcache.cluster.watch.history import decode_versions
+from raftcache.cluster.watch.history import ChangeHistory, decode_versions
 
 SETTINGS: Final = {
     "watch_retention": (1.0,),
@@ -29,6 +30,8 @@ SETTINGS: Final = {
 }
 """Possible values of the node settings for a run with this workload."""
 BOOSTED_POINTS: Final = {"history request answered twice": 0.2}
+TRIM_INTERVAL: Final = 16
+"""Number of log entries between two checks of the trimming of a change history."""
 
 
 class _EntryChanges(NamedTuple):
@@ -89,7 +92,6 @@ class SimWatchWorkload(WatchWorkload):
     def _on_node(self, node: SimNode) -> None:
         recorder = node.watches.recorder
         recorder._append = partial(self._append, node.name, recorder._append)  # type: ignore[method-assign]
-        recorder._trim = partial(self._trim, node.name, recorder._trim)  # type: ignore[method-assign]
         recorder._set_fresh = partial(self._set_fresh, node, recorder._set_fresh)  # type: ignore[method-assign]
 
     def _append(
@@ -97,20 +99,21 @@ class SimWatchWorkload(WatchWorkload):
     ) -> None:
         # The first replica records an entry before the reference model has applied it.
         self._unchecked.append((node, recording.group, recording.history.end.index, record))
+        if record.index % TRIM_INTERVAL == 0:
+            self._check_trimming(node, recording.group, recording.history)
         append(recording, record, *args)
 
-    def _trim(self, node: str, trim: Any, recording: Any) -> None:
-        """Wrap the trimming of a change history, and check the first record that a stream would
-        receive if it resumed at the new start.
+    def _check_trimming(self, node: str, group: int, original: ChangeHistory) -> None:
+        """Trim a copy of a history, and check the first record of a stream that resumes at its
+        start.
+
+        The small histories of a run rarely discard several records at once.
         """
-        history = recording.history
-        size = history and history.bytes
-        trim(recording)
-        if history and history.bytes != size:
-            after = history.start.index
-            self._unchecked += [
-                (node, recording.group, after, x) for x in history.page(after, 1)[:1]
-            ]
+        history = copy(original)
+        history._records = [*original._records]
+        history.trim(history.bytes // 2)
+        after = history.start.index
+        self._unchecked += [(node, group, after, x) for x in history.page(after, 1)[:1]]
 
     def _check_records(self) -> None:
         for node, group, after, record in self._unchecked:
