@@ -212,7 +212,7 @@ class HttpTester(Tester):
         """Acquire a lock, renew it, write another key while holding it, and release it.
 
         Every step uses the original fencing token. In between, the lock sometimes expires or gets a
-        new holder.
+        new holder. Finally, each kind of write must fail on the lock of the next holder.
         """
         rng = self._rng
         lock, other = rng.sample(self._keys, 2)
@@ -225,11 +225,12 @@ class HttpTester(Tester):
         guarded = ModelRequest("BATCH", parts=parts, atomic=True)
         for request in (
             replace(held, method="EXPIRE"),
-            rng.choice((held, take_over, replace(acquire, headers={"If-None-Match": "*"}))),
-            *(replace(held, method=method) for method in rng.sample(("EXPIRE", "PUT", "INCR"), 3)),
+            rng.choice((held, held, acquire, replace(acquire, headers={"If-None-Match": "*"}))),
             guarded,
             replace(held, method="DELETE"),
             guarded,
+            take_over,
+            *(replace(held, method=method) for method in ("EXPIRE", "PUT", "INCR", "DELETE")),
         ):
             await self._send_and_check(request)
 
