@@ -11,8 +11,32 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.cache.ops import NOT_APPLIED, Atomic, Export, Get, Idempotent, Query, Result, Status
+from raftcache.cache.ops import (
+    NOT_APPLIED,
+    Atomic,
+    Export,
+    Get,
+    Idempotent,
+    Packed,
+    Query,
+    Result,
+    Simple,
+    Status,
+)
+from raftcache.cluster.packing import read_operations
+
+
+def _unpacked(op: Any) -> Any:
+    """Return ``op`` in the form in which it is applied: a chunked transaction as an ``Atomic``."""
+    if type(op) is not Packed:
+        return op
+    parts: list[Simple] = []
+    for _ in read_operations(op.chunks, parts):
+        pass
+    return replace(op.empty, ops=tuple(parts))
 
 
 class AtMostOnceChecker:
@@ -27,11 +51,11 @@ class AtMostOnceChecker:
 
     def on_submitted(self, ops: Sequence[Any]) -> None:
         """Record that a client submitted ``ops`` to a node."""
-        self._submitted.update(ops)
+        self._submitted.update(map(_unpacked, ops))
 
     def on_results(self, ops: Sequence[Any], results: Sequence[Result]) -> None:
         """Record the results that a client received for ``ops``."""
-        for op, result in zip(ops, results, strict=False):
+        for op, result in zip(map(_unpacked, ops), results, strict=False):
             if result.status in NOT_APPLIED:
                 self._rejected[op] += 1
                 self._check(op)
