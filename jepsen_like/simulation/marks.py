@@ -35,7 +35,7 @@ ALWAYS_ENABLED: Final = {
     "whole near cache revoked": 0.2,
     "script run again in a worker": 0.15,
     "entry applied in small steps": 0.5,
-    "evaluation with log entries in flight": 0.5,
+    "leader runs commands with log entries in flight": 0.5,
 }
 """Buggify points that are always enabled when a run uses buggify, each with its probability of
 firing.

@@ -236,7 +236,7 @@ _COUNTS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], float]], ...]] = (
     ),
     (
         "failed_validations",
-        "Total number of command evaluations repeated because their effects were outdated.",
+        "Total number of times that commands were rerun because a key changed before the commit.",
         lambda m: m.failed_validations,
     ),
     (

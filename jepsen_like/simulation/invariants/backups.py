@@ -30,7 +30,7 @@ def check_confirmations(node: SimNode, applied_index: Callable[[int], int]) -> N
                 frozen_at[key] = node.hosted[request.group].raft.applied_index
             elif step is BackupStep.CONFIRM and applied > frozen_at[key]:
                 node.process.scheduler.violation(
-                    "outdated backup confirmed",
+                    "stale backup accepted",
                     f"group {request.group} on {node.name} was frozen at entry {frozen_at[key]},"
                     f" but entry {applied} was applied before the confirmation",
                 )

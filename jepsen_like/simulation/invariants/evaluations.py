@@ -114,7 +114,7 @@ class _CrossGroupEvaluation:
         model.time_ms, model.version = self.unix_ms, UNCOMMITTED
         for key, read in self.read.items():
             if key not in self.keys:
-                return f"no group validated {key!r}, which {self.evaluation} used"
+                return f"no group checked the version of {key!r}, which {self.evaluation} used"
             if (entry := self.keys[key][0]) is not None and read is not None:
                 model.entries[key] = entry._replace(deadline=read[0], unix_ms=read[1])
         initial = dict(model.entries)

@@ -1,9 +1,8 @@
 """Checker that a script's result is based on a state that was current during its request.
 
-Evaluations copy keys from local replicas without confirming their leadership, so ``freshness`` does
-not cover them. When a node delivers a result, all keys that the evaluation used must have had the
-versions that it saw at one position of the timeline between the request and the reply. The same
-holds for transactions and commands that are evaluated over several groups.
+Scripts read local replicas without a ReadIndex round, so ``freshness`` does not cover them. There
+must be one instant between the request and the reply at which every key version that the script
+read was current. The same holds for transactions and commands that span several groups.
 """
 
 from __future__ import annotations

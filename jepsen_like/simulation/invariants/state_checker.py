@@ -230,7 +230,7 @@ class StateChecker:
         """Instrument a request to the sequencer.
 
         The versions in its results are not checked here, because a client receives them before the
-        groups store them, and because merged transactions store only their final versions.
+        groups store them, and because a batch of transactions stores only each key's last write.
         """
         submitted, began = [*ops], self._cluster.scheduler.now
         self._at_most_once.on_submitted(submitted)

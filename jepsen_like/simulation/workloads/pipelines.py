@@ -1,7 +1,7 @@
 """The pipeline workload, with a check of its string keys after each log entry.
 
-A string's expiration time must correspond to the last token that a script has appended, and no
-token may occur twice.
+Each write appends a unique value to a string, and no such value may occur twice. A string must have
+the expiration time that was set by the last script that appended to it.
 """
 
 from __future__ import annotations

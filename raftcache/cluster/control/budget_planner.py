@@ -408,11 +408,11 @@ class _Policy:
         return max(self._units[group], self._demands[group].needed)
 
     def _about_to_use(self, age_s: float, group: int) -> int:
-        """Return the minimum budget of ``group`` when a competing group evicts keys that were idle
-        for ``age_s``.
+        """Return the budget that ``group`` keeps if another group requests its memory.
 
-        This is the memory that ``group`` needs, plus headroom if it evicts more recently used keys
-        than the competitor. The headroom keeps newly granted memory from being taken back at once.
+        This is the memory that ``group`` needs, plus headroom if it evicts keys after a shorter
+        idle time than ``age_s``, that of the other group. The headroom keeps newly granted memory
+        from being taken back at once.
         """
         younger = 0 < self._demands[group].age_s < age_s
         return self._needed(group) + younger * self._headroom(group)

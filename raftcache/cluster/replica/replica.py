@@ -653,7 +653,7 @@ class Replica:
         evaluator = self.evaluator
         if not evaluator.started:
             in_flight = self._in_flight.in_flight
-            alone = not (in_flight and buggify("evaluation with log entries in flight"))
+            alone = not (in_flight and buggify("leader runs commands with log entries in flight"))
             # A small batch would wait for the entries in flight in any case.
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):

@@ -588,7 +588,8 @@ class Router:
         ``replica.lock_table``).
 
         Args:
-            crossing: Ranges of operations that continue at the sequencer instead.
+            crossing: Ranges of operations that turned out to need keys of other groups. They are
+                resubmitted as cross-group transactions.
         """
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s

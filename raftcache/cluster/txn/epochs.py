@@ -44,9 +44,7 @@ from raftcache.runtime.buggify import buggify, mark
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
 _TRANSIENT: Final = frozenset((Status.OK, Status.ABORTED, Status.UNAVAILABLE, Status.UNKNOWN))
-"""The vote statuses that indicate a temporary problem, after which a retry of the same transactions
-may succeed.
-"""
+"""If every vote has one of these statuses, a retry of the aborted transactions may succeed."""
 
 
 class Member:
