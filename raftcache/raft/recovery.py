@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 QUERY_INTERVAL_S: Final = 0.1
+RECORD_RETRY_S: Final = 0.5
+"""Delay before retrying after a state loss could not be recorded on disk."""
 LEADER_LOST_TIMEOUT_S: Final = 1.0
 """Time for which a recovering replica waits for a leader while catching up.
 
@@ -162,6 +164,9 @@ class Recovery:
         self._campaigned_at = -1e18
         self._started_empty = False
         """Whether this replica's log was empty when its recovery started."""
+        self._loss_recorded = True
+        """Whether the state loss that started this recovery is recorded on disk."""
+        self._record_again_at = 0.0
 
     # -- state
 
@@ -262,6 +267,8 @@ class Recovery:
         if not (self.active or self.survivor or self._bootstrapping):
             return
         now = self._runtime.now()
+        if self.active and not self._loss_recorded and now >= self._record_again_at:
+            self._record_loss()
         # A leader that has stepped down sends nothing, and its successor may need this vote.
         leaderless = self._group.leader is None or self._group.no_leader_expected
         lost = leaderless and now - self._followed_at > LEADER_LOST_TIMEOUT_S
@@ -282,13 +289,18 @@ class Recovery:
             Whether the loss has been recorded on disk.
         """
         if self.active:
-            return True
-        persisted = self._log.begin_recovery()
+            return self._loss_recorded or self._record_loss()
+        persisted = self._record_loss()
         if self._group.is_leader:
             self._engine.step_down(self._log.term + 1)
         self.begin()
         self._group.schedule()
         return persisted
+
+    def _record_loss(self) -> bool:
+        self._loss_recorded = self._log.begin_recovery()
+        self._record_again_at = self._runtime.now() + RECORD_RETRY_S
+        return self._loss_recorded
 
     def send_last_acknowledged(self, node: str) -> None:
         """Send the follower ``node`` the last index that it has acknowledged.

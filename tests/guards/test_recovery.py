@@ -302,6 +302,18 @@ def test_node_restored_from_backup_does_not_help_lose_writes(guarded: bool) -> N
         assert lost_writes(proposals, survivor.state) == [b"x"], "acknowledged write lost"
 
 
+def test_recording_of_lost_state_is_retried() -> None:
+    c = cluster("abc", guarded=True, durable=True)
+    c.elect("a")
+    c.isolate("b")
+    c.disks["b"].errors["rename"] = 1
+    assert not c["b"].group.recovery.recover()
+    c.run_for(2.0)
+    c.crash("b", power=True)
+    c.start("b", connect=False)
+    assert c["b"].group.recovery.active
+
+
 def test_leader_with_lost_state_steps_down() -> None:
     """Another leader must be elected, from which the node can recover."""
     c = cluster("abc", guarded=True, durable=True)

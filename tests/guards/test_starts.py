@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TypeVar
+from unittest.mock import patch
 
 import pytest
 
@@ -131,3 +132,32 @@ def test_node_starts_while_peer_is_down(missing: str) -> None:
     nodes.wait(1.0)
     nodes.cluster.start("n3")
     nodes.until_ready("n3")
+
+
+@pytest.mark.parametrize("disk_recovers", [False, True])
+def test_rollback_is_not_forgotten_if_recording_it_fails(disk_recovers: bool) -> None:
+    """Node n3 detects its rollback, fails to write its ``state`` file, and restarts."""
+    nodes = ThreeNodes(0)
+    cluster = nodes.cluster
+    cluster.crash("n3", power=False)
+    copy = cluster.disks["n3"].contents()
+    cluster.start("n3")
+    nodes.until_ready("n1", "n2", "n3")
+    cluster.crash("n2", power=False)
+    nodes.set(b"key")
+    cluster.crash("n1", power=False)
+    cluster.crash("n3", power=True)
+    cluster.disks["n3"].restore(copy)
+    with patch("raftcache.storage.group_log.write_state", side_effect=OSError("injected")):
+        cluster.start("n2")
+        cluster.start("n3")
+        nodes.wait(3.0)
+    if disk_recovers:
+        nodes.wait(3.0)
+        assert cluster.nodes["n3"].peers.connected("n2")
+    cluster.crash("n3", power=False)
+    cluster.start("n3")
+    nodes.wait(3.0)
+    cluster.start("n1")
+    nodes.until_ready("n1", "n2", "n3")
+    assert nodes.get(b"key", "n2") == b"value"
