@@ -418,8 +418,9 @@ class GroupLog(Log):
             self._snapshot_bytes = await self._snapshots.store(header, chunks)
         except EOFError:
             return False
-        except OSError as error:
-            _log.error("failed to store snapshot", error=str(error), index=header.index)
+        except (OSError, MemoryError) as error:
+            reason = str(error) or repr(error)
+            _log.error("failed to store snapshot", error=reason, index=header.index)
             self._retry_store_at = self._runtime.now() + STORE_RETRY_S
             return False
         self._stored_at = self._runtime.now()

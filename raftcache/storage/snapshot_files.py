@@ -79,13 +79,14 @@ class SnapshotFiles:
         Raises:
             OSError: The write failed. The partial file is deleted.
             EOFError: ``chunks`` raised it. The partial file is deleted.
+            MemoryError: A chunk could not be encoded. The partial file is deleted.
         """
         path = self._path(header.index)
         self.storing.add(header.index)
         try:
             source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(chunks)
             return await self._write(path, header, source)
-        except (OSError, EOFError):
+        except (OSError, EOFError, MemoryError):
             with contextlib.suppress(OSError):
                 self._runtime.disk.delete(path)
             raise

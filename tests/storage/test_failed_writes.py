@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from unittest.mock import patch
 
 import pytest
 
 from raftcache.raft.log_entries import SnapshotHeader
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.group_log import GroupLog
+from raftcache.storage.group_log import STORE_RETRY_S, GroupLog
 from tests.support.storage import (
     IDENTITY,
     VOTERS,
@@ -18,6 +19,7 @@ from tests.support.storage import (
     fail_writes,
     fill,
     open_settled_logs,
+    snapshot_at,
 )
 
 
@@ -100,3 +102,22 @@ def test_removal_is_durable_before_a_restart_empties_the_log(seed: int) -> None:
         logs = {group: directory.group_log(group) for group in directory.groups}
         assert 1 not in logs or logs[1].term == 5
         host.run(0.3)
+
+
+def test_snapshot_that_runs_out_of_memory_is_deleted_and_retried_later() -> None:
+    def chunks() -> Iterator[bytes]:
+        yield b"state"
+        raise MemoryError
+
+    async def store() -> None:
+        assert not await log.store_snapshot(snapshot_at(log, 2), chunks())
+
+    host = StorageHost()
+    log = host.open()
+    fill(log, b"a", b"b")
+    log.request_snapshot()
+    host.runtime.spawn(store(), "store")
+    host.run()
+    assert (host.files(), log.snapshot_due) == (["state"], False)
+    host.run(STORE_RETRY_S)
+    assert log.snapshot_due
