@@ -67,11 +67,16 @@ PROBE_AFTER_S: Final = 0.1
 DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
-_STATUSES_OF_ANY_ATTEMPT: Final = (400, 404, 409, 412, 413)
+_STATUSES_OF_ANY_ATTEMPT: Final = (404, 409, 412)
 """HTTP error statuses that are final even after an attempt with an unknown outcome.
 
 Every attempt of the request would receive the same error, or it is the result stored under the
 idempotency key.
+"""
+_STATUSES_OF_ONE_ATTEMPT: Final = (400, 413, 507)
+"""Statuses of a batch operation that do not show whether an earlier attempt was applied.
+
+Limits may differ between nodes, and free memory changes over time.
 """
 
 
@@ -516,9 +521,9 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
     if status == 200:
         results = response.json()["results"]
         codes = {result["code"] for result in results}
-        if doubted and 507 in codes:
-            detail = next(x.get("detail", "") for x in results if x["code"] == 507)
-            raise _failure(request, f"A retry was rejected for lack of memory. {detail}")
+        if doubted and (rejected := codes.intersection(_STATUSES_OF_ONE_ATTEMPT)):
+            detail = next(x.get("detail", "") for x in results if x["code"] in rejected)
+            raise _failure(request, f"A retry was rejected: {detail}")
         if codes.isdisjoint(_RETRY_STATUSES):
             return
         if codes <= {503, 424}:

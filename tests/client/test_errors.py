@@ -55,7 +55,15 @@ def test_timeout_without_attempt_in_doubt_is_unavailable(stub: StubFactory) -> N
 
 
 @pytest.mark.parametrize(
-    ("status", "kind"), [(503, "unavailable"), (403, "forbidden"), (507, "out-of-memory")]
+    ("status", "kind"),
+    [
+        (400, "bad-request"),
+        (401, "unauthorized"),
+        (403, "forbidden"),
+        (413, "value-too-large"),
+        (503, "unavailable"),
+        (507, "out-of-memory"),
+    ],
 )
 def test_rejection_after_attempt_in_doubt_is_outcome_unknown(
     stub: StubFactory, status: int, kind: str
@@ -72,6 +80,16 @@ def test_503_of_a_proxy_leaves_write_in_doubt_but_not_read(stub: StubFactory) ->
         client.set("k", "v")
     with pytest.raises(raftcache.Unavailable):
         client.get("k")
+
+
+@pytest.mark.parametrize("code", [400, 413, 507])
+def test_batch_rejection_after_attempt_in_doubt_is_outcome_unknown(
+    stub: StubFactory, code: int
+) -> None:
+    results = [{"code": code, "status": "rejected", "detail": "rejected"}]
+    rejecting = stub(200, json.dumps({"results": results}).encode())
+    with pytest.raises(raftcache.OutcomeUnknown):
+        connect(stub(0), rejecting).set_many({"k": "v"})
 
 
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
