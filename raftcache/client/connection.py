@@ -100,8 +100,8 @@ class Response:
                 return error_for(self.status, problem, detail, document.get("version", 0))
         except (Error, LookupError, TypeError, AttributeError):
             pass
-        # A proxy may return 503 after it has forwarded the request.
-        status = 502 if self.status == 503 else self.status
+        # A proxy may return any 5xx status after it has forwarded the request.
+        status = 502 if self.status >= 500 else self.status
         return error_for(status, "", f"HTTP status {self.status} without a problem document")
 
 

@@ -534,7 +534,7 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
     error = response.error()
     if isinstance(error, NotApplied):
         request.in_doubt = doubted
-    if status in _RETRY_STATUSES:
+    if status in _RETRY_STATUSES or (status >= 500 and not error.problem):
         raise AttemptError(str(error))
     if doubted and (status not in _STATUSES_OF_ANY_ATTEMPT or not error.problem):
         raise _failure(request, f"A retry was rejected: {error}") from error

@@ -92,6 +92,15 @@ def test_batch_rejection_after_attempt_in_doubt_is_outcome_unknown(
         connect(stub(0), rejecting).set_many({"k": "v"})
 
 
+@pytest.mark.parametrize("status", [507, 520, 524])
+def test_any_5xx_of_a_proxy_is_retried(stub: StubFactory, status: int) -> None:
+    proxy, node = stub(status, b"<html>"), stub(200, b"v", ETag='"1"')
+    assert connect(proxy, node).get("k") == b"v"
+    connect(proxy, node).set("k", "v")
+    with pytest.raises(raftcache.OutcomeUnknown):
+        connect(proxy, node).command("INCR", "k")
+
+
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
     with pytest.raises(raftcache.Error, match="HTTP status 404"):
         connect(stub(404, b"<html>")).get("k")
