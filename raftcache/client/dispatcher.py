@@ -281,8 +281,9 @@ class Dispatcher:
                     request.session = process.sessions.pop()
                 except IndexError:
                     request.session = os.urandom(16).hex().encode(), 0
+            spare_s = max(0.0, deadline - monotonic() - _min_attempt_s(timeout))
             # A blocking read must not keep other requests, such as the release of a lock, waiting.
-            release = None if request.wait else await driver.admit(timeout)
+            release = None if request.wait else await driver.admit(spare_s)
             if release is None and not request.wait:
                 raise _failure(request, "All connections are busy. Raise max_connections.")
             try:
@@ -343,8 +344,7 @@ class Dispatcher:
                     break  # the URLs or the TLS settings are probably wrong
                 await back_off(driver, attempts, min(MAX_RETRY_INTERVAL_S, timeout / 20))
             now = monotonic()
-            # An attempt without enough time for a response would only leave the request in doubt.
-            if deadline - now - request.wait < min(ATTEMPT_TIMEOUT_S / 4, timeout / 10):
+            if deadline - now - request.wait < _min_attempt_s(timeout):
                 break
         raise _failure(request, "\n".join(failures.values()), connected)
 
@@ -473,6 +473,14 @@ class Dispatcher:
         known = {node.url for node in nodes}
         added = [url for url in dict.fromkeys(urls) if url not in known]
         self.nodes = (*nodes, *(Node(x, self._authorization, self._tls, cluster_id) for x in added))
+
+
+def _min_attempt_s(timeout: float) -> float:
+    """Return how much of a request's ``timeout`` must remain for an attempt to start.
+
+    An attempt without enough time for a response would only leave the request in doubt.
+    """
+    return min(ATTEMPT_TIMEOUT_S / 4, timeout / 10)
 
 
 def _take_idle(process: ProcessState, node: Node) -> Connection | None:

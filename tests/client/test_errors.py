@@ -13,6 +13,7 @@ import pytest
 
 import raftcache
 from raftcache import Client
+from raftcache.client.dispatcher import Dispatcher, Request, Retry
 from tests.support.cli.stub import Stub, StubFactory
 
 
@@ -99,6 +100,23 @@ def test_any_5xx_of_a_proxy_is_retried(stub: StubFactory, status: int) -> None:
     connect(proxy, node).set("k", "v")
     with pytest.raises(raftcache.OutcomeUnknown):
         connect(proxy, node).command("INCR", "k")
+
+
+def test_write_is_not_sent_after_waiting_most_of_its_timeout(stub: StubFactory) -> None:
+    node = stub(0)
+    dispatcher = Dispatcher(node.url, {"timeout": 1, "max_connections": 1})
+
+    async def write() -> None:
+        release = await dispatcher.asyncio.admit(0)
+        assert release is not None
+        loop = asyncio.get_running_loop()
+        loop.call_soon(loop.call_later, 0.95, release)  # counts from the start of the wait
+        await dispatcher.send(dispatcher.asyncio, Request(Retry.WITH_KEY, b"PUT", b"/v1/keys/k"))
+
+    with pytest.raises(raftcache.Unavailable, match="max_connections"):
+        asyncio.run(write())
+    assert not node.requests
+    assert not dispatcher.nodes[0].failures
 
 
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
