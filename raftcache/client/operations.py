@@ -22,7 +22,7 @@ from typing import (
 from urllib.parse import quote_from_bytes
 
 from raftcache.client.connection import Response
-from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.dispatcher import MAX_NODE_TIMEOUT_S, Dispatcher, Request, Retry
 from raftcache.client.drivers import Driver, back_off
 from raftcache.client.errors import (
     Conflict,
@@ -639,4 +639,6 @@ class Operations(Generic[V]):
             request.wait, request.accepts_timeout = DELETION_TIMEOUT_S, False
         else:
             request.timeout = seconds(timeout, "timeout")
+            # Without the parameter, the node continues until the client closes the connection.
+            request.accepts_timeout = request.timeout <= MAX_NODE_TIMEOUT_S
         return int((await self._send(request)).json()["deleted"])

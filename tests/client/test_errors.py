@@ -119,6 +119,13 @@ def test_write_is_not_sent_after_waiting_most_of_its_timeout(stub: StubFactory) 
     assert not dispatcher.nodes[0].failures
 
 
+def test_delete_prefix_timeout_is_not_capped_by_node_limit(stub: StubFactory) -> None:
+    client = connect(node := stub(200, b'{"deleted": 0}'))
+    client.delete_prefix("p", timeout=30)
+    client.delete_prefix("p", timeout=600)
+    assert ["timeout=" in request.target for request in node.requests] == [True, False]
+
+
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
     with pytest.raises(raftcache.Error, match="HTTP status 404"):
         connect(stub(404, b"<html>")).get("k")
