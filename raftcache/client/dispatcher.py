@@ -473,6 +473,8 @@ class Dispatcher:
         known = {node.url for node in nodes}
         added = [url for url in dict.fromkeys(urls) if url not in known]
         self.nodes = (*nodes, *(Node(x, self._authorization, self._tls, cluster_id) for x in added))
+        for url in set(process.idle).difference(known, added):
+            process.idle.pop(url, None)  # closes the connections to a former member
 
 
 def _min_attempt_s(timeout: float) -> float:

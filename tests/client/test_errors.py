@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
+import socket
 import subprocess
 import sys
 from typing import Any
@@ -13,7 +14,9 @@ import pytest
 
 import raftcache
 from raftcache import Client
+from raftcache.client.connection import Connection, Node
 from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.drivers import BLOCKING, run
 from tests.support.cli.stub import Stub, StubFactory
 
 
@@ -124,6 +127,17 @@ def test_delete_prefix_timeout_is_not_capped_by_node_limit(stub: StubFactory) ->
     client.delete_prefix("p", timeout=30)
     client.delete_prefix("p", timeout=600)
     assert ["timeout=" in request.target for request in node.requests] == [True, False]
+
+
+def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) -> None:
+    dispatcher = Dispatcher(stub(200, b'{"cluster_id": "own", "members": []}').url, {})
+    removed = Node("http://removed", b"", None, "own")
+    dispatcher.nodes += (removed,)
+    with socket.socket() as sock:
+        dispatcher.process().idle[removed.url] = [Connection(removed, sock)]
+        run(dispatcher.send(BLOCKING, Request(Retry.READ, b"GET", b"/healthz")))
+        assert removed not in dispatcher.nodes
+        assert sock.fileno() == -1
 
 
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:
