@@ -227,7 +227,7 @@ def test_outdated_effects_are_evaluated_again(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
-    monkeypatch.setattr(replica, "buggify", lambda name: name.startswith("evaluation with"))
+    monkeypatch.setattr(replica, "buggify", lambda name: name.startswith("leader runs commands"))
     first = submit(stage, leader, call("rpush", key, b"a"))
     stage.until(lambda: leader_of(stage).metrics.evaluated > 0)
     second = run(stage, leader, call("rpush", key, b"b"))
