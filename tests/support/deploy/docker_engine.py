@@ -127,12 +127,24 @@ def _daemon(dockerd: str, directory: Path) -> Iterator[DockerEngine]:
             time.sleep(0.2)
         yield started
     finally:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            _remove_networks(started)
         process.terminate()
         try:
             process.wait(60)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+def _remove_networks(private_engine: DockerEngine) -> None:
+    """Remove the containers and networks that an interrupted test has left in a private engine.
+
+    Their bridges would outlive the engine and use up the address pool of the next one.
+    """
+    if containers := private_engine.run(["docker", "ps", "--all", "--quiet"]).stdout.split():
+        private_engine.run(["docker", "rm", "--force", *containers])
+    private_engine.run(["docker", "network", "prune", "--force"])
 
 
 def _flags(directory: Path, socket: str) -> list[str]:
