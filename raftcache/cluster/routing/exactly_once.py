@@ -83,7 +83,13 @@ class ExactlyOnce:
                 self.release(wrapped)
             finish(results)
 
-        write = _Write(self, wrapped, is_needed, on_end, maybe_applied=False)
+        def on_rejected(rejection: Sequence[Result]) -> None:
+            # Not every rejection is stored in the session, so a delayed attempt could still commit.
+            self.resolve(
+                wrapped, op.key or b"", is_needed, lambda found: on_end(found or rejection)
+            )
+
+        write = _Write(self, wrapped, is_needed, on_end, on_rejected, maybe_applied=False)
         write.attempt()
         return write.on_result
 
@@ -124,6 +130,7 @@ class _Write:
         idempotent_op: Idempotent,
         is_needed: Callable[[], bool],
         finish: FinishCallback,
+        on_rejected: FinishCallback | None = None,
         *,
         maybe_applied: bool,
     ) -> None:
@@ -131,6 +138,8 @@ class _Write:
         self._deadline = owner._runtime.now() + owner._retry_timeout_s
         self._interval_s = RETRY_INTERVAL_S
         self._is_needed, self._finish = is_needed, finish
+        self._on_rejected = on_rejected or finish
+        """Called instead of ``finish`` for a rejection that follows an unknown outcome."""
         self._maybe_applied = maybe_applied
         """Whether an earlier attempt may have been applied."""
 
@@ -150,5 +159,7 @@ class _Write:
             self._maybe_applied = True
             owner._runtime.call_later(self._interval_s, self.attempt)
             self._interval_s = min(2 * self._interval_s, MAX_RETRY_INTERVAL_S)
-            return
-        self._finish(results)
+        elif self._maybe_applied and status > Status.CREATED:
+            self._on_rejected(results)
+        else:
+            self._finish(results)
