@@ -458,6 +458,11 @@ class Router:
                 return
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
+                if batch.maybe_applied and type(batch.ops[0]) is Idempotent:
+                    # Sessions do not store this error, so the earlier attempt may still succeed.
+                    results = Results(
+                        [_UNKNOWN if x.status is Status.OUT_OF_MEMORY else x for x in results]
+                    )
             if results.locked:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:

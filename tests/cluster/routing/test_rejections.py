@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.cache.ops import Set
+from raftcache.cache.ops import Delete, Idempotent, Set, Status
+from raftcache.cluster.batches import Batch
 from raftcache.native import ENABLED
+from raftcache.raft.proposals import ProposalOutcome
 from raftcache.server.http.problems import problem_for_result
 from raftcache.server.memcached import binary, operations
 from raftcache.server.memcached.parser import Frame
@@ -77,3 +79,20 @@ def test_http_and_memcached_errors_name_the_group() -> None:
             operations.checked(result)
         header, text = binary.error_reply(Frame(1, b"", key, 0, 0), str(error.value))
         assert header[7] == status and b": Group 1 " in text
+
+
+def test_retry_without_memory_keeps_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = small_stage(policy="noeviction")
+    fill(stage, 1)
+    op, via = Idempotent(b"session", 0, Set(stage.key_of(1, 900), VALUE)), stage.leader(1)
+    assert stage.write(op, via).status is Status.OUT_OF_MEMORY
+
+    def delay(batch: Batch) -> None:
+        monkeypatch.undo()
+        batch.end_attempt(ProposalOutcome.UNKNOWN)
+
+    monkeypatch.setattr(stage.node(via).replicas[1], "submit", delay)
+    reported = stage.write(op, via)
+    stage.write(Delete(stage.key_of(1)))
+    assert stage.write(op, via).status is Status.CREATED  # the delayed attempt arrives
+    assert reported.status is Status.UNKNOWN
