@@ -7,7 +7,6 @@ converted to JSON. The formats follow the Upstash REST API
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
@@ -57,16 +56,6 @@ _PROBLEMS: Final = {
     "WRONGTYPE": ProblemType.WRONG_TYPE,
 }
 """Problem types by Redis error code. Any other code maps to ``COMMAND_FAILED``."""
-_SCRIPT_COMMANDS: Final = (b"EVAL", b"EVALSHA", b"FCALL")
-_NODE_ERROR: Final = re.compile(
-    r"(CLUSTERDOWN|TRYAGAIN|MISCONF) .*(was not applied|nothing was changed)|UNCERTAIN "
-    r"|CLUSTERDOWN This node|OOM command not allowed|NOPERM (User|No permissions) "
-    r"|ERR max number of clients"
-)
-"""Matches the errors that the node returns in place of a script's reply.
-
-Any other error may come from the script itself, which keeps its earlier writes.
-"""
 _ABORTED_FOR_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
 _INTERRUPTED: Final = "Command execution was interrupted. Some commands may have been applied."
 
@@ -179,7 +168,7 @@ async def commands(request: web.Request, query: Query) -> web.Response:
     if atomic:
         await _open_transaction(reader, len(calls), tick)
     elif not is_list:
-        reader.raise_if_error(is_script=_to_bytes(calls[0][0]).upper() in _SCRIPT_COMMANDS)
+        reader.raise_if_error(is_script=client.session.has_applied_script)
     async with server.encode_lock:
         chunks = [b'{"results":[' if is_list else b""]
         for index in range(len(calls)):
@@ -278,12 +267,13 @@ class ReplyConverter:
         """Raise ``ProblemError`` if the next reply is an error.
 
         Args:
-            is_script: Whether the reply is from a script that may have written keys.
+            is_script: Whether the reply is from a script that was applied. Its error can have any
+                text, and does not undo its writes.
         """
         self._skip_pushes()
         if self._data.startswith(b"-", self._offset):
             text = self.read_line()[1].decode(errors="replace")
-            if is_script and not _NODE_ERROR.match(text):
+            if is_script:
                 raise ProblemError(ProblemType.COMMAND_FAILED, text)
             full = text.startswith("ERR max number of clients")
             code = "OOM" if text.startswith(_ABORTED_FOR_MEMORY) else text.partition(" ")[0]

@@ -54,7 +54,8 @@ class InternalClient(asyncio.Transport):
         connection.allowance = self._allowance
         connection.connection_made(self)
         connection.log_in(client.user)
-        connection.session.resp3 = True
+        self.session = connection.session
+        self.session.resp3 = True
 
     async def execute(self, requests: bytes) -> bytes:
         """Run the encoded ``requests``, followed by ``QUIT``, and return all replies.

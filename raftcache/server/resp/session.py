@@ -61,6 +61,7 @@ class Session:
         "dirty",
         "effective_user",
         "functions",
+        "has_applied_script",
         "in_transaction",
         "last_command",
         "library",
@@ -119,6 +120,8 @@ class Session:
         """The Lua function table for the client's current batch, or None if not fetched yet."""
         self.script_outcomes: list[tuple[object, Outcome]] = []
         """The client's committed scripts whose Pub/Sub messages have yet to be published."""
+        self.has_applied_script = False
+        """Whether any script of the client was applied, even if its reply is an error."""
         self.reset()
 
     def reset(self) -> None:

@@ -11,11 +11,10 @@ from typing import Any, cast
 import aiohttp
 import pytest
 
-from raftcache.cache.commands.rendering import ERRORS
-from raftcache.cache.ops import Status
+from raftcache.cache.ops import Result, Status
 from raftcache.server.http import HttpServer
 from raftcache.server.http.commands import ReplyConverter
-from raftcache.server.http.problems import ProblemError, http_status_of
+from raftcache.server.http.problems import http_status_of
 from tests.support.http import wire
 from tests.support.http.openapi import fuzz
 from tests.support.resp.server import Served, served
@@ -117,6 +116,9 @@ async def test_commands_rejected_return_problem_and_change_nothing(http: Command
         "redis.call('LPUSH', KEYS[1], 1)",
         "redis.pcall('LPUSH', KEYS[1], 1)",
         "redis.error_reply('TRYAGAIN rate limit reached')",
+        "redis.error_reply('TRYAGAIN the payment was not applied')",
+        "redis.error_reply('OOM command not allowed')",
+        "redis.error_reply('UNCERTAIN result')",
     ],
 )
 async def test_script_error_after_write_is_not_reported_as_not_applied(
@@ -129,10 +131,24 @@ async def test_script_error_after_write_is_not_reported_as_not_applied(
 @pytest.mark.parametrize(
     "status", [Status.UNAVAILABLE, Status.UNKNOWN, Status.STORAGE_FULL, Status.OUT_OF_MEMORY]
 )
-def test_script_rejected_by_node_keeps_its_status(status: Status) -> None:
-    with pytest.raises(ProblemError) as caught:
-        ReplyConverter(f"-{ERRORS[status]}\r\n".encode()).raise_if_error(is_script=True)
-    assert caught.value.kind.status == http_status_of(status)
+async def test_script_rejected_by_node_keeps_its_status(
+    http: CommandsClient, monkeypatch: pytest.MonkeyPatch, status: Status
+) -> None:
+    monkeypatch.setattr(http.node.node, "run_script", lambda op, overlay: Result(status))
+    assert (await http.post(["EVAL", "return 1", 1, "n"]))[0] == http_status_of(status)
+
+
+async def test_function_error_across_groups_is_not_reported_as_not_applied(
+    http: CommandsClient,
+) -> None:
+    library = """#!lua name=library
+    redis.register_function('f', function(keys)
+        for _, key in ipairs(keys) do redis.call('INCR', key) end
+        return redis.error_reply('TRYAGAIN the payment was not applied')
+    end)"""
+    await http.result("FUNCTION", "LOAD", library)
+    status, _ = await http.post(["FCALL", "f", 8, *"abcdefgh"])
+    assert (status, await http.result("GET", "h")) == (422, "1")
 
 
 async def test_commands_blocking_pop_is_canceled_on_disconnect(http: CommandsClient) -> None:

@@ -58,6 +58,8 @@ def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Resu
     ``session.script_outcomes``. The caller must then run ``complete_outcomes``.
     """
     for op, result in zip(ops, results, strict=False):
+        if not session.has_applied_script and type(op) is Eval:
+            session.has_applied_script = result.status is Status.OK
         if not (result.number or result.parts) or result.status is not Status.OK:
             continue
         if type(op) is Eval:
