@@ -1246,9 +1246,11 @@ class Replica:
         They no longer count toward the router's queue limits, so they would accumulate.
         """
         now = self._runtime.now()
-        for queue in (self._small, self._large):
+        for queue in (self._small, self._large, self.evaluator.prepares):
             if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
-                queue[:] = [batch for batch in queue if not batch.is_abandoned(now)]
+                waiting = [batch for batch in queue if not batch.is_abandoned(now)]
+                queue.clear()
+                queue.extend(waiting)
                 for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
 
     def _decline_votes(self) -> None:

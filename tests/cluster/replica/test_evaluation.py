@@ -163,6 +163,22 @@ def test_suspended_evaluation_retains_no_timed_out_write(stage: Stage, evaluated
     assert results == [OK] and waiting[0].status <= Status.CREATED
 
 
+def test_suspended_evaluation_retains_no_timed_out_prepare(stage: Stage) -> None:
+    script = SuspendedScript(stage)
+    script.start()
+    node, leader, votes = stage.node(script.leader), leader_of(stage), list[Result]()
+    until_ms = leader.clock.now_ms() + 5000
+    part = Atomic((call("sadd", stage.key_of(0, 1), b"a"),))
+    for txn, timeout_s in (b"short", 0.1), (b"long", TIMEOUT_S):
+        prepare = Prepare(txn, ((0, until_ms),), until_ms, part, waits=True)
+        node.router.submit((prepare,), node.now() + timeout_s, votes.extend, group=0)
+    stage.wait(0.5)
+    assert len(leader.evaluator.prepares) == 1
+    script.resume()
+    stage.until(lambda: len(votes) == 2)
+    assert [vote.status for vote in votes] == [Status.UNAVAILABLE, Status.OK]
+
+
 def test_log_entry_has_the_unix_time_of_its_evaluation(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
