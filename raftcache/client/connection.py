@@ -90,6 +90,11 @@ class Response:
         """Whether a node reports a missing key. A proxy may return 404 for other reasons."""
         return self.status == 404 and b"problem:key-not-found" in self.body
 
+    @property
+    def rejects_timeout(self) -> bool:
+        """Whether a node has rejected the request because of its ``timeout`` parameter."""
+        return self.status == 400 and b'"max_timeout_ms":' in self.body
+
     def error(self) -> Error:
         """Return the exception for a response that reports a failure."""
         try:

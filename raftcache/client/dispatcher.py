@@ -106,7 +106,7 @@ class Request:
     wait = 0.0
     """Seconds for which the node may intentionally delay the response, as in a blocking read."""
     accepts_timeout = True
-    """Whether the endpoint has the ``timeout`` parameter."""
+    """Whether the request may include the ``timeout`` parameter."""
     is_slow = False
     """Whether the node may use its whole timeout for the request, so that every attempt must pass
     the ``timeout`` parameter.
@@ -409,6 +409,11 @@ class Dispatcher:
         node.reached = True
         if response.stream is None:
             self._put_idle(process, node, connection)
+        if node_timeout and request.accepts_timeout and response.rejects_timeout:
+            # The node's default timeout is at most its ``max_timeout``, and so is short enough.
+            request.in_doubt, request.accepts_timeout = doubted, False
+            limit = min(limit, deadline - monotonic() - request.wait)
+            return await self._attempt(driver, process, node, request, limit, deadline)
         if response.status >= 300 or request.is_batch:
             _check_final(request, response, doubted)
         return response

@@ -17,6 +17,7 @@ from raftcache import Client
 from raftcache.client.connection import Connection, Node
 from raftcache.client.dispatcher import Dispatcher, Request, Retry
 from raftcache.client.drivers import BLOCKING, run
+from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import Stub, StubFactory
 
 
@@ -138,6 +139,18 @@ def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) 
         run(dispatcher.send(BLOCKING, Request(Retry.READ, b"GET", b"/healthz")))
         assert removed not in dispatcher.nodes
         assert sock.fileno() == -1
+
+
+def test_client_timeout_may_exceed_max_timeout_of_node() -> None:
+    with (
+        Cluster(1, groups=1, memory=True, default_timeout="5s", max_timeout="5s") as cluster,
+        cluster.client(timeout=30) as client,
+    ):
+        client.set("p:1", "v")
+        assert client.delete_prefix("p:", timeout=30) == 1
+        client.flush()
+        with pytest.raises(raftcache.InvalidRequest, match="at most 5 seconds"):
+            client.get_json("/v1/keys/k?timeout=30s")
 
 
 def test_404_of_a_proxy_is_not_a_miss(stub: StubFactory) -> None:

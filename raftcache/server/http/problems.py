@@ -155,6 +155,13 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
             " is incomplete."
         ),
     ] = None
+    max_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description="The node's `max_timeout` in milliseconds. Present only if the `timeout`"
+            " parameter is out of range."
+        ),
+    ] = None
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -169,6 +176,7 @@ class ProblemError(Exception):
         close: Whether to close the connection after the response.
         version: The key's current version, for a failed precondition; 0 to omit it.
         deleted: The progress of an incomplete deletion by prefix.
+        max_timeout_ms: The node's limit, for a ``timeout`` parameter that is out of range.
     """
 
     def __init__(
@@ -180,6 +188,7 @@ class ProblemError(Exception):
         close: bool = False,
         version: int = 0,
         deleted: int | None = None,
+        max_timeout_ms: int | None = None,
     ) -> None:
         super().__init__(detail)
         self.kind = kind
@@ -189,6 +198,7 @@ class ProblemError(Exception):
         self._close = close
         self._version = version
         self._deleted = deleted
+        self._max_timeout_ms = max_timeout_ms
 
     def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
         """Add the cause from ``find_reason``, if any, to an ``unavailable`` error."""
@@ -199,7 +209,13 @@ class ProblemError(Exception):
         """Build the ``application/problem+json`` response."""
         kind = self.kind
         document = ProblemDocument(
-            kind.type, kind.title, kind.status, self.detail, self._version, self._deleted
+            kind.type,
+            kind.title,
+            kind.status,
+            self.detail,
+            self._version,
+            self._deleted,
+            self._max_timeout_ms,
         )
         headers = {"Content-Type": "application/problem+json", "Cache-Control": "no-store"}
         headers |= self._headers

@@ -139,8 +139,10 @@ def timeout_of(request: web.Request, query: TimeoutQuery) -> float:
     if query.timeout is None:
         return limits.default_timeout
     if not 0 < query.timeout <= limits.max_timeout * 1000:
-        raise bad_request(
-            f"The timeout must be greater than 0 and at most {limits.max_timeout:g} seconds."
+        raise ProblemError(
+            ProblemType.BAD_REQUEST,
+            f"The timeout must be greater than 0 and at most {limits.max_timeout:g} seconds.",
+            max_timeout_ms=int(limits.max_timeout * 1000),
         )
     return query.timeout / 1000
 
