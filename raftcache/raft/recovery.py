@@ -233,6 +233,10 @@ class Recovery:
         self._replies.clear()
         if not self._group.network.id_stored:
             return
+        if self.active and not self._loss_recorded:
+            # A request makes the leader stop reporting the lost entries (``LastAcknowledged``).
+            # After a restart, this replica would then have no evidence of the loss.
+            return
         for node in self._group.network.connected_nodes:
             self._send(node, wire.RecoveryRequest(self._group.id, self._round))
         if self._querying and self._nothing_to_recover():
@@ -387,7 +391,7 @@ class Recovery:
         requests = {**self._requested_at, node: self._runtime.now()}
         self._requested_at = {x: requests[x] for x in self._group.other_voters if x in requests}
         if (follower := self._group.followers.get(node)) is not None:
-            follower.acknowledged = follower.match  # the follower already knows about its data loss
+            follower.acknowledged = follower.match  # the follower has recorded its data loss
             follower.healthy = False
         if not (self._group.network.incarnation_acked and self._group.network.id_stored):
             return

@@ -6,6 +6,8 @@ See "Viewstamped Replication Revisited", section 4.3, the crash vector of Michae
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from raftcache.raft import messages as wire
@@ -312,6 +314,37 @@ def test_recording_of_lost_state_is_retried() -> None:
     c.crash("b", power=True)
     c.start("b", connect=False)
     assert c["b"].group.recovery.active
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_lost_entries_are_reported_until_the_loss_is_recorded(restarts: bool) -> None:
+    """Node b is restored from a live backup that lacks x, and cannot write its ``state`` file."""
+    c = cluster("abc", guarded=True, durable=True)
+    c.elect("a")
+    copy = c.disks["b"].contents()
+    c.isolate("c")
+    proposals = c.write("a", b"x")
+    c.crash("b", power=True)
+    c.disks["b"].restore(copy)
+    c.start("b", connect=False)
+    with patch("raftcache.storage.group_log.write_state", side_effect=OSError("injected")):
+        c.connect("a", "b")
+        c.run_for(0.02)
+    assert c["b"].group.recovery.active
+    if restarts:
+        c.crash("b", power=True)
+        c.start("b", connect=False)
+        c.connect("a", "b")
+        c.deliver("a", "b", 1)
+    c.crash("a")
+    c.held.clear()
+    c.connect("b", "c")
+    c.run_for(3.0)
+    c.start("a")
+    c.until(lambda: not c["b"].group.recovery.active)
+    c.write(c.elect().name, b"y")
+    c.converge()
+    assert not lost_writes(proposals, c["b"].state)
 
 
 def test_leader_with_lost_state_steps_down() -> None:
