@@ -154,7 +154,13 @@ class WriteAheadLog:
         log, disk = cls(runtime, directory, seed), runtime.disk
         disk.make_directory(directory)
         names = disk.list(directory)
-        SEGMENTS.log_unrecognized(directory, names, known=())
+        # A crash can interrupt the replacement of a segment whose first write failed.
+        stems = [name.removesuffix(".tmp") for name in names if name.endswith(".tmp")]
+        temporary = [f"{SEGMENTS.name(number)}.tmp" for number in SEGMENTS.numbers(stems)]
+        for name in temporary:
+            with contextlib.suppress(OSError):
+                disk.delete(f"{directory}/{name}")
+        SEGMENTS.log_unrecognized(directory, names, known=temporary)
         recovered = recover(disk, directory, SEGMENTS.numbers(names), seed)
         log._recovered = recovered.groups
         log.segments.retained = recovered.segments

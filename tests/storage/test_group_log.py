@@ -1046,6 +1046,18 @@ def test_leftover_temporary_file_is_removed(machine: StorageHost) -> None:
     assert not any(name.endswith(".tmp") for name in machine.files())
 
 
+def test_leftover_temporary_segment_is_removed(machine: StorageHost) -> None:
+    fill(machine.open(), b"x")
+    machine.run()
+    leftover, unknown = f"{machine.segments()[-1]}.tmp", f"{LOG}/journal-old.tmp"
+    for path in leftover, unknown:
+        machine.disk.put(path, b"")
+    with capture_logs() as events:
+        assert commands(machine.restart()) == [b"x"]
+    assert [path for path in machine.segments() if path.endswith(".tmp")] == [unknown]
+    assert [event["files"] for event in events if "files" in event] == [["journal-old.tmp"]]
+
+
 def test_restart_does_not_trust_pages_whose_sync_failed() -> None:
     """The sequence is a failed sync, a kill, and then a power failure."""
     for seed in range(10):
