@@ -665,7 +665,8 @@ class Node:
         if before != [*self.topology.listed]:
             _log.info("cluster membership changed", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:
-            _log.info("no longer a cluster member", reason=self._status.non_member_reason())
+            reason = self._status.non_member_reason(was_member=True)
+            _log.info("no longer a cluster member", reason=reason)
         options = self._replica_options().raft
         for replica in self.replica_manager.replicas.values():
             # the number of groups sharing the log memory may have changed

@@ -208,11 +208,19 @@ class StatusReporter:
             f" under-replicated groups: {len(groups)} of {self._topology.groups}"
         )
 
-    def non_member_reason(self) -> str:
-        """Explain why this node is not in the membership list."""
+    def non_member_reason(self, *, was_member: bool = False) -> str:
+        """Explain why this node is not in the membership list.
+
+        Args:
+            was_member: Whether the previous list contained this node.
+        """
         removed = dict(self._topology.member_list.removed).get(self._topology.node, 0)
         if removed >= self._peers.membership.incarnation:
             return "the node was removed from the cluster; stop it, or restart it to rejoin"
+        if was_member:
+            return (
+                "the node was declared dead, or removed before it started; it rejoins automatically"
+            )
         reason = self._node.removals.no_controller_reason()
         return f"the node is not a member yet{f'; {reason}' if reason else ''}"
 

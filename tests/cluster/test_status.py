@@ -1,6 +1,10 @@
-"""Readiness during leader changes, in virtual time."""
+"""Readiness during leader and membership changes, in virtual time."""
 
 from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from tests.support.cluster.stage import Stage
 
@@ -32,3 +36,20 @@ def test_readiness_ends_if_leadership_transfer_elects_no_leader() -> None:
     assert target.not_ready_reason() is None
     stage.wait(raft.options.election_timeout_s)
     assert "no known leader" in str(target.not_ready_reason())
+
+
+@pytest.mark.parametrize("removed", [False, True])
+def test_loss_of_membership_is_logged_with_its_reason(removed: bool) -> None:
+    node = Stage(groups=1).node()
+    membership = node.peers.membership
+    before = membership.member_list
+    membership.member_list = replace(
+        before,
+        revision=before.revision + 1,
+        members=tuple(each for each in before.members if each.profile.id != node.name),
+        removed=((node.name, membership.incarnation),) if removed else (),
+    )
+    with capture_logs() as events:
+        node.on_member_list()
+    (reason,) = [x["reason"] for x in events if x["event"] == "no longer a cluster member"]
+    assert ("restart it to rejoin" if removed else "rejoins automatically") in reason
