@@ -26,6 +26,8 @@ MAX_ERROR_CODES: Final = 64
 """Maximum number of distinct error codes, since scripts can return arbitrary ones. Further codes
 count as ``OTHER``.
 """
+MAX_TIMEOUT_USERS: Final = 256
+"""Maximum number of ACL users for which near cache timeouts are counted."""
 _ERROR_CODE: Final = re.compile(rb"-([A-Z]{1,32})(?![^ \r])")
 
 
@@ -198,6 +200,15 @@ class NearCacheCounters:
         """Histogram of the time that writes waited for near cache leases to be revoked or to
         expire.
         """
+
+    def record_timeout(self, user: str) -> None:
+        """Count a lease of ``user`` that delayed a write until it expired.
+
+        Beyond ``MAX_TIMEOUT_USERS``, the user whose last timeout is the oldest is dropped.
+        """
+        self.timeouts[user] = self.timeouts.pop(user, 0) + 1
+        if len(self.timeouts) > MAX_TIMEOUT_USERS:
+            del self.timeouts[next(iter(self.timeouts))]
 
 
 class WatchCounters:

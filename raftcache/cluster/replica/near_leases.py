@@ -513,7 +513,7 @@ class NearLeases:
 
     def _count_timeout(self, session: _LeaseSession) -> None:
         if session.delays_write and self._runtime.now() >= session.until:
-            self._counters.timeouts[session.user] += 1
+            self._counters.record_timeout(session.user)
         session.delays_write = False
 
     def _resume(self) -> None:

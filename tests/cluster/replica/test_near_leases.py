@@ -335,3 +335,14 @@ def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory()
     stage.until(lambda: replica.demand.holding)
     assert duration(stage, lambda: stage.until(lambda: bool(results))) < LEASE_S + PROMPT_S
     assert results[0].status is Status.CREATED
+
+
+def test_timeouts_are_counted_for_a_bounded_number_of_users(stage: Stage) -> None:
+    key, timeouts = new_key(stage), stage.node().holders.counters.timeouts
+    stage.wait(4 * LEASE_S)  # until the leases of earlier tests have been counted
+    timeouts.clear()
+    timeouts.update(f"user-{number}" for number in range(256))
+    assert acquire(stage, key, next(_holders))
+    stage.set(key.encode(), b"v")
+    stage.wait(4 * LEASE_S)
+    assert (len(timeouts), timeouts["ann"], timeouts["user-0"]) == (256, 1, 0)
