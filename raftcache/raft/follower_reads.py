@@ -13,6 +13,7 @@ ReadIndex round.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftcache.raft import messages as wire
@@ -186,29 +187,28 @@ class FollowerReads:
         The reply is dropped if the connection has changed in the meantime, because the follower may
         have restarted and reused the request ID.
         """
-        disconnects = self._disconnects.get(node, 0)
-
-        def reply(ok: bool) -> None:
-            if buggify("read index reply delayed"):
-                self._runtime.call_later(0.2, reply_late, ok)
-                return
-            if self._disconnects.get(node, 0) != disconnects:
-                mark("read index reply dropped after reconnect")
-                return
-            index = self._group.applied_index if ok else 0
-            if ok:
-                self._replication.send_commit(node)
-            self._send(node, wire.ReadIndexReply(self._group.id, message.id, index))
-
-        def reply_late(ok: bool) -> None:
-            if not self._group.closed:  # a closed group is not notified of disconnects
-                reply(ok)
-
+        reply = partial(self._reply, node, message.id, self._disconnects.get(node, 0))
         if not self._group.is_leader or buggify("read index rejected"):
             reply(False)
         elif message.term != self._log.term or not self._reads.confirm_by_follower(node, reply):
             mark("read index request waits for quorum check")
             self._reads.confirm(reply)
+
+    def _reply(self, node: str, request_id: int, disconnects: int, ok: bool) -> None:
+        if buggify("read index reply delayed"):
+            self._runtime.call_later(0.2, self._reply_late, node, request_id, disconnects, ok)
+            return
+        if self._disconnects.get(node, 0) != disconnects:
+            mark("read index reply dropped after reconnect")
+            return
+        index = self._group.applied_index if ok else 0
+        if ok:
+            self._replication.send_commit(node)
+        self._send(node, wire.ReadIndexReply(self._group.id, request_id, index))
+
+    def _reply_late(self, node: str, request_id: int, disconnects: int, ok: bool) -> None:
+        if not self._group.closed:  # a closed group is not notified of disconnects
+            self._reply(node, request_id, disconnects, ok)
 
     def on_reply(self, node: str, message: wire.ReadIndexReply) -> None:
         """Handle the leader's reply to a ReadIndex request."""
