@@ -273,6 +273,7 @@ class PeerLink(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._close()
+        self.stream.detach()
 
     def pause_writing(self) -> None:
         if self._state is _LinkState.LIVE and self.node is not None:

@@ -140,6 +140,14 @@ class SecureStream:
         elif self._dialing:
             self._write(self._hello())
 
+    def detach(self) -> None:
+        """Drop the ``introduce`` callback after the connection has closed.
+
+        The callback forms a reference cycle with the stream's owner, which would keep the TLS
+        session in memory.
+        """
+        self._introduce = lambda: None
+
     # -- data transfer
 
     def receive(self, data: bytes) -> list[bytes]:
