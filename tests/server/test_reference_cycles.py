@@ -12,8 +12,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
+from tests.support.cluster.stage import Stage
 from tests.support.raft.harness import RaftCluster
 from tests.support.raft.peers import Net
+from tests.support.resp.simulated_client import Client, front_end
 
 
 @pytest.fixture(autouse=True)
@@ -43,3 +46,29 @@ def test_closed_peer_connection_is_freed() -> None:
     transport.set_protocol(asyncio.Protocol())  # a real transport drops its protocol
     del link
     assert stream() is None
+
+
+@pytest.mark.parametrize(
+    "command", ["SET a 1", "SUBSCRIBE a", "BLPOP a 0", "CLIENT TRACKING ON", "MONITOR", "WATCH a"]
+)
+def test_closed_redis_connection_is_freed(command: str) -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+    server = front_end(stage, "n1")
+    client = Client(stage, "n1", server)
+    client.send(tuple(command.split()))
+    stage.wait(0.1)
+    (session,) = server.backend.sessions()
+    connection = weakref.ref(session.connection)
+    client.close()
+    del client
+    stage.wait(1.0)
+    assert connection() is None
+    assert not session.authenticated and not session.user.unrestricted
+
+
+def test_client_list_omits_connection_that_is_freed_meanwhile() -> None:
+    client = Client(Stage(durable=False, size=1, groups=1), "n1")
+    others = [client.another() for _ in range(CLIENTS_PER_TICK)]
+    client.send(("CLIENT", "LIST"))
+    others.pop().close()
+    assert client.replies(1)[0].count(b" laddr=") == CLIENTS_PER_TICK

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -47,6 +48,7 @@ class Session:
     """The state and settings of one client. A script also has a session, without a connection."""
 
     __slots__ = (
+        "_connection",
         "address",
         "argv_bytes",
         "backend",
@@ -55,7 +57,6 @@ class Session:
         "client_id",
         "closing",
         "cluster_aware",
-        "connection",
         "created_at",
         "database",
         "dirty",
@@ -87,10 +88,11 @@ class Session:
     )
 
     def __init__(self, backend: Backend, connection: ClientConnection | None = None) -> None:
-        self.backend, self.connection, self.limits = backend, connection, backend.limits
-        self.effective_user = DEFAULT_USER
+        self.backend, self.limits = backend, backend.limits
+        self._connection = None if connection is None else weakref.ref(connection)
+        self.effective_user = DEFAULT_USER if connection is None else ANONYMOUS_USER
         """The ACL user for commands that do not come from a connection, such as those that a script
-        calls.
+        calls. A session that outlives its connection has no permissions.
         """
         self.in_transaction = False
         """Whether the command whose handler is running is part of a transaction."""
@@ -169,6 +171,15 @@ class Session:
             self.tracker.close()
 
     @property
+    def connection(self) -> ClientConnection | None:
+        """The client's connection, or None for a script or if the connection has been freed.
+
+        The reference is weak to avoid a cycle. A command in progress keeps its own connection
+        alive, but not the connections of other clients.
+        """
+        return None if self._connection is None else self._connection()
+
+    @property
     def tls(self) -> bool:
         """Whether the client uses TLS, and must therefore be redirected to TLS addresses."""
         return self.connection is not None and self.connection.tls
@@ -176,16 +187,14 @@ class Session:
     @property
     def authenticated(self) -> bool:
         """Whether the client has authenticated, or does not need to."""
-        return self.connection is None or self.connection.authenticated
+        connection = self.connection
+        return self._connection is None if connection is None else connection.authenticated
 
     @property
     def user(self) -> User:
         """The client's user. Before authentication, this is a user without permissions."""
-        return (
-            self.effective_user
-            if self.connection is None
-            else self.connection.user or ANONYMOUS_USER
-        )
+        connection = self.connection
+        return self.effective_user if connection is None else connection.user or ANONYMOUS_USER
 
     def wall(self) -> float:
         """Return the current Unix time in seconds."""

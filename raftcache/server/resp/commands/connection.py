@@ -506,7 +506,8 @@ def _list_clients(session: Session, matches: ClientFilter) -> Plan:
 def _list_in_chunks(session: Session, clients: list[Session]) -> Steps:
     lines: list[str] = []
     for start in range(0, len(clients), CLIENTS_PER_TICK):
-        lines += [describe(each) + "\n" for each in clients[start : start + CLIENTS_PER_TICK]]
+        chunk = clients[start : start + CLIENTS_PER_TICK]
+        lines += [describe(each) + "\n" for each in chunk if each.connection is not None]
         yield None
     return _list_reply(session, lines)
 

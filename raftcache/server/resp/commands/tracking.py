@@ -449,8 +449,8 @@ class Tracker:
 
     def _send(self, names: Sequence[bytes] | None, after_replies: bool = False) -> None:
         source, target = self.session, self.redirect or self.session
-        assert source.connection is not None and target.connection is not None
-        if target is not source and not _may_redirect(source, target):
+        assert source.connection is not None
+        if target.connection is None or not (target is source or _may_redirect(source, target)):
             self.broken = True
             if source.resp3:
                 notice = bulk(b"tracking-redir-broken"), integer(target.client_id)
