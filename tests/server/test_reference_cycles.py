@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
+from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
 from tests.support.cluster.stage import Stage
 from tests.support.raft.harness import RaftCluster
 from tests.support.raft.peers import Net
@@ -72,3 +73,21 @@ def test_client_list_omits_connection_that_is_freed_meanwhile() -> None:
     client.send(("CLIENT", "LIST"))
     others.pop().close()
     assert client.replies(1)[0].count(b" laddr=") == CLIENTS_PER_TICK
+
+
+def count_instances(kind: type) -> int:
+    return sum(type(each) is kind for each in gc.get_objects(0))
+
+
+def test_blocking_commands_are_freed() -> None:
+    stage = Stage(durable=False, size=1)
+    client, before = Client(stage, "n1"), count_instances(BlockedCommand)
+    client.pipeline(
+        ("XGROUP", "CREATE", "s", "g", "0", "MKSTREAM"),
+        ("XADD", "s", "*", "f", "v"),
+        ("XREADGROUP", "GROUP", "g", "c", "BLOCK", "0", "STREAMS", "s", ">"),
+        ("RPUSH", stage.key_of(0), "v"),
+        ("BLPOP", stage.key_of(0), stage.key_of(1), "0"),
+    )
+    stage.wait(1.0)
+    assert count_instances(BlockedCommand) == before

@@ -192,7 +192,10 @@ class BlockedCommand:
         if self._condition.timeout_ms:
             self._expires_at = backend.now() + self._condition.timeout_ms / 1000
         if self._condition.kind == Stream.number:
-            reply = yield from self._read_first()
+            try:
+                reply = yield from self._read_first()
+            finally:
+                self._pop = None
             if reply not in NULL_REPLIES:
                 return reply
         awaited = self._awaited()
@@ -203,7 +206,7 @@ class BlockedCommand:
                 pass
             return outcome
         finally:
-            self._session.blocked = None
+            self._session.blocked = self._pop = None  # both form reference cycles
 
     def _wait(
         self, awaited: Sequence[WaitCondition], since: float
