@@ -11,10 +11,12 @@ import weakref
 from collections.abc import Iterator
 
 import pytest
+from aiohttp import web
 
 from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
 from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
 from tests.support.cluster.stage import Stage
+from tests.support.native.http import HttpClient, create_server
 from tests.support.raft.harness import RaftCluster
 from tests.support.raft.peers import Net
 from tests.support.resp.simulated_client import Client, front_end
@@ -91,3 +93,22 @@ def test_blocking_commands_are_freed() -> None:
     )
     stage.wait(1.0)
     assert count_instances(BlockedCommand) == before
+
+
+@pytest.mark.parametrize("message", [b"", b'{"release":true}'])
+def test_closed_websocket_is_freed(message: bytes) -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+    client = HttpClient(stage, create_server(stage, native=False))
+    before = count_instances(web.WebSocketResponse)
+    upgrade = "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13"
+    client.send("GET", "/v1/leases", *upgrade, "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==")
+    stage.wait(0.1)
+    assert count_instances(web.WebSocketResponse) == before + 1
+    if message:
+        header = bytes([0x81, 0x80 | len(message), 0, 0, 0, 0])
+        client.call(client.connection.data_received, header + message)
+        stage.wait(0.1)
+    client.close()
+    del client
+    stage.wait(10.0)
+    assert count_instances(web.WebSocketResponse) == before

@@ -110,6 +110,9 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
     if not connection_of(request).keeps_up:
         connection_of(request).abort()  # the client would delay a shutdown by not reading the end
     await socket.close(code=code, message=reason.encode(), drain=False)
+    if (error := socket.exception()) is not None:
+        # The tracebacks would form reference cycles with the socket.
+        error.__traceback__ = error.__cause__ = error.__context__ = None
     return socket
 
 

@@ -382,6 +382,7 @@ class SingleRequestHandler(web.RequestHandler):
         super().connection_lost(exc)
         self.body = EMPTY_PAYLOAD
         self._messages.clear()
+        self._data_received_cb = None  # aiohttp's reference to a WebSocket that has a heartbeat
 
     def on_transport_closed(self) -> None:
         """Handle aiohttp closing its transport, which it does at the latest when its task ends."""
