@@ -282,6 +282,9 @@ class PendingReply:
         return total_value_bytes(self._results)
 
 
+_SendReplies = Callable[[list[bytes | PendingReply]], None]
+
+
 class Connection(ClientConnection):
     """The connection of one Redis client."""
 
@@ -847,7 +850,7 @@ class Connection(ClientConnection):
                 reply.complete(rest)
                 reply.record_messages(self.session)
             record_outcomes(self.session, ops, results)
-            self._reply_after_outcomes(())
+            self._reply_after_outcomes([], self.reply)
 
         self.busy, self.pending_finish = True, finish
         self.access.check_lease()
@@ -871,13 +874,9 @@ class Connection(ClientConnection):
             backend.counters.observe(name, seconds, count)
         if self._batch:
             backend.shared(SlowLog).add(self._batch[0], len(self._batch) - 1, seconds, self.session)
+        send: _SendReplies = self.reply
         if self.session.tracker is not None:
-            ops_plans = (each for each in self._replies if isinstance(each, OpsPlan))
-            invalidations = self.session.tracker.after_commands(
-                (op for ops_plan in ops_plans for op in ops_plan.ops), results
-            )
-            for position, message in reversed(invalidations.items()):
-                self._replies.insert(position + 1, message)
+            send = partial(self._reply_with_invalidations, self._replies, results)
         replies: list[bytes | PendingReply] = []
         offset = 0
         # Operations are not resubmitted with ``CLIENT TRACKING`` or for an ``InternalClient``,
@@ -900,19 +899,38 @@ class Connection(ClientConnection):
         if not self._commands:
             self.session.argv_bytes = 0
         self.session.working_bytes, self.session.functions = 0, None
-        self._reply_after_outcomes(replies)
+        self._reply_after_outcomes(replies, send)
         if self.session.memory_bytes >= ACCOUNTING_BYTES:
             self.account_memory()
 
-    def _reply_after_outcomes(self, replies: Sequence[bytes | PendingReply]) -> None:
+    def _reply_with_invalidations(
+        self,
+        plans: Sequence[bytes | OpsPlan],
+        results: Sequence[Result],
+        replies: list[bytes | PendingReply],
+    ) -> None:
+        """Send ``replies`` and the ``CLIENT TRACKING`` invalidations that must follow them.
+
+        The commands count as in progress until this call, so that no invalidation overtakes a reply
+        that waits for Pub/Sub messages to be published.
+        """
+        if (tracker := self.session.tracker) is not None:
+            ops = (op for plan in plans if isinstance(plan, OpsPlan) for op in plan.ops)
+            for position, message in reversed(tracker.after_commands(ops, results).items()):
+                replies.insert(position + 1, message)
+        self.reply(replies)
+
+    def _reply_after_outcomes(
+        self, replies: list[bytes | PendingReply], send: _SendReplies
+    ) -> None:
         """Publish the Pub/Sub messages of the client's committed scripts, and then send
         ``replies``.
         """
         if self.session.script_outcomes:
             self.busy, self.pending_finish = True, None
-            self._wait_for(complete_outcomes(self.session), lambda _: self.reply(replies))
+            self._wait_for(complete_outcomes(self.session), lambda _: send(replies))
         else:
-            self.reply(replies)
+            send(replies)
 
     def hold_replies(self) -> None:
         """Delay the fast path's replies until the Pub/Sub messages from the client's scripts have
@@ -920,4 +938,4 @@ class Connection(ClientConnection):
         """
         if not self.busy:
             self.busy, self.fastpath_eligible = True, False
-            self._backend.call_soon(self._reply_after_outcomes, ())
+            self._backend.call_soon(self._reply_after_outcomes, [], self.reply)

@@ -192,3 +192,17 @@ def test_invalidation_is_not_withheld_by_slow_pipeline(
         client.send((command, "k"))
     writer.pipeline(("SET", "k", "v"))
     assert client.replies(1) == [invalidation(b"k")]
+
+
+def test_invalidation_follows_reply_that_waits_for_publish() -> None:
+    stage = Stage(durable=False, groups=1)
+    client, writer = tracker(stage, stage.leader(0)), Client(stage, stage.leader(0))
+    writer.pipeline(("SET", "k", "old"), ("PUBLISH", "c", "m"))
+    client.pipeline(("MULTI",), ("GET", "k"), ("PUBLISH", "c", "m"))
+    stage.isolate(stage.followers(0)[0])  # PUBLISH waits for this node
+    client.send(("EXEC",))
+    stage.wait(0.1)
+    assert client.unread == b""
+    writer.pipeline(("SET", "k", "new"))
+    stage.wait(0.5)
+    assert client.unread.endswith(b"old\r\n:0\r\n" + invalidation(b"k"))
