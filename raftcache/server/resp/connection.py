@@ -606,7 +606,7 @@ class Connection(ClientConnection):
             name = "unknown" if command is None else command.name
             self._counts[name] = self._counts.get(name, 0) + 1
             self._muted = session.suppresses_reply(plan)
-            if session.tracker is not None and command is not None:
+            if session.tracker is not None:
                 session.tracker.before_command(command, args, plan, len(self._replies))
             if isinstance(plan, OpsPlan):
                 self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)

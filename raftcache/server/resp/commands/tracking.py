@@ -235,7 +235,8 @@ class Tracker:
 
         If so, its keys are tracked in ``OPTIN`` mode, and are not tracked in ``OPTOUT`` mode.
         """
-        self._queued: list[tuple[CommandSpec, list[bytes]]] = []
+        self._queued: list[tuple[CommandSpec, list[bytes], bool]] = []
+        """The commands of the open transaction, each with ``_tracks_reads`` when it was queued."""
         self._reading: dict[bytes, bool] = {}
         """The keys being read by the client's current commands. Without ``NOLOOP``, the keys being
         written are included.
@@ -293,37 +294,47 @@ class Tracker:
     # -- command hooks
 
     def before_command(
-        self, command: CommandSpec, args: list[bytes], plan: Plan, position: int
+        self, command: CommandSpec | None, args: list[bytes], plan: Plan, position: int
     ) -> None:
         """Record which keys a command reads or writes, before the command is executed.
 
         Args:
+            command: The command's declaration, or None if the command is unknown.
             position: The position of the command's reply among those of its batch.
         """
+        if command is None:
+            self.caching = False
+            return
         if plan == QUEUED:
             if not self.session.dirty:
-                self._queued.append((command, args))
+                self._queued.append((command, args, self._tracks_reads))
             return
         if self.session.queue is not None or command.name == "client":
             return
         queued, self._queued = self._queued, []
         if not (isinstance(plan, bytes) and plan.startswith(b"-")):
-            for each in queued if command.name == "exec" else [(command, args)]:
+            # ``CLIENT CACHING NO`` in a transaction has run by now, but earlier reads are cached.
+            commands = queued if command.name == "exec" else [(command, args, False)]
+            for spec, argv, track in commands:
                 with suppress(RedisError):
-                    self._register_keys(each[0], each[0].keys(each[1]), position)
+                    should_track = track or self._tracks_reads
+                    self._register_keys(spec, spec.keys(argv), position, should_track)
         if self._reading and buggify("all keys invalidated during a command"):
             self._tracking.on_all_keys()
         self.caching = False
 
-    def _register_keys(self, command: CommandSpec, names: Sequence[bytes], position: int) -> None:
+    @property
+    def _tracks_reads(self) -> bool:
+        return b"BCAST" not in self.options and self.caching == (b"OPTIN" in self.options)
+
+    def _register_keys(
+        self, command: CommandSpec, names: Sequence[bytes], position: int, should_track: bool
+    ) -> None:
         client_id = self.session.client_id
         flushes = command.name in ("flushall", "flushdb")
         if flushes or len(self._reading) + len(self._writing) + len(names) > MAX_ATOMIC_KEYS:
             self._untracked = True
         elif command.reads or command.group == "scripting":
-            should_track = b"BCAST" not in self.options and self.caching == (
-                b"OPTIN" in self.options
-            )
             for name in names:
                 self._reading.setdefault(name, False)
                 if 0 in self._own_versions.get(

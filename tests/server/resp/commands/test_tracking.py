@@ -206,3 +206,18 @@ def test_invalidation_follows_reply_that_waits_for_publish() -> None:
     writer.pipeline(("SET", "k", "new"))
     stage.wait(0.5)
     assert client.unread.endswith(b"old\r\n:0\r\n" + invalidation(b"k"))
+
+
+@pytest.mark.parametrize(
+    ("mode", "line"),
+    [
+        ("OPTOUT", "MULTI, GET k, CLIENT CACHING NO, GET j, EXEC"),
+        ("OPTOUT", "CLIENT CACHING NO, UNKNOWN, GET k"),
+        ("OPTIN", "MULTI, CLIENT CACHING YES, GET k, EXEC"),
+    ],
+)
+def test_client_caching_leaves_no_cacheable_read_untracked(mode: str, line: str) -> None:
+    client = tracker(Stage(durable=False, size=1), "n1", mode)
+    client.pipeline(*(tuple(each.split()) for each in line.split(",")))
+    client.another().pipeline(("SET", "k", "v"))
+    assert client.replies(1) == [invalidation(b"k")]
