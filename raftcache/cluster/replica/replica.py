@@ -531,7 +531,8 @@ class Replica:
         elif batch.kind is BatchKind.WRITE:
             waiters = self.evaluator.waiters
             if waiters and (batch.ops.heavy or batch.waiting_since) and waiters.awaits(batch.ops):
-                batch.pipelines = [len(batch.ops)]  # a write such as RENAME can make a key ready
+                # A write such as RENAME can make a key ready.
+                batch.pipelines = batch.pipeline_lengths() or [1] * len(batch.ops)
                 self.evaluator.submit(batch)
             elif batch.size > staging.STAGE_BYTES and has_large_effects(batch):
                 self.evaluator.stage(batch)

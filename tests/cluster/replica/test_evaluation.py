@@ -28,6 +28,7 @@ from raftcache.cluster.replica import evaluation, replica
 from raftcache.cluster.replica.replica import Replica
 from raftcache.runtime.counters import GroupMetrics
 from tests.support.cluster.stage import TIMEOUT_S, Stage
+from tests.support.resp.simulated_client import Client
 
 OK = Result(Status.OK, value=b"+OK\r\n")
 
@@ -325,3 +326,18 @@ def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: St
     node.submit(ops, ExtensibleDeadline(node.now() + TIMEOUT_S), results.extend)
     stage.until(lambda: bool(results), 2 * TIMEOUT_S)
     assert [each.status for each in results] == [Status.CREATED] * 2
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+def test_write_to_awaited_key_delays_no_other_client(stage: Stage, at_leader: bool) -> None:
+    via = stage.leader(0) if at_leader else stage.followers(0)[0]
+    locked, other = stage.key_of(0), stage.key_of(0, 1)
+    Client(stage, via).send(("BLPOP", locked, "0"))
+    stage.until(lambda: bool(leader_of(stage).evaluator.waiters))
+    until_ms = leader_of(stage).clock.now_ms() + 10_000
+    part = Atomic((call("rpush", locked, b"a"),))
+    stage.submit(Prepare(b"txn", ((0, until_ms),), until_ms, part), 0, via)
+    blocked = submit(stage, via, Atomic((Set(locked, b"v"),)))
+    unrelated = submit(stage, via, Set(other, b"v"))
+    stage.wait(0.2)
+    assert not blocked and [each.status for each in unrelated] == [Status.CREATED]
