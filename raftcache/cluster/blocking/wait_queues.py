@@ -29,7 +29,7 @@ from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.ops import Atomic, Execute, Idempotent, Result, Status
+from raftcache.cache.ops import Atomic, Execute, Idempotent, Restore, Result, Status
 from raftcache.cluster.batches import Batch, size_of
 from raftcache.cluster.messages import BatchKind, Wait, WaitUpdate, Wakeup
 from raftcache.cluster.replica.replica import Replica
@@ -393,6 +393,8 @@ class WaitQueues:
         for op in ops:
             if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):
                 return False
+            if type(op.op if type(op) is Idempotent else op) is Restore:
+                return False  # an evaluation would fail instead of waiting for a larger budget
             used = used or not self._queues.keys().isdisjoint(all_keys(op))
         return used
 

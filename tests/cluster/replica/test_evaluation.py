@@ -6,11 +6,13 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
 import pytest
 
 from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.overlay import Overlay
+from raftcache.cache.engine.records import StringRecord
 from raftcache.cache.ops import (
     Atomic,
     Decide,
@@ -19,6 +21,7 @@ from raftcache.cache.ops import (
     Idempotent,
     Incr,
     Prepare,
+    Restore,
     Result,
     Set,
     Status,
@@ -341,3 +344,18 @@ def test_write_to_awaited_key_delays_no_other_client(stage: Stage, at_leader: bo
     unrelated = submit(stage, via, Set(other, b"v"))
     stage.wait(0.2)
     assert not blocked and [each.status for each in unrelated] == [Status.CREATED]
+
+
+@pytest.mark.parametrize("awaited", [False, True])
+def test_restore_waits_for_larger_memory_budget(awaited: bool) -> None:
+    stage = Stage(durable=False, size=1, groups=4, max_memory=4 * 1024 * 1024)
+    stage.wait(1.0)
+    keys = [stage.key_of(0, number) for number in range(3)]
+    value = bytes(leader_of(stage).machine.cache.table.budget * 2 // 3)
+    for seq, key in enumerate(keys, 1):
+        if awaited:
+            Client(stage, "n1").send(("BLPOP", key, "0"))
+        stage.wait(0.05)
+        page = msgspec.msgpack.encode([StringRecord(key=key, value=value, expires_ms=0, flags=0)])
+        restore = Idempotent(b"session", seq, Restore(key, page, evict=False))
+        assert stage.submit(restore, 0).status is Status.OK
