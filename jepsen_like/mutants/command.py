@@ -92,9 +92,9 @@ def _run(selected: list[Mutant], arguments: argparse.Namespace) -> int:
                 survivors.append(mutant)
     finally:
         pool.shutdown(cancel_futures=True)
-    print("\n| killed by | mutants |\n|---|---|")
-    for kind, names in sorted(killed_by.items(), key=lambda item: -len(item[1])):
-        print(f"| {kind} | {', '.join(names)} |")
+    ranked = sorted(killed_by.items(), key=lambda item: -len(item[1]))
+    rows = ((kind, ", ".join(names)) for kind, names in ranked)
+    print("\n" + markdown_table(("killed by", "mutants"), rows))
     print(f"\n{len(selected) - len(survivors)} of {len(selected)} mutants were killed.")
     return 0 if all(mutant.survives for mutant in survivors) else 1
 

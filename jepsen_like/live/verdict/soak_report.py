@@ -6,8 +6,7 @@ import math
 import os
 import platform
 import shlex
-import subprocess
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from pathlib import Path
 from statistics import fmean, median
@@ -25,6 +24,7 @@ from jepsen_like.report.charts import (
     render_figure,
     render_rows,
 )
+from jepsen_like.report.record import current_commit, markdown_table
 
 MAX_POINTS: Final = 360
 """Maximum number of points per curve. In a longer run, each point summarizes several seconds."""
@@ -128,20 +128,20 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
     ]
     sections = [
         "# Soak test report",
-        _table(("Item", "Result"), overview.items()),
+        markdown_table(("Item", "Result"), overview.items()),
         "![Faults, throughput, latency and resource usage over time](soak.svg)",
         *(["## Violations", "\n".join(violations)] if violations else []),
         "## Resource usage",
         "Each cell lists the medians of the last three quarters of a phase. The harness is the"
         " process that runs the clients.",
-        _table(
+        markdown_table(
             ("Phase", "Node", *(each.name.capitalize() for each in RESOURCES), "Result"),
             (_usage_row([*row]) for _, row in groupby(usage.trends(), key=lambda x: x[:2])),
         ),
         "## Faults",
-        _table(("Fault", "Count", "Duration", "Availability", "With a quorum"), faults),
+        markdown_table(("Fault", "Count", "Duration", "Availability", "With a quorum"), faults),
         "## Feature workloads",
-        _table(("Workload", "Items checked"), features),
+        markdown_table(("Workload", "Items checked"), features),
     ]
     return "\n\n".join(sections) + "\n"
 
@@ -153,18 +153,9 @@ def _usage_row(trends: Sequence[Trend]) -> list[str]:
     return [trends[0].phase.capitalize(), trends[0].node, *cells, RESULTS[grows]]
 
 
-def _table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    lines = [f"| {' | '.join(map(str, row))} |" for row in (header, *rows)]
-    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
-
-
 def _commit() -> str:
     """Return the commit of the source checkout, marked if it has uncommitted changes."""
-    command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     try:
-        found = subprocess.run(
-            command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True
-        )
-    except (OSError, subprocess.CalledProcessError):
+        return f"`{current_commit()}`"
+    except OSError:
         return "unknown"
-    return f"`{found.stdout.strip()}`"
