@@ -30,23 +30,15 @@ Once a segment has been delayed this long, it is not dropped again, so it eventu
 class Links:
     """The state of each directed link between hosts, and the packets in flight."""
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        *,
-        latency: float = 0.0003,
-        jitter: float = 0.0002,
-        tcp_timeout: float = 15.0,
-        rto_max: float = 1.0,
-    ) -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.random: random.Random = scheduler.make_rng("network")
         self._uniform = self.random.random
-        self.latency = latency
-        self.jitter = jitter
-        self.tcp_timeout = tcp_timeout
+        self.latency = 0.0003
+        self.jitter = 0.0002
+        self.tcp_timeout = 15.0
         """Seconds without progress after which a connection with in-flight data times out."""
-        self.rto_max = rto_max
+        self.rto_max = 1.0
         """Maximum retransmission timeout, also for SYNs. It bounds how long a connection takes to
         resume after the network heals.
         """

@@ -14,7 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from jepsen_like.faults.partitions import CutMode
 from jepsen_like.simulation.env.connection import Connection
@@ -64,9 +64,8 @@ class SimListener:
 class Network(Links):
     """The hosts, listeners and connections of a simulation."""
 
-    def __init__(self, scheduler: Scheduler, **links: Any) -> None:
-        """Create an empty network. Keyword arguments are passed to ``Links``."""
-        super().__init__(scheduler, **links)
+    def __init__(self, scheduler: Scheduler) -> None:
+        super().__init__(scheduler)
         self.recorded_port: int | None = None
         """Port whose incoming connections are recorded in ``records``, or None to record
         nothing.
