@@ -359,8 +359,8 @@ def unpack(packed: bytes) -> User:
 
 
 def pack_all(users: Mapping[bytes, User]) -> bytes:
-    """Serialize a user table."""
-    return _encode([users[name] for name in sorted(users)])
+    """Serialize a user table. A table without users is empty, like that of a new cluster."""
+    return _encode([users[name] for name in sorted(users)]) if users else b""
 
 
 def unpack_all(value: bytes) -> dict[bytes, User]:

@@ -703,7 +703,7 @@ def _merge_users(
             )
             if name != DEFAULT or not access.would_disable_auth(user):
                 new[name] = user
-    return rules.pack_all(new) if new else b""
+    return rules.pack_all(new)
 
 
 async def _submit_to_groups(

@@ -103,8 +103,11 @@ def test_partitioned_node_rejects_key_access_after_lease() -> None:
 
 
 @pytest.mark.usefixtures("stale_reads")
-def test_cluster_without_users_needs_no_lease() -> None:
+@pytest.mark.parametrize("deletes_unknown_user", [False, True])
+def test_cluster_without_users_needs_no_lease(deletes_unknown_user: bool) -> None:
     stage = Stage(durable=False)
+    if deletes_unknown_user:
+        assert Client(stage).call("ACL DELUSER unknown") == b":0\r\n"
     reader = Client(stage, "n3")
     assert reader.pipeline("READONLY", "GET a") == [OK, NULL]
     stage.isolate("n3")
