@@ -98,6 +98,11 @@ class Access(AuthThrottle):
         for listener in self.listeners:
             listener()
 
+    def latest(self, user: User) -> User:
+        """Return the current definition of ``user``, which has no permissions if it was deleted."""
+        found = self.users.get(user.name)
+        return found if found and found.identity == user.identity else User(user.name)
+
     def _with_settings(self, default: User) -> User:
         if not default.configured:
             return default

@@ -644,7 +644,8 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
     service = server_of(request).service
     reject_content_codings(request)
     body = await read_body(request, _MAX_USERS_BYTES, ProblemType.BATCH_TOO_LARGE, query)
-    require(request, *[RequiredPermissions("acl|deluser")] * query.replace)
+    required = [*map(RequiredPermissions, ["acl|setuser", *["acl|deluser"] * query.replace])]
+    require(request, *required)
     if server_of(request).context.access.reload is not None:
         raise ProblemError(
             ProblemType.CHANGE_REJECTED,
@@ -655,6 +656,8 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
     )
 
     async def merge(before: users.UserTable) -> bytes:
+        # Check again, or a queued restore could undo the revocation of its own user.
+        require(request, *required)
         value: bytes = await service.runtime.in_thread(partial(edit, before.value))
         if value != before.value and _users_version(before) > query.version and not query.overwrite:
             text = (

@@ -253,3 +253,17 @@ def test_user_table_size_is_limited() -> None:
     assert replies[0] == OK and b"would exceed %d bytes" % MAX_BYTES in replies[-1]
     assert b"must not exceed 8192 bytes" in admin.call(f"ACL SETUSER u0 {rules.replace('k', 'j')}")
     assert admin.call("ACL DELUSER u0") == b":1\r\n"
+
+
+@pytest.mark.parametrize("revocation", ["ACL DELUSER rogue", "ACL SETUSER rogue -@all"])
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_queued_acl_change_cannot_undo_revocation_of_its_user(revocation: str, node: str) -> None:
+    stage = Stage(durable=False)
+    set_user(stage, "rogue", "+@all")
+    admin, clients = Client(stage), [Client(stage, node, "rogue") for _ in range(10)]
+    admin.send(revocation)
+    for client in clients:
+        client.send("ACL SETUSER rogue +@all")
+    assert admin.reply() in (OK, b":1\r\n")
+    stage.wait(2)
+    assert b"+@all" not in admin.call("ACL GETUSER rogue")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import aiohttp
+import msgspec
 import pytest
 
 from raftcache.cache.databases import PREFIXES
@@ -76,3 +77,27 @@ async def test_restore_enforces_key_and_value_limits(
         assert (response.code, stored) == (200, True)
     else:
         assert (response.code, response.problem, stored) == (413, problem, False)
+
+
+async def restore_user(served: Served, line: bytes) -> int:
+    """Restore the user that the ``ACL LIST`` line describes, and return the HTTP status."""
+    service: Any = served.node
+    server = HttpServer(served.server.context, service.metrics.front_end("http"))
+    path, body = "/v1/restore/users?overwrite=true", msgspec.json.encode([{"line": line}])
+    async with listening(server) as port:
+        return (await RunningServer(service, port).send("PUT", path, body)).code
+
+
+async def test_queued_user_restore_cannot_undo_revocation_of_its_user(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served.server.context.access.attach(served.node, from_log=True)
+
+    async def change_after_revocation(*args: Any) -> Any:
+        monkeypatch.undo()
+        assert await served.call("ACL", "SETUSER", "default", "-acl|setuser") == b"+OK\r\n"
+        return await served.node.users.change(*args)
+
+    monkeypatch.setattr(served.node.users, "change", change_after_revocation)
+    assert await restore_user(served, b"user default on nopass +@all") == 403
+    assert b"-acl|setuser" in await served.call("ACL", "LIST")

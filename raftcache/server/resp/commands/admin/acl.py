@@ -20,7 +20,7 @@ from raftcache.cache.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.users import MAX_BYTES, UserTable
-from raftcache.server.acl import User, rules
+from raftcache.server.acl import RequiredPermissions, User, rules
 from raftcache.server.acl.audit import AclLogEntry
 from raftcache.server.acl.categories import CATEGORIES
 from raftcache.server.acl.passwords import SALT_BYTES
@@ -269,7 +269,7 @@ def _change(
     ``edit`` runs in a thread, because password hashing is slow. It is called again if the table
     changes concurrently.
     """
-    backend, actor, reply = session.backend, session.user.name, b""
+    backend, actor, reply = session.backend, session.user, b""
     if backend.context.access.reload is not None:
         raise RedisError(_FROM_FILE)
 
@@ -280,13 +280,17 @@ def _change(
         return rules.pack_all(users)
 
     def compute_users(before: UserTable) -> Awaitable[bytes]:
+        # Check again, or a queued change could undo the revocation of its own user.
+        if denial := backend.context.access.latest(actor).denial(RequiredPermissions(action)):
+            permissions.log_denial(session, denial, "toplevel")
+            raise RedisError(f"NOPERM {permissions.denial_message(actor, denial)}")
         return backend.service.runtime.in_thread(partial(edit_packed, before.value))
 
     async def change(deadline: float) -> bytes:
         result = await backend.service.users.change(compute_users, deadline)
         if result.status in (Status.OK, Status.UNKNOWN) and session.connection is not None:
             for name in names:
-                backend.context.audit.change(session.connection, actor, action, target=name)
+                backend.context.audit.change(session.connection, actor.name, action, target=name)
         checked(
             result,
             TOO_LARGE=f"ERR the ACL table would exceed {MAX_BYTES} bytes; delete users or rules",
