@@ -314,15 +314,30 @@ def describe(user: User) -> bytes:
 # -- ACL files and serialization
 
 
-def parse_file(text: bytes, path: str) -> dict[bytes, User]:
+def split_description(line: bytes) -> list[bytes]:
+    """Split the output of ``describe`` into arguments, with each selector as one argument.
+
+    If a selector were split at its spaces, a pattern that ends with ``)`` would close it early.
+    """
+    args = line.split()
+    root, *selectors = b" ".join(args[2:]).split(b" (")
+    return [*args[:2], *root.split(), *(b"(" + each for each in selectors)]
+
+
+def parse_file(
+    text: bytes, path: str, split: Callable[[bytes], list[bytes]] = bytes.split
+) -> dict[bytes, User]:
     """Parse a file in the format of Redis's ``aclfile`` and return its users by name.
+
+    Args:
+        split: Splits a line into arguments.
 
     Raises:
         RuleError: A line is invalid. The message includes ``path`` and the line number.
     """
     users: dict[bytes, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
-        args = line.split()
+        args = split(line)
         if not args or args[0].startswith(b"#"):
             continue
         try:

@@ -697,7 +697,8 @@ def _merge_users(
     old = rules.unpack_all(before)
     new = {name: user for name, user in old.items() if name == DEFAULT or not delete_others}
     for saved in msgspec.json.decode(body, type=list[SavedUser]):
-        for name, user in rules.parse_file(saved.line, "restored user").items():
+        parsed = rules.parse_file(saved.line, "restored user", rules.split_description)
+        for name, user in parsed.items():
             existing = old.get(name, DEFAULT_USER if name == DEFAULT else None)
             user = replace(
                 user,

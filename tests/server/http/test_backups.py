@@ -16,6 +16,7 @@ from raftcache.raft.member_list import MemberList
 from raftcache.server.http import HttpServer
 from tests.support.http.server import RunningServer, http_server, listening
 from tests.support.resp.server import Served, served
+from tests.support.resp.wire import strings
 
 __all__ = ["served"]
 
@@ -101,3 +102,14 @@ async def test_queued_user_restore_cannot_undo_revocation_of_its_user(
     monkeypatch.setattr(served.node.users, "change", change_after_revocation)
     assert await restore_user(served, b"user default on nopass +@all") == 403
     assert b"-acl|setuser" in await served.call("ACL", "LIST")
+
+
+async def test_user_restore_keeps_selector_patterns_that_end_with_a_parenthesis(
+    served: Served,
+) -> None:
+    served.server.context.access.attach(served.node, from_log=True)
+    await served.call("ACL", "SETUSER", "(app", "~g(*)", "(~f(*) +get)", "(&c) +publish)")
+    before = strings(await served.call("ACL", "LIST"))
+    assert await served.call("ACL", "DELUSER", "(app") == b":1\r\n"
+    assert await restore_user(served, before[0]) == 204
+    assert strings(await served.call("ACL", "LIST")) == before
