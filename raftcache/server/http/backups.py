@@ -581,7 +581,22 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         ]
         for group, part in parts.items()
     }
-    deadline = deadline_of(request, query)
+    try:
+        results = await _store_page(request, ops_by_group, deadline_of(request, query))
+    except ProblemError as error:
+        if error.kind is not ProblemType.UNAVAILABLE or len(ops_by_group) == 1:
+            raise
+        raise ProblemError(
+            ProblemType.OUTCOME_UNKNOWN,
+            "The page may be partly restored, because a group is unavailable. Send it again with"
+            " the same session and seq.",
+        ) from None
+    return json_response(Restored(sum(result.number for result in results)))
+
+
+async def _store_page(
+    request: web.Request, ops_by_group: Mapping[int, Sequence[Write]], deadline: float
+) -> list[Result]:
     try:
         results = await _submit_to_groups(request, ops_by_group, deadline)
     except ProblemError as error:
@@ -591,7 +606,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         results = []
         for group, ops in ops_by_group.items():
             results += await _submit_to_groups(request, {group: ops}, deadline)
-    return json_response(Restored(sum(result.number for result in results)))
+    return results
 
 
 def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> Iterator[Record]:

@@ -113,3 +113,14 @@ async def test_user_restore_keeps_selector_patterns_that_end_with_a_parenthesis(
     assert await served.call("ACL", "DELUSER", "(app") == b":1\r\n"
     assert await restore_user(served, before[0]) == 204
     assert strings(await served.call("ACL", "LIST")) == before
+
+
+async def test_restore_of_partly_stored_page_has_unknown_outcome(served: Served) -> None:
+    service: Any = served.node
+    service.replicas[0].pause()
+    page = encode_page([StringRecord(b"%d" % number, 0, b"") for number in range(50)])
+    async with listening(http_server(service, Limits())) as port:
+        http = RunningServer(service, port)
+        response = await http.send("POST", "/v1/restore?session=a&seq=1&timeout=1s", page)
+    assert len(service.replicas[1].machine.cache) > 0
+    assert response.code == 504
