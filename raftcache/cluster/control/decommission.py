@@ -176,21 +176,23 @@ class RemovalClient:
             RemoveRequest((self._topology.node,), evict=True, leaves_up_to=incarnation), deadline
         )
 
-    def _send(self, request: RemoveRequest, deadline: float) -> None:
+    def _send(self, request: RemoveRequest, deadline: float, sent: bool = False) -> None:
         if request.id not in self._pending:
             return
         leader = self._topology.leaders[0]
         if self._runtime.now() >= deadline:
-            reason = self.no_controller_reason()
+            # A controller may have accepted a request that was sent, so its outcome is unknown.
+            reason = None if sent else self.no_controller_reason()
             self._complete(request.id, None if reason is None else RemoveReply(request.id, reason))
             return
         if leader == self._topology.node:
+            sent = True
             if (reply := self._local_handler(request)) is not None:
                 self.on_reply(reply)
         elif leader is not None:
-            self._peers.send(leader, payload(request))
+            sent |= self._peers.send(leader, payload(request))
         self._runtime.call_later(
-            RETRY_INTERVAL_S, self._send, replace(request, is_retry=True), deadline
+            RETRY_INTERVAL_S, self._send, replace(request, is_retry=True), deadline, sent
         )
 
     def no_controller_reason(self) -> str | None:

@@ -1,4 +1,4 @@
-"""The messages with which node removals are rejected."""
+"""Rejection of node removals."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from raftcache.cluster.control.decommission import rejection_reason
 from raftcache.cluster.control.planner import ClusterState, NodeState
 from raftcache.cluster.messages import RemoveRequest
 from tests.support.cluster.planner import MB, new_cluster, with_nodes
+from tests.support.cluster.stage import Stage
 
 UNREACHABLE = NodeState(240 * MB, up=False)
 
@@ -70,3 +71,13 @@ def test_removal_rejected_while_group_lacks_majority() -> None:
         "group 2 has lost its majority (unreachable: n1, n2): restart these nodes, or see"
         " raftcache force-recovery"
     )
+
+
+def test_removal_is_not_reported_as_rejected_if_the_reply_is_lost() -> None:
+    stage = Stage(size=4, replication=3, durable=False)
+    stage.lead(0, "n1")
+    node = stage.node("n3")
+    removal = node.remove_nodes(RemoveRequest(("n4",)), node.now() + 5.0)
+    stage.until(lambda: stage.node().topology.listed["n4"].remove_up_to > 0)
+    stage.isolate("n3")
+    assert stage.result(removal) is None
