@@ -212,6 +212,38 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("flush", ["/v1/flush", "/v1/commands"])
+@pytest.mark.parametrize("status", [None, 502, 503, 504])
+def test_restore_retries_a_flush_only_if_it_was_not_applied(
+    one: LocalCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    flush: str,
+    status: int | None,
+) -> None:
+    """A flush with an unknown outcome can take effect later and delete the restored data."""
+    resp(one).function_load(LIBRARY)
+    back_up(one, tmp_path / "backup")
+    send = FailoverClient._send
+
+    def fail_once(client: FailoverClient, url: str, method: str, path: str, *rest: Any) -> Any:
+        if path != flush:
+            return send(client, url, method, path, *rest)
+        monkeypatch.setattr(FailoverClient, "_send", send)
+        if status is None:
+            raise TimeoutError
+        return http_client.HttpResponse(url, status, {}, b"{}")
+
+    monkeypatch.setattr(FailoverClient, "_send", fail_once)
+    if status == 503:
+        restore(one, tmp_path / "backup", replace=True)
+    else:
+        with pytest.raises(BackupError, match="may still be applied") as error:
+            restore(one, tmp_path / "backup", replace=True)
+        assert error.value.code == http_client.EXIT_UNKNOWN
+
+
+@pytest.mark.integration
 def test_restore_raises_versions_above_the_backup(
     four: LocalCluster, one: LocalCluster, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""HTTP client for idempotent requests, with failover between nodes."""
+"""HTTP client with retries and failover between nodes."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ MIN_BYTES_PER_S: Final = 1024 * 1024
 RETRY_INTERVAL_S: Final = 0.2
 _RETRYABLE_STATUSES: Final = (408, 502, 503, 504)
 """Status codes from nodes or load balancers for which a retry may succeed."""
+_NOT_APPLIED_STATUSES: Final = (408, 503)
 
 
 class FailoverClient:
@@ -57,20 +58,30 @@ class FailoverClient:
         self._disconnect()
 
     def request(
-        self, method: str, path: str, body: bytes | None = None, content_type: str = ""
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        content_type: str = "",
+        *,
+        at_most_once: bool = False,
     ) -> http_client.HttpResponse:
         """Send a request with retries and return the first response that is not retryable.
 
+        Args:
+            at_most_once: Whether to retry only attempts that were certainly not applied.
+
         Raises:
-            BackupError: No node returned such a response within the retry timeout.
+            BackupError: No node returned such a response within the retry timeout, or
+                ``at_most_once`` is set and the outcome is unknown.
         """
         deadline, failures = time.monotonic() + self.retry_timeout_s, dict[str, str]()
         while True:
-            url = self._urls[0]
+            url, unknown = self._urls[0], True
             try:
                 response = self._exchange(url, method, path, body, content_type)
             except http_client.UnavailableError as error:
-                failures[url] = str(error)
+                failures[url], unknown = str(error), False
             except (OSError, http.client.HTTPException) as error:
                 if (rejection := http_client.certificate_rejection_reason(error)) is not None:
                     raise BackupError(f"{url}: {rejection}") from None
@@ -83,7 +94,14 @@ class FailoverClient:
                 if response.status not in _RETRYABLE_STATUSES:
                     return response
                 failures[url] = f"{url}: {response.detail}"
+                unknown = response.status not in _NOT_APPLIED_STATUSES
             self._disconnect()
+            if unknown and at_most_once:
+                raise BackupError(
+                    f"{failures[url]}\n{method} {path} may still be applied; wait until every node"
+                    " is healthy or stopped",
+                    http_client.EXIT_UNKNOWN,
+                )
             self._urls.append(self._urls.pop(0))
             if len(failures) >= len(self._urls):
                 if not self._reached or time.monotonic() >= deadline:

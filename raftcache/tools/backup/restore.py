@@ -158,10 +158,12 @@ def _check_target(
     return target
 
 
-def _run_command(nodes: FailoverClient, *args: bytes) -> None:
-    """Execute an idempotent Redis command through the HTTP API."""
+def _run_command(nodes: FailoverClient, *args: bytes, at_most_once: bool = False) -> None:
+    """Execute a Redis command through the HTTP API."""
     body = msgspec.json.encode([{"$base64": arg} for arg in args])
-    nodes.request_ok("POST", "/v1/commands", body, "application/json")
+    check_response(
+        nodes.request("POST", "/v1/commands", body, "application/json", at_most_once=at_most_once)
+    )
 
 
 class RestoreRequirements:
@@ -275,9 +277,10 @@ def _write_to_cluster(
     try:
         nodes.request_ok("PUT", f"/v1/restore/version?version={reader.header.version}")
         if options.replace:
-            nodes.request_ok("POST", "/v1/flush")
+            # An abandoned attempt to flush could take effect later and delete the restored data.
+            check_response(nodes.request("POST", "/v1/flush", at_most_once=True))
             if nodes.request_ok("GET", "/v1/restore").json["libraries"]:
-                _run_command(nodes, b"FUNCTION", b"FLUSH")
+                _run_command(nodes, b"FUNCTION", b"FLUSH", at_most_once=True)
         for source in reader.header.libraries:
             _run_command(nodes, b"FUNCTION", b"LOAD", b"REPLACE", source)
         restorer = Restorer(nodes, options.evict)
