@@ -169,28 +169,35 @@ class Removal:
         Raises:
             RejectedError: The cluster rejected the request.
             OutcomeUnknownError: The request was neither accepted nor rejected within
-                ``RETRY_TIMEOUT_S``.
+                ``RETRY_TIMEOUT_S``, or was rejected after an attempt that may have succeeded.
         """
         query = f"allow_under_replication={allow_under_replication}&evict={evict}".lower()
         path = f"/v1/cluster/members/{quote(','.join(self.names), safe=',')}?{query}"
         were_members = {*self.names} <= {member["id"] for member in before["members"]}
-        deadline, is_retry = time.monotonic() + RETRY_TIMEOUT_S, False
+        deadline, in_doubt = time.monotonic() + RETRY_TIMEOUT_S, False
         while True:
             try:
                 response = http_client.request(self._urls, "DELETE", path)
             except (http_client.UnavailableError, http_client.OutcomeUnknownError) as error:
                 reason = str(error)
+                in_doubt |= isinstance(error, http_client.OutcomeUnknownError)
             else:
                 if response.status == 202:
                     return
                 reason = response.detail
-                if is_retry and were_members and reason.startswith("unknown node"):
+                if in_doubt and were_members and reason.startswith("unknown node"):
                     return  # an earlier attempt already completed the removal
-                if not response.outcome_unknown:
+                if response.outcome_unknown:
+                    in_doubt = True
+                elif in_doubt:
+                    raise http_client.OutcomeUnknownError(
+                        f"an earlier attempt may have started the removal (check `raftcache"
+                        f" status`), and the retry was rejected: {reason}"
+                    )
+                else:
                     raise RejectedError(reason)
             if time.monotonic() >= deadline:
                 raise http_client.OutcomeUnknownError(reason)
-            is_retry = True
             self._rotate_urls()
             time.sleep(POLL_INTERVAL_S)
 

@@ -114,6 +114,16 @@ def test_remove_node_retries_unknown_outcome(
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, DONE)
 
 
+def test_remove_node_rejection_of_retry_keeps_outcome_unknown(nodes: FakeNodes) -> None:
+    result = nodes.run(
+        "remove-node n2 --url n1:1",
+        n1=[four_node_view("n1"), (504, {"detail": "failed"})],
+        n3=[(409, {"detail": "group 0 has no leader"})],
+    )
+    assert result.exit_code == http_client.EXIT_UNKNOWN
+    assert "may have started the removal" in result.stderr and "no leader" in result.stderr
+
+
 def test_remove_node_rejection_exits_1(nodes: FakeNodes) -> None:
     reason = "unknown node n9; the members are n1, n2 and n3"
     responses: list[ScriptedResponse] = [view_of("n1"), (409, {"detail": reason})]
