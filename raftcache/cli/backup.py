@@ -75,7 +75,7 @@ def backup(
     Exit status: 0 on success; 1 if the destination cannot be written or the request is rejected; 3
     if the cluster is unavailable.
     """
-    from raftcache.tools.backup import create, nodes, progress
+    from raftcache.tools.backup import create, nodes, progress, storage
 
     with (
         _handle_errors("backup"),
@@ -83,7 +83,7 @@ def backup(
     ):
         summary = create.create_backup(cluster, target, progress.BackupProgress(quiet))
         if not quiet:
-            typer.echo(summary, err=create.is_standard_output(target))
+            typer.echo(summary, err=storage.is_standard_output(target))
 
 
 def restore(

@@ -127,6 +127,12 @@ class NodeKillingProgress(BackupProgress):
 
 
 @pytest.mark.integration
+def test_backup_to_descriptor_1_contains_no_summary(one: LocalCluster) -> None:
+    result = raftcache("backup", "/dev/fd/1", "--url", one.urls[0])
+    assert b"Backed up" in result.stderr and b"Backed up" not in result.stdout
+
+
+@pytest.mark.integration
 def test_backup_round_trip_survives_failure_of_contacted_node(
     four: LocalCluster, one: LocalCluster, tmp_path: Path
 ) -> None:

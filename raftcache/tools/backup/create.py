@@ -46,11 +46,6 @@ class GroupLostError(BackupError):
     """
 
 
-def is_standard_output(target: str) -> bool:
-    """Return whether ``target`` is stdout, in which case nothing else may be printed there."""
-    return target in (storage.STDIO, "/dev/stdout")
-
-
 def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) -> str:
     """Write a backup of the cluster to ``target`` and return a one-line summary.
 
@@ -69,7 +64,9 @@ def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
             progress.log(f"{error}\nrestarting the backup")
         finally:
             progress.clear()
-    destination = "" if is_standard_output(target) else f" to {storage.display_name(target)}"
+    destination = (
+        "" if storage.is_standard_output(target) else f" to {storage.display_name(target)}"
+    )
     size, seconds = format_size(writer.bytes), time.monotonic() - started
     return f"Backed up {pluralize(writer.keys, 'key')}{destination}: {size} in {seconds:.1f} s."
 

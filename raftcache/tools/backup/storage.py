@@ -44,9 +44,14 @@ def display_name(location: str) -> str:
     )
 
 
+def is_standard_output(location: str) -> bool:
+    """Return whether ``location`` is stdout, in which case nothing else may be printed there."""
+    return location in (STDIO, "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
+
+
 def is_stream(location: str) -> bool:
     """Return whether ``location`` is a stream, such as a pipe, whose writes cannot be undone."""
-    if location in (STDIO, "/dev/stdout"):
+    if is_standard_output(location):
         return True
     return not _is_url(location) and os.path.exists(location) and not os.path.isfile(location)
 
