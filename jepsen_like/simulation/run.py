@@ -376,7 +376,7 @@ class SimRun:
         if not scheduler.violations:
             TranscriptClient(cluster, self.target).check(self._seed)
             self.invariants.state_checker.end_snapshots()
-            self.invariants.leaks.check()
+            self.invariants.check_leaks()
         if self.options.focus and not scheduler.violations:
             fuzz_replica(cluster)
 

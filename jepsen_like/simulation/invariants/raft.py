@@ -386,6 +386,15 @@ class InvariantChecker(Observer):
                 self._compare_log(group, node, commit)
                 self.on_group_change(node, group)
 
+    def check_leaks(self) -> None:
+        """Run ``LeakChecker.check``, after releasing the results that other checkers refer to.
+
+        A node counts a large result as client memory until its last reference is dropped.
+        """
+        self.freshness.drop_finished_reads()
+        self._rpc_replies.drop_finished_reads()
+        self.leaks.check()
+
     def _check_deadlines(self, node: SimNode) -> None:
         """Check that no request is outstanding past its deadline."""
         name, now = node.settings.node, self._scheduler.now
