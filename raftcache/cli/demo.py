@@ -196,7 +196,7 @@ def _run_cluster(plan: Any, command: str | None) -> int:
             for name in _external_members(cluster):
                 console.print(f"{name} was not started by the demo and must be stopped separately")
             if cluster.temporary and cluster.keep_directory:
-                console.print(f"Logs were kept in {cluster.directory}", soft_wrap=True)
+                console.print(f"Logs and data were kept in {cluster.directory}", soft_wrap=True)
 
 
 def _external_members(cluster: LocalCluster) -> list[str]:
@@ -206,7 +206,8 @@ def _external_members(cluster: LocalCluster) -> list[str]:
     running = next((node.url for node in cluster.nodes if node.exit_reason is None), None)
     status = cluster_status(running, cluster.context) if running else None
     members = status["members"] if status else ()
-    return [x["id"] for x in members if x["connected"] and x["id"] not in cluster.names]
+    own = {node.id for node in cluster.nodes if node.exit_reason is None}
+    return [x["id"] for x in members if x["connected"] and x["id"] not in own]
 
 
 class ExitMonitor:

@@ -215,8 +215,15 @@ def test_demo_reports_node_exit_with_restart_command() -> None:
         os.kill(int(children[1]), signal.SIGKILL)
         output.until(b"stopped: killed by SIGKILL")
         output.until(b"n2.toml")
-        output.send(b"\x03")
-        os.waitpid(pid, 0)
+        (config,) = re.findall(r"/\S+/n2\.toml", output.text.decode())
+        with subprocess.Popen([PYTHON, "-m", "raftcache", "serve", "--config", config]) as node:
+            try:
+                assert raftcache("status", "--config", config, "--wait", "50").returncode == 0
+                output.send(b"\x03")
+                output.until(b"n2 was not started by the demo and must be stopped separately")
+                os.waitpid(pid, 0)
+            finally:
+                node.kill()
 
 
 def test_demo_password_from_environment_applies_to_nodes_and_clients() -> None:
