@@ -16,10 +16,9 @@ from jepsen_like.simulation.cluster import SECRET
 from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
-from tests.support.repetitions import seeds
 
-SEEDS = 6
-MIXED_SEEDS = 36
+INTEGRATION_SEEDS = range(2, 14)
+MIXED_SEEDS = range(6, 42)
 MAX_DIRECTED = 20
 DIRECTED = {"seconds": 4.0, "clients": 3, "testers": (), "settings": (("secret", SECRET),)}
 RARE_EFFECTS = {
@@ -47,13 +46,13 @@ def run_seed(seed: int, **overrides: Any) -> tuple[RunResult, list[str]]:
     return outcome, [f"seed {seed}: {line}  [{options.command(seed)}]" for line in found]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_seeds_exercise_every_fault_and_counter() -> None:
     """Run default seeds, then target one family at a time for the counters that are still zero."""
     total: Counter[str] = Counter()
     scheduled: Counter[str] = Counter()
     failures = list[str]()
-    for seed in range(SEEDS, SEEDS + MIXED_SEEDS):
+    for seed in MIXED_SEEDS:
         outcome, found = run_seed(seed)
         total.update(outcome.counts)
         failures += found
@@ -73,7 +72,10 @@ def test_seeds_exercise_every_fault_and_counter() -> None:
     assert scheduled["succeeded"] > 0.9 * scheduled["operations"]
 
 
-@pytest.mark.parametrize("seed", seeds(2, SEEDS))
+@pytest.mark.parametrize(
+    "seed",
+    [0, 1, *(pytest.param(x, marks=pytest.mark.integration) for x in INTEGRATION_SEEDS)],
+)
 def test_seed_has_no_violations(seed: int) -> None:
     _, failures = run_seed(seed)
     assert not failures, "\n".join(failures)

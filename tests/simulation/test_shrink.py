@@ -62,7 +62,7 @@ def test_shrink_returns_none_for_passing_run() -> None:
     assert shrink(1, Options(seconds=1.0, families=(), testers=())) is None
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_shrink_prints_working_replay_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
