@@ -232,6 +232,10 @@ class PipelineClient(PooledClient):
         self._number, self._workload = number, workload
         self._loads_library = True
 
+    async def _run(self) -> None:
+        await super()._run()
+        self._disconnect()  # each round of a real run has new clients
+
     async def _step(self) -> None:
         rng = self._rng
         connection = await self._pick_connection()
