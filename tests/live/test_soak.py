@@ -85,6 +85,12 @@ def sampled(memory_mib: Callable[[float], float], seconds: int = HOUR_S) -> Usag
         pytest.param(lambda t: 100 + 10 * (t % 7), [], id="sawtooth"),
         pytest.param(lambda t: 100 + 3 * (t > 50) + 25 * (t > 55), [], id="step"),
         pytest.param(lambda t: 100 + max(0, t - 40), ["without restarts"], id="leak"),
+        pytest.param(lambda t: 100 + 23 * (t % 3 < 1), [], id="script workers"),
+        pytest.param(
+            lambda t: 100 + 0.8 * max(0, t - 40) + 23 * (t % 3 < 1),
+            ["without restarts"],
+            id="leak with script workers",
+        ),
         pytest.param(lambda t: 100 + min(t, 40), ["with restarts"], id="leak per restart"),
     ],
 )

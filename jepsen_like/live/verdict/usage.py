@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from statistics import median
+from statistics import median, quantiles
 from typing import Final, NamedTuple
 
 from jepsen_like.live.system import Usage
@@ -73,14 +73,19 @@ class Trend(NamedTuple):
 def keeps_growing(quarters: Sequence[Sequence[float]], slack: float) -> bool:
     """Return whether the samples of three consecutive periods show sustained growth.
 
-    The median must rise by comparable amounts from each period to the next, which rules out a
-    single jump such as a new replica or script worker. It must also end above the peak of the first
-    period, which rules out fluctuation.
+    The median or the lower quartile must rise by comparable amounts from each period to the next,
+    which rules out a single jump such as a new replica. The lower quartile is not affected by
+    script workers, which start and exit. The total rise must also exceed the typical difference
+    between consecutive samples, which rules out fluctuation.
     """
-    first, second, third = map(median, quarters)
-    tolerance = GROWTH * first + slack
-    steady = min(second - first, third - second) > max(tolerance / 2, (third - first) / 4)
-    return steady and third > max(quarters[0]) + tolerance
+    noise = median(abs(after - before) for before, after in pairwise(quarters[0]))
+    lower_quartiles, medians, _ = zip(*(quantiles(each) for each in quarters), strict=True)
+    for first, second, third in (lower_quartiles, medians):
+        tolerance = GROWTH * first + slack
+        steady = min(second - first, third - second) > max(tolerance / 2, (third - first) / 4)
+        if steady and third - first > tolerance + noise:
+            return True
+    return False
 
 
 @dataclass(slots=True)
