@@ -122,5 +122,6 @@ nav:
       - Fault-injection harness: development/fault-injection.md
       - Benchmarking: development/benchmarking.md
       - Test results: development/test-results.md
+      - Soak test report: development/soak.md
       - Bugs found: development/bugs-found.md
       - Releasing: development/releasing.md
