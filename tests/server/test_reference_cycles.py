@@ -7,12 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 import weakref
 from collections.abc import Iterator
+from typing import cast
+from unittest.mock import patch
 
 import pytest
 from aiohttp import web
 
+from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
 from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
 from tests.support.cluster.stage import Stage
@@ -112,3 +117,27 @@ def test_closed_websocket_is_freed(message: bytes) -> None:
     del client
     stage.wait(10.0)
     assert count_instances(web.WebSocketResponse) == before
+
+
+@pytest.mark.parametrize("resolves", [True, False])
+async def test_failed_peer_connection_attempt_is_freed(resolves: bool) -> None:
+    """An unreachable peer is dialed several times per second."""
+
+    def fail_lookup(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "unknown host")
+
+    class Dialer:
+        def __init__(self) -> None:
+            self.runtime, self.other_members = AsyncioRuntime(), ()
+            self._failure_reasons, self._dialing = dict[str, str](), set[str]()
+            self._redial = lambda node: None
+
+    dialer = Dialer()
+    reference, reasons = weakref.ref(dialer), dialer._failure_reasons
+    lookup = socket.getaddrinfo if resolves else fail_lookup
+    with socket.socket() as closed, patch("socket.getaddrinfo", lookup):
+        closed.bind(("127.0.0.1", 0))
+        await Peers._connect(cast(Peers, dialer), "n2", *closed.getsockname())
+    del dialer
+    await asyncio.sleep(0)
+    assert "n2" in reasons and reference() is None
