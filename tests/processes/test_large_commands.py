@@ -18,7 +18,7 @@ import redis
 
 from raftcache.cluster.slots import SlotMap
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
-from tests.support.processes.leaders import elections, wait_for_spread_leaders
+from tests.support.processes.leaders import elections, wait_for_preferred_leaders
 from tests.support.resp.wire import command
 
 GROUPS: Final = 4
@@ -187,7 +187,7 @@ FAMILIES: Final[dict[str, Callable[[int, Client], Iterator[Step]]]] = {
 
 def run(cluster: LocalCluster, family: str, size: int) -> None:
     """Run the commands of ``family`` through each node in turn, while another group is written."""
-    wait_for_spread_leaders(cluster)
+    wait_for_preferred_leaders(cluster)
     before = elections(cluster)
     clients = [Client(address) for address in cluster.resp]
     other = redis.Redis.from_url(f"redis://{cluster.resp[0]}", socket_timeout=60)

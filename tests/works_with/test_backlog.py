@@ -17,7 +17,7 @@ import redis
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients.runner import command_for
 from tests.support.docs.commands import with_cluster_ports
-from tests.support.processes.leaders import elections, wait_for_spread_leaders
+from tests.support.processes.leaders import elections, wait_for_preferred_leaders
 from tests.works_with.uses import HERE
 
 TIMEOUT_S: Final = 900.0
@@ -29,7 +29,7 @@ def cluster() -> Iterator[LocalCluster]:
     settings = {"leader_placement": "spread"}
     with LocalCluster(ClusterSpec(port=0, settings=settings)) as cluster:
         cluster.wait_until_ready()
-        wait_for_spread_leaders(cluster)
+        wait_for_preferred_leaders(cluster)
         yield cluster
 
 

@@ -9,30 +9,31 @@ from raftcache.testing.local_cluster import LocalCluster, cluster_status
 from tests.support.waiting import wait_until
 
 
-def _metric(url: str, name: bytes) -> float:
-    """Return the sum of a node's metric over all groups."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
-        found = re.findall(rb"^raftcache_\w*%b\S* (\S+)" % name, response.read(), re.M)
-    assert found, name
-    return sum(map(float, found))
-
-
 def elections(cluster: LocalCluster) -> float:
     """Return the number of elections that all nodes have started, including those for transfers."""
-    return sum(_metric(url, b"elections_total") for url in cluster.urls)
+    total = 0.0
+    for url in cluster.urls:
+        with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
+            found = re.findall(rb"^raftcache_\w*elections_total\S* (\S+)", response.read(), re.M)
+        assert found
+        total += sum(map(float, found))
+    return total
 
 
-def wait_for_spread_leaders(cluster: LocalCluster) -> None:
-    """Wait until the leaders are distributed evenly, so that none is about to be transferred.
+def wait_for_preferred_leaders(cluster: LocalCluster) -> None:
+    """Wait until each group is led by its first replica, so that no leadership transfer is pending.
 
-    The cluster must use ``leader_placement = "spread"``.
+    An even distribution is not sufficient, because two nodes may be about to exchange groups. The
+    cluster must use ``leader_placement = "spread"``.
     """
-    # A node reports only the groups of which it has a replica.
-    statuses = [cluster_status(url) for url in cluster.urls]
-    groups = {group["id"] for status in statuses if status for group in status["groups"]}
 
-    def are_spread() -> bool:
-        led = [_metric(url, b"is_leader") for url in cluster.urls]
-        return sum(led) == len(groups) and max(led) - min(led) <= 1
+    def has_preferred_leaders(url: str) -> bool:
+        status = cluster_status(url)
+        return status is not None and all(
+            group["leader"] == group["replicas"][0] for group in status["groups"]
+        )
 
-    wait_until(are_spread, "the leaders are spread over the nodes")
+    wait_until(
+        lambda: all(map(has_preferred_leaders, cluster.urls)),
+        "every group has its preferred leader",
+    )
