@@ -10,6 +10,7 @@ module), so a single seed determines the behavior of a whole cluster. No other m
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 import socket
 import time
@@ -229,8 +230,9 @@ class AsyncioRuntime:
     async def connect(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> asyncio.Transport:
-        error = OSError(f"{host} does not resolve to any address")
-        for family, kind, protocol, _, address in await self._look_up(host, port):
+        addresses = list(await self._look_up(host, port))
+        while addresses:
+            family, kind, protocol, _, address = addresses.pop(0)
             sock = socket.socket(family, kind, protocol)
             try:
                 sock.setblocking(False)
@@ -238,13 +240,11 @@ class AsyncioRuntime:
                     await self._loop.sock_connect(sock, address)
                 transport, _ = await self._loop.create_connection(factory, sock=sock)
                 return transport
-            except OSError as connect_error:
-                error = connect_error
+            except BaseException as error:
                 sock.close()
-            except BaseException:
-                sock.close()
-                raise
-        raise error
+                if not addresses or not isinstance(error, OSError):
+                    raise
+        raise OSError(f"{host} does not resolve to any address")
 
     async def resolve(self, host: str, port: int) -> None:
         await self._look_up(host, port)
@@ -255,18 +255,21 @@ class AsyncioRuntime:
         Resolving the name of a removed node can take 10 s to fail, and two such lookups would block
         uvloop's shared resolver.
         """
-        found: Future[Sequence[tuple[Any, ...]]] = Future()
+        found: Future[Sequence[tuple[Any, ...]] | Exception] = Future()
 
         def look_up() -> None:
             if found.set_running_or_notify_cancel():
                 try:
                     found.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
                 except Exception as error:
-                    found.set_exception(error)
+                    found.set_result(error.with_traceback(None))
 
         start_thread(look_up)
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-            return await asyncio.wrap_future(found, loop=self._loop)
+            result = await asyncio.wrap_future(found, loop=self._loop)
+        if isinstance(result, Exception):
+            raise copy.copy(result)  # the original would form a reference cycle with this frame
+        return result
 
     async def listen(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]

@@ -10,13 +10,13 @@ import gc
 import socket
 import weakref
 from collections.abc import Iterator
-from typing import cast
-from unittest.mock import patch
+from contextlib import suppress
+from functools import partial
 
 import pytest
+import uvloop
 from aiohttp import web
 
-from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
 from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
@@ -119,25 +119,26 @@ def test_closed_websocket_is_freed(message: bytes) -> None:
     assert count_instances(web.WebSocketResponse) == before
 
 
-@pytest.mark.parametrize("resolves", [True, False])
-async def test_failed_peer_connection_attempt_is_freed(resolves: bool) -> None:
+@pytest.mark.parametrize("failure", ["refused", "unknown host", "timeout"])
+def test_failed_connection_attempt_is_freed(failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unreachable peer is dialed several times per second."""
 
     def fail_lookup(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "unknown host")
 
-    class Dialer:
-        def __init__(self) -> None:
-            self.runtime, self.other_members = AsyncioRuntime(), ()
-            self._failure_reasons, self._dialing = dict[str, str](), set[str]()
-            self._redial = lambda node: None
+    async def connect(host: str, port: int) -> weakref.ref[object]:
+        factory = partial(asyncio.Protocol)  # referenced by the frames in the traceback
+        with suppress(OSError):
+            await AsyncioRuntime().connect(host, port, factory)
+            pytest.fail("the connection succeeded")
+        return weakref.ref(factory)
 
-    dialer = Dialer()
-    reference, reasons = weakref.ref(dialer), dialer._failure_reasons
-    lookup = socket.getaddrinfo if resolves else fail_lookup
-    with socket.socket() as closed, patch("socket.getaddrinfo", lookup):
-        closed.bind(("127.0.0.1", 0))
-        await Peers._connect(cast(Peers, dialer), "n2", *closed.getsockname())
-    del dialer
-    await asyncio.sleep(0)
-    assert "n2" in reasons and reference() is None
+    with socket.socket() as server, socket.socket() as queued:
+        server.bind(("127.0.0.1", 0))
+        if failure == "unknown host":
+            monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
+        elif failure == "timeout":
+            monkeypatch.setattr("raftcache.runtime.effects.CONNECT_TIMEOUT_S", 0.01)
+            server.listen(0)
+            queued.connect(server.getsockname())  # fills the accept queue
+        assert uvloop.run(connect(*server.getsockname()))() is None

@@ -812,8 +812,6 @@ class Peers:
             await self.runtime.connect(host, port, lambda: PeerLink(self, node))
         except OSError as error:
             self._failure_reasons[node] = describe_address_error(error, host, port)
-            # The tracebacks would leave a reference cycle for every attempt.
-            error.__traceback__ = error.__cause__ = error.__context__ = None
             if node in self.other_members and self.disconnected_s(node) >= UNREACHABLE_LOG_DELAY_S:
                 self._warn("peer unreachable", node, self._failure_reasons[node])
             self._dialing.discard(node)
