@@ -30,8 +30,6 @@ CHUNK_BYTES: Final = 128 * 1024
 Buffers of this size stay in the CPU cache. They also never shrink, so one large write would
 increase memory usage permanently.
 """
-RECORD_BYTES: Final = 16 * 1024
-"""Maximum size of a TLS record, and therefore of one read."""
 
 FOREVER_DAYS: Final = 2_900_000
 """Validity period of the certificates derived from the cluster secret, in days from 1970.
@@ -228,10 +226,7 @@ class _Session:
         try:
             if self.peer is None:
                 self._handshake(len(data))
-            while incoming.pending:
-                if not (chunk := self._ssl.read(RECORD_BYTES)):
-                    raise ssl.SSLZeroReturnError
-                chunks.append(chunk)
+            tls.decrypt(self._ssl, incoming, chunks)
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:

@@ -23,7 +23,9 @@ def child_environment(*names: str) -> dict[str, str]:
 def resident_bytes() -> int | None:
     """Return the resident set size of this process in bytes, or None if it is unavailable."""
     try:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
+        # This runs frequently, and an unbounded read would fragment the ``malloc`` heap.
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            pages = int(file.read(256).split()[1])
     except OSError:
         return None
     return pages * resource.getpagesize()

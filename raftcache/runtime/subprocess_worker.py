@@ -90,6 +90,8 @@ class ProcessWorker:
         """
         self._on_message: MessageHandler | None = None
         """The handler of the current request, or None if there is no request."""
+        self._buffer = memoryview(bytearray(_CHUNK_BYTES))
+        """Receive buffer. ``recv`` would allocate and shrink one, which fragments the heap."""
         self._reset()
 
     def _reset(self) -> None:
@@ -225,14 +227,14 @@ class ProcessWorker:
 
     def _read_some(self) -> None:
         try:
-            data = self._socket.recv(_CHUNK_BYTES)
+            count = self._socket.recv_into(self._buffer)
         except BlockingIOError:
             return
         except ConnectionError:
-            data = b""
-        self._received += data
+            count = 0
+        self._received += self._buffer[:count]
         size = int.from_bytes(self._received[:4], "little")
-        if not data:
+        if not count:
             self._on_exit()
         elif self._failure:
             self._received.clear()

@@ -1,4 +1,4 @@
-"""TLS contexts built from PEM data with Python's ``ssl``, and readable handshake errors."""
+"""Helpers for Python's ``ssl``: contexts from PEM data, decryption and readable errors."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ import ssl
 import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn
+
+RECORD_BYTES: Final = 16 * 1024
+"""Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""
 
 _CERTIFICATE: Final = "CERTIFICATE"
 _CRL: Final = "X509 CRL"
@@ -165,6 +168,24 @@ def _as_file(content: bytes) -> Iterator[str]:
         with tempfile.NamedTemporaryFile(buffering=0) as file:
             file.write(content)
             yield file.name
+
+
+def decrypt(session: ssl.SSLObject, incoming: ssl.MemoryBIO, chunks: list[bytes]) -> None:
+    """Decrypt the complete records in ``incoming``, and append the plaintext to ``chunks``.
+
+    Raises:
+        ssl.SSLZeroReturnError: The peer closed the session. ``chunks`` has the preceding data.
+        ssl.SSLError: A record is invalid.
+    """
+    # ``read`` allocates the requested size and then shrinks the buffer in place. Requesting a full
+    # record for each small message would gradually fill the ``malloc`` heap with 16 KB holes.
+    try:
+        while available := session.pending() or incoming.pending:
+            if not (chunk := session.read(min(available, RECORD_BYTES))):
+                raise ssl.SSLZeroReturnError
+            chunks.append(chunk)
+    except ssl.SSLWantReadError:
+        pass
 
 
 def names_of(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:

@@ -31,8 +31,7 @@ from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
 
-RECORD_BYTES: Final = 16 * 1024
-SLICE_BYTES: Final = 2 * RECORD_BYTES
+SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
 """Maximum bytes passed to OpenSSL at a time. OpenSSL's per-connection buffers grow to the largest
 size passed and never shrink.
 """
@@ -320,18 +319,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self._open:
             self._on_handshake_data(data)
             return
-        incoming, read = self._incoming, self._ssl.read
         chunks: list[bytes] = []
         ended = False
         try:
             for offset in range(0, len(data) or 1, SLICE_BYTES):
-                incoming.write(data[offset : offset + SLICE_BYTES])
-                try:
-                    while incoming.pending and not ended:
-                        chunks.append(chunk := read(RECORD_BYTES))
-                        ended = not chunk
-                except ssl.SSLWantReadError:
-                    pass
+                self._incoming.write(data[offset : offset + SLICE_BYTES])
+                tls.decrypt(self._ssl, self._incoming, chunks)
         except ssl.SSLZeroReturnError:
             ended = True
         except ssl.SSLError as error:

@@ -1109,7 +1109,10 @@ def _exchange(message: bytes) -> bytes:
         os._exit(0)
     data = bytearray()
     while len(data) < 4 or len(data) < 4 + int.from_bytes(data[:4], "little"):
-        more = os.read(0, 65536)
+        # ``read`` shrinks its buffer to fit, which fragments the ``malloc`` heap. Until the length
+        # is known, use a size that Python's small-object allocator serves.
+        missing = 4 + int.from_bytes(data[:4], "little") - len(data)
+        more = os.read(0, min(max(missing, 448), 65536))
         if not more:
             os._exit(0)
         data += more
