@@ -166,6 +166,9 @@ def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> N
     assert report.count("**Keeps growing**") == 1 and "| `kill-one` | 60 |" in report
     assert ElementTree.fromstring(image).tag == "{http://www.w3.org/2000/svg}svg"
     assert "60 min" in image and len(image) < 100_000
+    header, _, second_sample, *_ = (tmp_path / "usage.csv").read_text().splitlines()
+    assert header == "node,time_s,memory_bytes,descriptors,disk_bytes"
+    assert second_sample.startswith(f"n1,10.0,{outcome.usage.samples['n1'][1].memory_bytes},")
 
 
 @pytest.mark.nightly

@@ -35,8 +35,12 @@ RESULTS: Final = {True: "**Keeps growing**", False: "Leveled off", None: "Not ch
 def write(
     directory: Path, run_summary: RunSummary, outcome: RunOutcome, arguments: Sequence[str]
 ) -> None:
-    """Write ``soak.md`` and ``soak.svg``. ``arguments`` are those of ``python -m jepsen_like``."""
+    """Write ``soak.md``, ``soak.svg`` and ``usage.csv``.
+
+    ``arguments`` are those of ``python -m jepsen_like``.
+    """
     assert outcome.usage is not None
+    outcome.usage.write_csv(directory / "usage.csv")
     (directory / "soak.svg").write_text(render_timeline(outcome, outcome.usage), encoding="utf-8")
     text = render_markdown(run_summary, outcome.usage, arguments)
     (directory / "soak.md").write_text(text, encoding="utf-8")

@@ -8,10 +8,12 @@ ignored as a warm-up.
 
 from __future__ import annotations
 
+import csv
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from pathlib import Path
 from statistics import median, quantiles
 from typing import Final, NamedTuple
 
@@ -104,6 +106,14 @@ class UsageLog:
     def add(self, at_s: float, node: str, usage: Usage) -> None:
         """Record a sample that was taken ``at_s`` seconds after the start of the run."""
         self.samples.setdefault(node, {})[int(at_s / self.interval_s)] = usage
+
+    def write_csv(self, path: Path) -> None:
+        """Write a header and one row per sample: the node, the time and the fields of ``Usage``."""
+        with path.open("w", newline="", encoding="utf-8") as file:
+            writer = csv.writer(file, lineterminator="\n")
+            writer.writerow(("node", "time_s", *Usage._fields))
+            for node, samples in self.samples.items():
+                writer.writerows((node, slot * self.interval_s, *samples[slot]) for slot in samples)
 
     def series(self, node: str, resource: Resource) -> list[float]:
         """Return the node's usage in each sampling interval, or NaN if it has no sample."""
