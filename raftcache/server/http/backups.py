@@ -685,7 +685,7 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
     try:
         result = await service.users.change(merge, deadline_of(request, query))
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
-        reason = describe_json_error(error, "user")
+        reason = describe_json_error(error, body, "user")
         raise bad_request(f"No users were restored: {reason}.") from None
     if result.status is Status.TOO_LARGE:
         text = f"No users were restored: the user table would exceed {users.MAX_BYTES} bytes."

@@ -192,7 +192,7 @@ def _parse(body: bytes) -> CommandsRequest | list[Argument]:
     try:
         parsed: Any = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        reason = describe_json_error(error, "item")
+        reason = describe_json_error(error, body, "item")
         raise bad_request(f"The commands are malformed and were not applied: {reason}.") from None
     kinds = {type(each) is list for each in parsed} if type(parsed) is list else set()
     if len(kinds) > 1:

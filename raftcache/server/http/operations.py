@@ -258,7 +258,7 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
                 ProblemType.BATCH_TOO_LARGE,
                 f"The batch has more than {limit} operations. Nothing was applied.",
             ) from None
-        reason = describe_json_error(error, "operation")
+        reason = describe_json_error(error, body, "operation")
         raise bad_request(f"The batch is malformed and was not applied: {reason}.") from None
     if not request.atomic and CheckOperation in map(type, request.operations):
         raise bad_request(

@@ -25,6 +25,8 @@ _JSON_TYPES: Final = {
 _TYPE_NAMES: Final = re.compile(r"\b([Ee]xpected|got) `([a-z| ]+)`")
 _LOCATION: Final = re.compile(r"(.*) - at `(?:key` in `)?\$([^`]*)`", re.DOTALL)
 _ITEM_PATH: Final = re.compile(r"(?:\.\w+)?\[(\d+)\](.*)")
+_FINAL_SURROGATE: Final = re.compile(rb'[^\\](?:\\\\)*\\u(?i:d[89ab][0-9a-f]{2})[^"]{0,4}"')
+"""Matches an unpaired high surrogate near the end of a JSON string."""
 _MAX_QUOTED: Final = 40
 """Number of characters of an invalid value that an error message quotes."""
 
@@ -68,13 +70,22 @@ def _expected_form(kind: types.Type) -> str | None:
     return None
 
 
-def describe_json_error(error: Exception, item: str) -> str:
+def describe_json_error(error: Exception, body: bytes, item: str) -> str:
     """Explain an error from decoding a JSON body, as a clause without a final period.
 
     Args:
         item: The noun for an element of the body's list, such as ``operation``.
     """
     if not isinstance(error, msgspec.ValidationError):
+        # msgspec reports truncation if fewer than 6 bytes follow a high surrogate.
+        if isinstance(error, msgspec.DecodeError) and (
+            "surrogate" in str(error)
+            or ("truncated" in str(error) and _FINAL_SURROGATE.search(body[-64:]))
+        ):
+            return (
+                r"a string contains a lone surrogate escape (\ud800 to \udfff), which is not valid"
+                " Unicode. Send complete surrogate pairs, and use base64 for binary data"
+            )
         return str(error)
     located = _LOCATION.fullmatch(str(error))
     reason, path = located.groups() if located else (str(error), "")
