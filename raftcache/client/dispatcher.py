@@ -569,7 +569,14 @@ def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
             reason = tls.describe_failure(error, "the node", "your")
             return AttemptError(reason, was_sent=False, is_tls_failure=True)
     if connected:
-        return AttemptError(f"no response: {error.strerror or error}")
+        reason = f"no response: {error.strerror or error}"
+        # The Redis and memcached ports disconnect without a reply, as does a node that crashes.
+        if isinstance(error, ConnectionError) and not node.reached and not node.cluster_id:
+            reason += (
+                ". The address does not appear to speak HTTP. Unless the node is down, this is"
+                " probably the wrong port: use the HTTP port, not the Redis or memcached port."
+            )
+        return AttemptError(reason)
     if node.path is not None:
         return AttemptError(str(error.strerror or error), was_sent=False)
     return AttemptError(describe_address_error(error, node.host, node.port), was_sent=False)
