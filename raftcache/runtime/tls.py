@@ -9,7 +9,7 @@ import re
 import ssl
 import tempfile
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""
@@ -177,13 +177,15 @@ def decrypt(session: ssl.SSLObject, incoming: ssl.MemoryBIO, chunks: list[bytes]
         ssl.SSLZeroReturnError: The peer closed the session. ``chunks`` has the preceding data.
         ssl.SSLError: A record is invalid.
     """
-    # ``read`` allocates the requested size and then shrinks the buffer in place. Requesting a full
-    # record for each small message would gradually fill the ``malloc`` heap with 16 KB holes.
+    # Without a buffer, ``read`` allocates the requested size and shrinks the block in place, which
+    # gradually fills the ``malloc`` heap with 16 KB holes.
+    buffer = bytearray(RECORD_BYTES)
+    view = memoryview(buffer)
     try:
-        while available := session.pending() or incoming.pending:
-            if not (chunk := session.read(min(available, RECORD_BYTES))):
+        while incoming.pending:
+            if not (size := cast(int, session.read(RECORD_BYTES, buffer))):
                 raise ssl.SSLZeroReturnError
-            chunks.append(chunk)
+            chunks.append(view[:size].tobytes())
     except ssl.SSLWantReadError:
         pass
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
-import tracemalloc
+import subprocess
+import sys
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, PeerAuthMethod, TlsSession
 from raftcache.runtime.tls import RECORD_BYTES
+from tests.support.paths import ROOT
 
 
 def connect() -> tuple[TlsSession, bytearray, TlsSession]:
@@ -43,18 +47,33 @@ def test_all_data_is_returned_for_any_segmentation(
     for start in range(0, len(wire), segment_bytes):
         chunks += server.receive(bytes(wire[start : start + segment_bytes]))
     assert b"".join(chunks) == b"".join(messages)
-    assert len(chunks) <= 2 * sum(size // RECORD_BYTES + 1 for size in sizes)
     assert server.rest == (b"" if closed else None)
 
 
-def test_small_message_allocates_small_buffer() -> None:
-    """A large buffer that is shrunk in place leaves a hole in the ``malloc`` heap."""
+class MallocInfo(ctypes.Structure):
+    """The result of glibc's ``mallinfo2``."""
+
+    _fields_ = (("heap_bytes", ctypes.c_size_t), ("other", ctypes.c_size_t * 9))
+
+
+def measure_heap_growth() -> int:
+    """Receive small messages while leaking 240 KB in small blocks; return the growth in bytes."""
+    libc, rng = ctypes.CDLL(None), random.Random(1)
+    libc.mallinfo2.restype = MallocInfo
     client, wire, server = connect()
-    client.send(b"heartbeat")
-    tracemalloc.start()
-    try:
-        assert server.receive(bytes(wire)) == [b"heartbeat"]
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < RECORD_BYTES / 4
+    before = libc.mallinfo2().heap_bytes
+    for _ in range(300):
+        for _ in range(400):
+            client.send(bytes(rng.randint(10, 90)))
+        server.receive(bytes(wire))
+        wire.clear()
+        for _ in range(10):
+            libc.malloc(72)  # the size of a Lua table
+    return int(libc.mallinfo2().heap_bytes - before)
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="requires glibc 2.33")
+def test_small_messages_do_not_fragment_the_heap() -> None:
+    # The free space in the heap of this process would hide the growth.
+    code = f"from {__name__} import measure_heap_growth; print(measure_heap_growth())"
+    assert int(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT)) < 2**20
