@@ -10,6 +10,7 @@ module), so a single seed determines the behavior of a whole cluster. No other m
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import random
 import socket
@@ -230,21 +231,27 @@ class AsyncioRuntime:
     async def connect(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> asyncio.Transport:
-        addresses = list(await self._look_up(host, port))
-        while addresses:
-            family, kind, protocol, _, address = addresses.pop(0)
-            sock = socket.socket(family, kind, protocol)
-            try:
-                sock.setblocking(False)
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await self._loop.sock_connect(sock, address)
-                transport, _ = await self._loop.create_connection(factory, sock=sock)
-                return transport
-            except BaseException as error:
-                sock.close()
-                if not addresses or not isinstance(error, OSError):
-                    raise
-        raise OSError(f"{host} does not resolve to any address")
+        *preferred, last = await self._look_up(host, port)
+        for address_info in preferred:
+            with contextlib.suppress(OSError):
+                return await self._connect_to(address_info, factory)
+        return await self._connect_to(last, factory)
+
+    async def _connect_to(
+        self, address_info: tuple[Any, ...], factory: Callable[[], asyncio.Protocol]
+    ) -> asyncio.Transport:
+        """Connect to one of the results of ``getaddrinfo``."""
+        family, kind, protocol, _, address = address_info
+        sock = socket.socket(family, kind, protocol)
+        try:
+            sock.setblocking(False)
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await self._loop.sock_connect(sock, address)
+            transport, _ = await self._loop.create_connection(factory, sock=sock)
+        except BaseException:
+            sock.close()
+            raise
+        return transport
 
     async def resolve(self, host: str, port: int) -> None:
         await self._look_up(host, port)
@@ -269,6 +276,8 @@ class AsyncioRuntime:
             result = await asyncio.wrap_future(found, loop=self._loop)
         if isinstance(result, Exception):
             raise copy.copy(result)  # the original would form a reference cycle with this frame
+        if not result:
+            raise OSError(f"{host} does not resolve to any address")
         return result
 
     async def listen(

@@ -83,3 +83,16 @@ async def test_slow_dns_failures_do_not_block_other_connections(
         listener.close()
         runtime.close()
     assert {str(error) for error in errors} == {f"[Errno {socket.EAI_AGAIN}] no DNS response"}
+
+
+async def test_connect_skips_unsupported_address_family(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A name may resolve to an IPv6 address on a host whose kernel lacks IPv6."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        found = [
+            (family, socket.SOCK_STREAM, 0, "", server.getsockname())
+            for family in (socket.AF_UNSPEC, socket.AF_INET)
+        ]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+        transport = await AsyncioRuntime().connect("node", 1, asyncio.Protocol)
+        assert transport.get_extra_info("peername") == server.getsockname()
+        transport.close()
