@@ -355,7 +355,9 @@ def _identity(effects: Effects) -> Any:
     state.
     """
     times = effects.time_ms, effects.unix_ms
-    return effects.version, effects.steps, times, encode(effects.changes), *keys_of(effects)
+    sessions = [(use.session, use.seq, use.digest) for use in effects.sessions]
+    content = encode((effects.changes, sessions))
+    return effects.version, effects.steps, times, content, *keys_of(effects)
 
 
 def _has_script(op: Any) -> bool:

@@ -121,3 +121,14 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
         if not delay:
             apply_and_compare(model, machine, drawing.command())
     assert statuses[Status.OK] > 30 and bool(statuses[Status.PRECONDITION_FAILED]) == delay
+
+
+def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
+    """Two clients can cause the same changes in the same millisecond."""
+    machine, evaluations = Machine(), Evaluations()
+    push = Execute("rpush", b"jobs", (b"job",))
+    with evaluations.recording():
+        for session in (b"abandoned", b"committed"):
+            command = as_logged(machine, LogCommand(1, ops=(Idempotent(session, 1, push),)))
+    [(op, _)] = evaluations.take(command.ops[0], *apply_entry(machine, command))
+    assert op.session == b"committed"
