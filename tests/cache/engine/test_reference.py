@@ -129,6 +129,6 @@ def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
     push = Execute("rpush", b"jobs", (b"job",))
     with evaluations.recording():
         for session in (b"abandoned", b"committed"):
-            command = as_logged(machine, LogCommand(1, ops=(Idempotent(session, 1, push),)))
+            command = as_logged(machine, LogCommand(1, (), (Idempotent(session, 1, push),)))
     [(op, _)] = evaluations.take(command.ops[0], *apply_entry(machine, command))
     assert op.session == b"committed"
