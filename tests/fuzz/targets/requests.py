@@ -80,4 +80,7 @@ async def send_and_wait(server: HttpServer, chunks: list[bytes]) -> None:
         while not client.closed:
             await asyncio.sleep(0)
     connection.connection_lost(None)
-    assert not b"".join(chunks).strip(b"\r\n") or client.data.startswith(b"HTTP/1.1 ")
+    if sent := b"".join(chunks).strip(b"\r\n"):
+        # aiohttp responds with the version of the request.
+        version = b"HTTP/1.0 " if b"HTTP/1.0" in sent.partition(b"\n")[0] else b"HTTP/1.1 "
+        assert client.data.startswith((version, b"HTTP/1.1 ")), client.data
