@@ -18,9 +18,13 @@ DESCRIBE = b"""
 local function describe(value)
   if type(value) == 'number' then return string.format('%.17g', value) end
   if type(value) ~= 'table' then return type(value) .. ' ' .. tostring(value) end
-  local text = '{' .. #value
-  for key, each in pairs(value) do text = text .. ' ' .. describe(key) .. '=' .. describe(each) end
-  return text .. '}'
+  local items, has_table_key = {}, false
+  for key, each in pairs(value) do
+    items[#items + 1] = ' ' .. describe(key) .. '=' .. describe(each)
+    has_table_key = has_table_key or type(key) == 'table'
+  end
+  if has_table_key then table.sort(items) end -- Lua hashes such a key by its address
+  return '{' .. #value .. table.concat(items) .. '}'
 end
 """
 """Defines a function that reveals the types, the length and the iteration order of a value."""
