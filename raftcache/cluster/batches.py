@@ -93,6 +93,13 @@ class ExtensibleDeadline(float):
     __slots__ = ()
 
 
+def extended(deadline: float, until: float) -> float:
+    """Return the later of two deadlines, as an ``ExtensibleDeadline`` if ``deadline`` is one."""
+    if until <= deadline:
+        return deadline
+    return ExtensibleDeadline(until) if type(deadline) is ExtensibleDeadline else float(until)
+
+
 class RenewedResults(list[Result]):
     """A request's results, together with its extended ``deadline``.
 

@@ -161,11 +161,12 @@ class SimTarget(ClientHost):
 
     def _may_be_extended(self) -> bool:
         """Return whether a request's timeout may still be extended because a large command has
-        recently made progress.
+        recently made progress or held locks.
         """
         marks = (
             "long-running command proposes a chunk of its effects",
             "long cross-group evaluation restarts its timeout",
+            "command waits for the locks of a large transaction",
         )
         times = (self.last_reached_at[name] for name in marks if name in self.last_reached_at)
         return any(self._scheduler.now < at + BUSY_S + HANG_S for at in times)

@@ -833,6 +833,15 @@ class Evaluator:
 
     # -- events
 
+    def blocked_by(self, holders: set[bytes]) -> list[Batch]:
+        """Return the batches that wait for a key locked by one of the transactions ``holders``."""
+        locks = self._leader.machine.participant.locks
+        return [
+            each.submission.batch
+            for each in self.blocked
+            if each.lock is not None and locks.get(each.lock) in holders
+        ]
+
     def release(self) -> None:
         """Resume the client pipelines that were waiting for keys that are now unlocked."""
         locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []

@@ -354,6 +354,10 @@ class Replica:
         self._held_reads: list[Callable[[], None]] = []
         self._scans = Scans(runtime, lambda: self.machine, host.topology.slots)
         self._listeners: dict[ChangeListener, None] = {}
+        self.delayed: set[Batch] = set()
+        """The batches that wait for keys that a large transaction has locked. Their timeouts are
+        extended.
+        """
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
         self.leases = NearLeases(
             self, host.holders, self._on_unlocked, options.raft.max_clock_drift
@@ -709,6 +713,15 @@ class Replica:
         if self.applying:
             return self._runtime.now() - self._steps_since > BUSY_S
         return self.evaluator.busy
+
+    def note_large_transactions(self, holders: set[bytes]) -> None:
+        """Update ``delayed``, given the vote IDs of the large transactions that hold locks."""
+        self.delayed.clear()
+        if holders:
+            self.delayed.update(batch for batch, held in self.locks.waiting if held & holders)
+            self.delayed.update(self.evaluator.blocked_by(holders))
+        if self.delayed:
+            mark("command waits for the locks of a large transaction")
 
     def _owns(self, key: bytes) -> bool:
         return self._topology.slots.group_of(key) == self.id

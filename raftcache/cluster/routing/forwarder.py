@@ -399,7 +399,7 @@ class Forwarder:
         finish.
         """
         replica = self._replicas.get(batch.group)
-        return batch.working or (replica is not None and replica.busy)
+        return batch.working or (replica is not None and (replica.busy or batch in replica.delayed))
 
     def _send_notices(self) -> None:
         """Extend the deadlines of forwarded batches that are delayed by a large command, and notify

@@ -680,6 +680,13 @@ class Router:
         leading = self._topology.leaders[group] == self._node
         return not leading and self.leaders.select_node(group) is None
 
+    def deadline_of(self, finish: FinishCallback) -> float:
+        """Return the current deadline of the request with the callback ``finish``, including any
+        extension, or 0 if the request has ended.
+        """
+        requests = (request for batch in self.outstanding for request, _, _ in batch.parts)
+        return next((each.deadline for each in requests if each.finish == finish), 0.0)
+
     def note_disconnect(self, finish: FinishCallback) -> None:
         """Record that the client of the request with the callback ``finish`` has disconnected.
 

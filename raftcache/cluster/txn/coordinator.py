@@ -40,7 +40,14 @@ from raftcache.cache.ops import (
     to_inspect_result,
     unchanged,
 )
-from raftcache.cluster.batches import DECLINED, FinishCallback
+from raftcache.cluster.batches import (
+    DECLINED,
+    ExtensibleDeadline,
+    FinishCallback,
+    RenewedResults,
+    extended,
+    final_deadline,
+)
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
@@ -324,6 +331,7 @@ class Transactions:
         called every half heartbeat interval.
         """
         for replica in self._replicas.values():
+            replica.note_large_transactions(_large_transactions(replica))
             if replica.raft.leader_ready:
                 self._recover_overdue(replica)
         committed, self._committed = self._committed, {}
@@ -401,8 +409,8 @@ class Coordinator:
         keys = sum(len(each.ops) for each in self._slices) if self._long else 0
         self._extra_s = extra_time_s([each.group for each in self._slices], keys=keys)
         if self._deadline > started:
-            self._deadline += self._extra_s
-            self._deadline += owner.runtime.now() - started if self._long else 0.0
+            split_s = owner.runtime.now() - started if self._long else 0.0
+            self._deadline = extended(self._deadline, self._deadline + self._extra_s + split_s)
         self._execute()
 
     def _finish(self, results: Sequence[Result]) -> None:
@@ -447,6 +455,7 @@ class Coordinator:
         Round(owner.router, reads, self._deadline, partial(self._on_read, attempt)).begin()
 
     def _on_read(self, attempt: int, replies: Sequence[Result]) -> None:
+        self._deadline = extended(self._deadline, final_deadline(replies, self._deadline))
         for each, reply in zip(self._slices, replies, strict=True):
             if not reply.parts:
                 self._finish((reply,))
@@ -523,8 +532,9 @@ class Coordinator:
                 hold_ms=self.hold_ms,
             )
             requests.append((group, prepare))
+        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
         attempt_deadline = min(
-            self._deadline, owner.runtime.now() + ATTEMPT_TIMEOUT_S + self._extra_s
+            float(self._deadline), owner.runtime.now() + ATTEMPT_TIMEOUT_S + self._extra_s
         )
         on_votes = partial(self._on_votes, txn, voters, sequential)
         Round(owner.router, requests, attempt_deadline, on_votes, sequential=sequential).begin()
@@ -618,7 +628,7 @@ class Round:
 
     Args:
         requests: The (group, operation) pairs.
-        finish: Receives the results of the submitted operations, in order.
+        finish: Receives the results of the submitted operations, in order, as ``RenewedResults``.
         sequential: Run all operations one at a time, in a single queue.
     """
 
@@ -663,6 +673,8 @@ class Round:
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
         self._results[index] = result = results[0]
+        if type(self._deadline) is ExtensibleDeadline:
+            self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         if self._sequential:
             self._reply_bytes += total_value_bytes(results)
         if self._queues[queue] and result.status <= Status.CREATED:
@@ -670,7 +682,24 @@ class Round:
             return
         del self._queues[queue]
         if not self._queues:
-            self._finish([self._results[index] for index in sorted(self._results)])
+            ordered = [self._results[index] for index in sorted(self._results)]
+            self._finish(RenewedResults(ordered, self._deadline))
+
+
+def _large_transactions(replica: Replica) -> set[bytes]:
+    """Return the vote IDs of the prepared transactions that have extra time left (see
+    ``extra_time_s``).
+
+    A margin of ``RECOVER_MS`` allows for errors in the coordinator's estimate of the group clock.
+    """
+    if not (participant := replica.machine.participant).locks:
+        return set()
+    cutoff_ms = replica.clock.now_ms() + LIFETIME_MS + RECOVER_MS
+    return {
+        vote_id
+        for vote_id, each in participant.prepared.items()
+        if each.until_ms > cutoff_ms and not each.committed
+    }
 
 
 def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | None:

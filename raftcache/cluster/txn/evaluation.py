@@ -46,7 +46,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster import packing
-from raftcache.cluster.batches import FinishCallback, size_of
+from raftcache.cluster.batches import FinishCallback, extended, size_of
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
@@ -304,12 +304,12 @@ class _Evaluation:
 
     def _on_renewal(self, interval_s: float, reader: KeyReader | None) -> None:
         self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
-        if reader is None or self._runtime.now() < reader.waiting_since + interval_s / 2:
+        if reader is None or reader.stalled_s() < interval_s / 2:
             mark("long cross-group evaluation restarts its timeout")
             self._extend(0.0)
 
     def _extend(self, extra_s: float) -> None:
-        self._deadline = max(self._deadline, self._renew(extra_s))
+        self._deadline = extended(self._deadline, self._renew(extra_s))
 
     # -- locks
 
@@ -408,7 +408,8 @@ class _Evaluation:
     def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:
         """Return whether the keys that the evaluation has read are unchanged. Nothing is logged."""
         read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
-        begin = partial(self._transactions.begin, read, self._deadline, on_end=lambda: None)
+        # The read must end by the deadline of the clients, which is not renewed in this phase.
+        begin = partial(self._transactions.begin, read, float(self._deadline), on_end=lambda: None)
         results: Sequence[Result] = wait(begin)
         return results[0].status is Status.OK
 

@@ -7,10 +7,8 @@ not transferred.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -24,6 +22,7 @@ from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
 from raftcache.cache.types.collection import Value, unpack
 from raftcache.cache.types.meter import Meter
+from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn.coordinator import Transactions
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
@@ -61,7 +60,8 @@ class KeyReader:
 
     Args:
         replicas: The local replicas, by group.
-        deadline: Returns the monotonic time at which reads fail.
+        deadline: Returns the monotonic time at which reads fail. An ``ExtensibleDeadline`` is
+            extended while a large value is serialized and transferred.
     """
 
     def __init__(
@@ -78,9 +78,17 @@ class KeyReader:
 
         The value is None if the key is missing.
         """
-        self.waiting_since = math.inf
-        """Monotonic time at which the read in flight was submitted, or infinity if there is none.
-        """
+        self._in_flight: tuple[FinishCallback, float, float] | None = None
+        """The callback, monotonic start time and original deadline of the read in flight."""
+
+    def stalled_s(self) -> float:
+        """Return the seconds since the read in flight last made progress, or 0 if there is none."""
+        if self._in_flight is None:
+            return 0.0
+        finish, progress_at, deadline = self._in_flight
+        if (current := self._router.deadline_of(finish)) > deadline:
+            progress_at = current - self._router.limits.default_timeout
+        return self._runtime.now() - progress_at
 
     def has_replica(self, key: bytes) -> bool:
         """Return whether this node has an up-to-date replica of the group of ``key``."""
@@ -145,9 +153,16 @@ class KeyReader:
         return Get(key) if self.has_replica(key) else Export(key)
 
     def _submit(self, ops: Sequence[Get | Export]) -> Sequence[Result]:
-        self.waiting_since = self._runtime.now()
-        results: Sequence[Result] = wait(partial(self._router.submit, ops, self._deadline()))
-        self.waiting_since = math.inf
+        deadline = self._deadline()
+
+        def begin(finish: FinishCallback) -> None:
+            self._in_flight = finish, self._runtime.now(), deadline
+            self._router.submit(ops, deadline, finish)
+
+        try:
+            results: Sequence[Result] = wait(begin)
+        finally:
+            self._in_flight = None
         return results
 
     def _read_local(self, key: bytes) -> tuple[Result, Value | None] | None:

@@ -20,7 +20,7 @@ from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
-from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
+from raftcache.cluster.batches import DECLINED, Batch, ExtensibleDeadline, FinishCallback, size_of
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
@@ -449,7 +449,8 @@ class Sequencer:
             return commit.deadline
 
         ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
-        self._evaluator.begin(ops, commit.deadline, finish, on_end, renew)
+        as_deadline = ExtensibleDeadline if commit.pipelines[0].submission.extensible else float
+        self._evaluator.begin(ops, as_deadline(commit.deadline), finish, on_end, renew)
 
     def _run_alone(self, commit: _Commit) -> None:
         (member,) = commit.members

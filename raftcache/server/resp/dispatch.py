@@ -38,7 +38,7 @@ from raftcache.server.resp.commands.transactions import (
     describe_size_limit,
 )
 from raftcache.server.resp.parser import ARGUMENT_BYTES
-from raftcache.server.resp.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
+from raftcache.server.resp.plans import CHUNK_KEYS, OpsPlan, Plan, RestartTimeout, Steps
 from raftcache.server.resp.replies import (
     INTERNAL_ERROR,
     QUEUED,
@@ -185,6 +185,7 @@ def _check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) 
         # Include the first key, because a cluster-aware client must keep all keys in one slot.
         command.check(session, [*args[: 1 + command.keys_at[2]], *args[start : start + CHUNK_KEYS]])
         yield None
+    yield RestartTimeout()
     run = transactions.run_large_command if command.writes else _run_in_chunks
     return run(session, command, args)
 

@@ -1,0 +1,131 @@
+"""Timeouts of requests that depend on a large value or a large transaction, in virtual time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.cache.engine import execute
+from raftcache.cache.ops import Atomic, Get, Result, Set, Status
+from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.txn import coordinator
+from raftcache.cluster.txn.overlay import KeyReader
+from raftcache.server.resp.plans import CHUNK_KEYS
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+
+TIMEOUT_S = 2.0
+SLOW_S = 12.0
+"""Duration of the slow step, which exceeds the default timeout."""
+FAILED = (Status.UNAVAILABLE, Status.UNKNOWN)
+
+
+def call(name: str, *args: bytes) -> Any:
+    return operation_for(COMMANDS_BY_NAME[name], args)
+
+
+def copy_slowly(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, deadline_type: type[float]
+) -> list[Result]:
+    """Start a cross-group command whose source key takes ``SLOW_S`` to serialize."""
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    stage.write(call("sadd", stage.key_of(1), b"a", b"b"))
+    build, node, results = Replica.build_replies, stage.node("n3"), list[Result]()
+    monkeypatch.setattr(execute, "_IMMEDIATE_EXPORT_BYTES", 0)
+    monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
+    monkeypatch.setattr(stage.node("n1").router, "_replicas", {0: stage.node("n1").replicas[0]})
+    monkeypatch.setattr(
+        Replica,
+        "build_replies",
+        lambda self, *args: self._runtime.call_later(SLOW_S, build, self, *args),
+    )
+    op = call("sunionstore", stage.key_of(0), stage.key_of(1))
+    node.sequence((op,), deadline_type(node.now() + TIMEOUT_S), results.extend)
+    return results
+
+
+def test_slow_read_extends_the_timeout_of_a_cross_group_command(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    assert stage.until(lambda: bool(results), 2 * SLOW_S) >= SLOW_S
+    assert results[0].value == b":2\r\n"
+
+
+def test_slow_read_does_not_extend_an_explicit_timeout(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = copy_slowly(stage, monkeypatch, float)
+    stage.until(lambda: bool(results), TIMEOUT_S + 0.2)
+    stage.wait(SLOW_S)
+    assert results[0].status in FAILED
+    assert stage.read(stage.key_of(0)).status is Status.NOT_FOUND
+
+
+def test_slow_read_times_out_when_its_progress_stops(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    stage.wait(2 * TIMEOUT_S)
+    assert not results
+    router = stage.node("n2").router
+    monkeypatch.setattr(router.forwarder, "is_in_progress", lambda batch: False)
+    stage.until(lambda: bool(results), router.limits.default_timeout + 1)
+    assert results[0].status is Status.UNAVAILABLE
+
+
+@pytest.mark.parametrize("via", ["n1", "n3"])
+@pytest.mark.parametrize("is_large", [True, False])
+def test_only_locks_of_a_large_transaction_extend_timeouts(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, via: str, is_large: bool
+) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    one, two, members = stage.key_of(0), stage.key_of(1), stage.key_of(0, 1)
+    decide, node = coordinator.Transactions.decide, stage.node(via)
+    monkeypatch.setattr(
+        coordinator.Transactions,
+        "decide",
+        lambda self, *args, **options: self.runtime.call_later(
+            SLOW_S, lambda: decide(self, *args, **options)
+        ),
+    )
+    committed, waiting, explicit = list[Result](), list[Result](), list[Result]()
+    with monkeypatch.context() as patch:
+        patch.setattr(coordinator, "extra_time_s", lambda *_, **__: 2 * SLOW_S * is_large)
+        writes = Atomic((Set(one, b"1"), Set(two, b"2"), call("sadd", members, b"a")))
+        node.transactions.begin(writes, node.now() + TIMEOUT_S, committed.extend)
+        stage.until(lambda: bool(committed))
+
+    deadline = ExtensibleDeadline(node.now() + TIMEOUT_S)
+    for op in (Get(one), Set(two, b"2"), call("sunionstore", members, members)):
+        node.submit((op,), deadline, waiting.extend)
+    node.atomically(Atomic((Get(one), Get(two))), deadline, waiting.extend)
+    node.submit((Get(one),), float(deadline), explicit.extend)
+    stage.until(lambda: len(waiting) == 4, SLOW_S + 1)
+    assert all(each.status in ((Status.OK,) if is_large else FAILED) for each in waiting)
+    stage.until(lambda: bool(explicit))
+    assert explicit[0].status is Status.UNAVAILABLE
+
+
+def test_validation_of_many_keys_does_not_use_up_the_timeout(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runtime, client = stage.node().runtime, Client(stage, "n1")
+    defer = type(runtime.tick).defer
+
+    def defer_slowly(self: Any, callback: Any, **options: Any) -> None:
+        is_step = getattr(callback, "func", None) == client._connection._step
+        if is_step:
+            runtime.call_later(1.0, callback)
+        else:
+            defer(self, callback, **options)
+
+    monkeypatch.setattr(type(runtime.tick), "defer", defer_slowly)
+    client.send(("EXISTS", *[b"k"] * 8 * CHUNK_KEYS))
+    assert stage.until(lambda: bool(client.unread), 2 * SLOW_S) >= 8
+    assert client.unread == b":0\r\n"
