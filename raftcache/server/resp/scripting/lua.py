@@ -89,6 +89,11 @@ _PYTHON_BYTES: Final = 512 * 1024 * 1024
 """Address space allowed for the Python interpreter itself."""
 _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
 """Lua memory usage above which a worker collects garbage as soon as a script has finished."""
+_MIN_READ_BYTES: Final = 448
+"""Size of a worker's first read of a message, which Python's small-object allocator can serve.
+
+``os.read`` shrinks its buffer to fit the data, so a larger one would fragment the ``malloc`` heap.
+"""
 
 POLL, LOG, ACL_CHECK = -1, 0, 1
 """Special values of the ``version`` argument of a ``CallNode``, which request a check or a log
@@ -1109,10 +1114,8 @@ def _exchange(message: bytes) -> bytes:
         os._exit(0)
     data = bytearray()
     while len(data) < 4 or len(data) < 4 + int.from_bytes(data[:4], "little"):
-        # ``read`` shrinks its buffer to fit, which fragments the ``malloc`` heap. Until the length
-        # is known, use a size that Python's small-object allocator serves.
         missing = 4 + int.from_bytes(data[:4], "little") - len(data)
-        more = os.read(0, min(max(missing, 448), 65536))
+        more = os.read(0, min(max(missing, _MIN_READ_BYTES), 65536))
         if not more:
             os._exit(0)
         data += more
