@@ -13,8 +13,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
+from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import checkpoint
@@ -31,6 +32,7 @@ from raftcache.cache.ops import (
     Stage,
     Status,
 )
+from raftcache.cache.types.collection import array_header
 from raftcache.cluster.batches import size_of
 
 CHUNK_ITEMS: Final = 2048
@@ -38,6 +40,8 @@ CHUNK_BYTES: Final = 1024 * 1024
 """Size at which a chunk is full, in bytes. It is also full at ``CHUNK_ITEMS`` items."""
 _MAX_COPIED_BYTES: Final = 4096
 """Maximum size of a result value that is copied into a chunk."""
+_BIN_32: Final = b"\xc6"
+"""MessagePack marker of a byte string with a 32-bit length."""
 
 _Item = bytes | tuple[bytes, bytes]
 """One item of a large operation: an argument of a command or script, or a key-value pair of a
@@ -168,6 +172,39 @@ def pack_result(result: Result) -> Result:
                 flush()
     flush()
     return replace(result, parts=tuple(chunks))
+
+
+def encode_results(results: Sequence[Result], size: int) -> Iterator[bytes]:
+    """Yield the output of ``Results.encode`` in fragments of ``size`` bytes, without copying a
+    large value as a whole. The last fragment may be shorter.
+    """
+    buffer = bytearray()
+    for data in map(memoryview, _encoded_fields(results, size)):
+        for start in range(0, len(data), size):
+            buffer += data[start : start + size]
+            if len(buffer) >= size:
+                yield bytes(buffer[:size])
+                del buffer[:size]
+    if buffer:
+        yield bytes(buffer)
+
+
+def _encoded_fields(results: Sequence[Result], max_copied_bytes: int) -> Iterator[bytes]:
+    """Yield consecutive parts of the MessagePack encoding of ``results``."""
+    yield array_header(len(results))
+    for result in results:
+        if total_value_bytes((result,)) <= max_copied_bytes:
+            yield _encode(result)
+            continue
+        fields = astuple(result)
+        yield array_header(len(fields))
+        for field in fields:
+            if type(field) is tuple:
+                yield from _encoded_fields(field, max_copied_bytes)
+            elif type(field) is bytes and len(field) >= 2**16:
+                yield from (_BIN_32 + len(field).to_bytes(4), field)
+            else:
+                yield _encode(field)
 
 
 def read_results(result: Result, parts: list[Result]) -> Iterator[None]:

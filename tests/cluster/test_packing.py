@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Generator
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from raftcache.cache.command_batch import Results
 from raftcache.cache.engine import overlay, staging
 from raftcache.cache.ops import Atomic, Delete, Execute, Idempotent, Packed, Result, SetMany, Status
 from raftcache.cluster import packing
@@ -152,3 +156,28 @@ def test_blocked_client_pops_many_elements_itself(
     pushed = Client(stage, stage.leader(0)).pipeline(("RPUSH", key, *NUMBERS), ("LLEN", key))
     assert pushed == [b":30\r\n", b":0\r\n"]
     assert b"*30\r\n" in blocked.replies(1)[0] and router.total_operations > submitted
+
+
+def results_with(parts: st.SearchStrategy[list[Result]]) -> st.SearchStrategy[list[Result]]:
+    values = st.sampled_from([None, b"", b"a" * 300, b"b" * (2**16 - 1), b"c" * 2**16])
+    status, version = st.sampled_from(Status), st.integers(0, 2**40)
+    return st.lists(st.builds(Result, status, version, values, parts=parts.map(tuple)), max_size=20)
+
+
+@given(results_with(results_with(st.just([]))), st.integers(200, 2**17))
+def test_fragments_of_results_form_their_encoding(results: list[Result], size: int) -> None:
+    *fragments, last = packing.encode_results(results, size)
+    assert b"".join([*fragments, last]) == Results(results).encode()
+    assert {*map(len, fragments)} <= {size} and 0 < len(last) <= size
+
+
+def test_large_reply_is_not_copied_as_a_whole() -> None:
+    value = bytes(32 * forwarder.FRAGMENT_BYTES)
+    results = [Result(Status.OK, parts=(Result(Status.OK, value=value),))]
+    tracemalloc.start()
+    try:
+        count = sum(1 for _ in forwarder._reply_in_chunks(1, results, forwarder.MAX_CHUNK_BYTES))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert count > 32 and peak < len(value) / 4

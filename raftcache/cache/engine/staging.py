@@ -19,7 +19,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftcache.cache.ops import Change, Effects, Prepare, Stage
-from raftcache.cache.types.meter import PAUSE_WORK, charge
+from raftcache.cache.types.meter import PAUSE_WORK, charge, join_in_steps
 
 STAGE_BYTES = 1024 * 1024
 STAGE_ITEMS = 8192
@@ -163,13 +163,8 @@ def combine(op: Effects, staged: Sequence[Stage]) -> Effects:
         first, *others = group
         if others:
             parts = zip(*(each.splices for each in (first, *others)), strict=False)
-            first = replace(first, splices=tuple(map(_join, parts)))
+            first = replace(first, splices=tuple(map(join_in_steps, parts)))
         changes.append(first)
         charge(1, 0)
     fields = {"changes": changes, "reads": reads, "missed": missed, "events": events}
     return replace(op, staged=None, **{name: tuple(items) for name, items in fields.items()})
-
-
-def _join(chunks: Sequence[bytes]) -> bytes:
-    charge(0, sum(map(len, chunks)))
-    return b"".join(chunks)

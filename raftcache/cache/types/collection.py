@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, Self
 import msgspec
 
 from raftcache.cache.types.btree import Elements, PythonElements, walk
-from raftcache.cache.types.meter import charge
+from raftcache.cache.types.meter import charge, join_in_steps
 from raftcache.native import core
 
 ELEMENT_BYTES: Final = 4
@@ -270,8 +270,13 @@ _PACKED_BYTES: Final = 1024 * 1024
 
 def pack(collection: Collection) -> bytes:
     """Serialize a collection as a MessagePack array of chunks."""
-    chunks = chunks_of(collection, _PACKED_ELEMENTS, _PACKED_BYTES)
-    return _encode([msgspec.Raw(_encode(chunk)) for chunk in chunks])
+    chunks = [*map(_encode, chunks_of(collection, _PACKED_ELEMENTS, _PACKED_BYTES))]
+    return join_in_steps([array_header(len(chunks)), *chunks])
+
+
+def array_header(length: int) -> bytes:
+    """Return the MessagePack header of an array with ``length`` items."""
+    return _encode([msgspec.Raw(b"")] * length)
 
 
 def unpack(data: bytes) -> Collection:

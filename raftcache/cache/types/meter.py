@@ -18,7 +18,8 @@ the same containers and are never rejected.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from io import BytesIO
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcache.cache.errors import LimitError
@@ -142,3 +143,20 @@ if TYPE_CHECKING or ENABLED:
 else:
     Meter = PythonMeter
     charge = charge_in_python
+
+
+def join_in_steps(chunks: Sequence[bytes]) -> bytes:
+    """Concatenate ``chunks``, and charge their size so that the meter can pause between them.
+
+    Raises:
+        LimitError: The command would exceed its CPU cost limit.
+    """
+    size = sum(map(len, chunks))
+    if size <= PAUSE_WORK:
+        charge(0, size)
+        return b"".join(chunks)
+    buffer = BytesIO()
+    for chunk in chunks:
+        charge(0, len(chunk))
+        buffer.write(chunk)
+    return buffer.getvalue()  # does not copy

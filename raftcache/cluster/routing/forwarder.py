@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from io import BytesIO
 from typing import Final
 
 from raftcache.cache.command_batch import (
@@ -77,6 +78,26 @@ remote node as unresponsive.
 """
 
 
+class _Fragments:
+    """The fragments of one large message that have arrived so far."""
+
+    def __init__(self) -> None:
+        self.count = self.size = 0
+        self.request: list[bytes] = []
+        """The fragments of a ``Forward``, which may be decoded separately."""
+        self.reply = BytesIO()
+        """The data of a ``ForwardReply``. Joining it at the end would block the event loop."""
+
+    def add(self, fragment: Fragment) -> None:
+        """Append the next fragment."""
+        self.count += 1
+        self.size += len(fragment.data)
+        if fragment.reply_to:
+            self.reply.write(fragment.data)
+        else:
+            self.request.append(fragment.data)
+
+
 class Forwarder:
     """Forwarding of batches between nodes.
 
@@ -113,7 +134,7 @@ class Forwarder:
         sender's incarnation (process start ID) and the ``Forward.id``.
         """
         self._noticed_at = 0.0
-        self._fragments: dict[str, list[bytes]] = {}
+        self._fragments: dict[str, _Fragments] = {}
         """The fragments received so far of each node's next large message."""
         self.to_sequencer: Callable[[Batch], None] = lambda batch: None
         """A callback that passes a batch of cross-group transactions to this node's sequencer."""
@@ -211,22 +232,22 @@ class Forwarder:
         if message.index <= 0:
             self._fragments.pop(node, None)
         if message.index >= 0:
-            self._fragments.setdefault(node, []).append(message.data)
+            self._fragments.setdefault(node, _Fragments()).add(message)
             self.on_in_progress(node, InProgress([message.reply_to]))
 
-    def _reassemble(self, node: str, count: int) -> list[bytes]:
-        """Return the data of the last ``count`` fragments from ``node``.
+    def _reassemble(self, node: str, count: int) -> _Fragments:
+        """Return the last ``count`` fragments from ``node``.
 
         Raises:
             WireError: A different number of fragments has arrived.
         """
-        fragments = self._fragments.pop(node, [])
-        if len(fragments) != count:
-            raise WireError(f"received {len(fragments)} of {count} fragments from {node!r}")
+        fragments = self._fragments.pop(node, _Fragments())
+        if fragments.count != count:
+            raise WireError(f"received {fragments.count} of {count} fragments from {node!r}")
         return fragments
 
     def _fragment_bytes(self) -> int:
-        return sum(len(each) for fragments in self._fragments.values() for each in fragments)
+        return sum(each.size for each in self._fragments.values())
 
     def on_in_progress(self, node: str, message: InProgress) -> None:
         """Restart the timeouts of forwarded batches that ``node`` reports as still in progress."""
@@ -243,7 +264,7 @@ class Forwarder:
             WireError: The reply is malformed or does not match the batch.
         """
         if message.fragments:
-            message.results = b"".join(self._reassemble(node, message.fragments))
+            message.results = self._reassemble(node, message.fragments).reply.getvalue()
         batch = self._sent.get(message.id)
         if batch is None or batch.sent_to != node:
             return  # timed out, or addressed to an earlier incarnation of this node
@@ -362,7 +383,7 @@ class Forwarder:
         """Execute a batch that ``node`` forwarded. If this node is not the leader, reply with a
         leader hint.
         """
-        chunks = self._reassemble(node, message.fragments) if message.fragments else ()
+        chunks = self._reassemble(node, message.fragments).request if message.fragments else ()
         if not message.ops:
             message.ops, chunks = b"".join(chunks), ()
         on_end = partial(self._send_reply, node, self._peers.incarnation_of(node), message.id)
@@ -549,10 +570,13 @@ def _reply_in_chunks(
 ) -> Iterator[ForwardReply | Fragment]:
     """Yield the messages that carry ``results``."""
     for chunk in _split_into_chunks(results, max_bytes):
-        reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, Results(chunk).encode())
-        if len(reply.results) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
-            yield from _numbered(_split(reply.results), message_id)
-            reply.results, reply.fragments = b"", -(-len(reply.results) // FRAGMENT_BYTES)
+        reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, b"")
+        if total_value_bytes(chunk) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
+            for fragment in _numbered(packing.encode_results(chunk, FRAGMENT_BYTES), message_id):
+                yield fragment
+                reply.fragments += 1
+        else:
+            reply.results = Results(chunk).encode()
         yield reply
 
 
