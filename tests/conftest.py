@@ -6,8 +6,10 @@ marker belongs to the default tier, which ``make test`` runs.
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
+from collections.abc import Generator
 from typing import Any, Final
 
 import pytest
@@ -71,6 +73,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Reject a test that has the markers of several tiers."""
     if len(tiers := _tiers(item)) > 1:
         raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Keep other nightly tests from running beside a test with the marker ``exclusive``."""
+    if "nightly" not in _tiers(item):
+        return (yield)
+    mode = fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH
+    root = item.config.rootpath
+    with (root / "pyproject.toml").open() as lock:
+        # The second lock keeps new tests from overtaking a waiting one.
+        with (root / "Makefile").open() as turnstile:
+            fcntl.flock(turnstile, fcntl.LOCK_EX)
+            fcntl.flock(lock, mode)
+        try:
+            return (yield)
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # a forked child may still have the file open
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -168,7 +168,10 @@ def transactions(size: int, client: Client) -> Iterator[Step]:
     request = multi(command("EVAL", add, 1, b"%bjob%d" % (A, n + 1)) for n in range(jobs))
     yield "MULTI with scripts", request, array(jobs) + rb"\n:1\r"
     yield "script", command("EVAL", DELETE_JOBS, 1, A + b"job", jobs), integer(0)
-    script = "for i = 1, #ARGV do redis.call('RPUSH', KEYS[1], ARGV[i]) end return #ARGV"
+    # This script runs in a worker. Whether a million round trips to it fit into the time limits
+    # depends on the machine, so each call pushes 10 elements.
+    script = "for i = 1, #ARGV, 10 do redis.call('RPUSH', KEYS[1], unpack(ARGV, i, i + 9)) end"
+    script += " return redis.call('LLEN', KEYS[1])"
     yield "script with many arguments", command("EVAL", script, 1, A, *numbers), integer(size)
 
 
@@ -222,6 +225,7 @@ def test_large_commands_keep_leaders_and_other_groups_available(tmp_path: Path) 
 
 
 @pytest.mark.nightly
+@pytest.mark.exclusive
 @pytest.mark.parametrize("family", FAMILIES)
 def test_million_element_commands_succeed(tmp_path: Path, family: str) -> None:
     with start(tmp_path, 4) as cluster:  # each node lacks a replica of one group

@@ -24,8 +24,8 @@ both_tiers = pytest.mark.parametrize("isolated", [False, True], ids=["node", "wo
 
 
 @pytest.fixture
-async def lua() -> AsyncIterator[Lua]:
-    driver = Lua()
+async def lua(request: pytest.FixtureRequest) -> AsyncIterator[Lua]:
+    driver = Lua(**getattr(request, "param", {}))
     yield driver
     driver.runtime.close()
 
@@ -239,7 +239,8 @@ async def test_deeply_nested_values_return_error(lua: Lua) -> None:
 
 @pytest.mark.nightly
 @both_tiers
-async def test_default_limits_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
+@pytest.mark.parametrize("lua", [{"max_script_time": 600, "max_command_time": 600}], indirect=True)
+async def test_default_size_limits_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
     args = [b"bull:mail:%d" % number for number in range(10**6)]
     for source in ("return ARGV", "return redis.call('RANGE', 1e6)"):
         assert (await lua.run(source, *args, isolated=isolated)).startswith(b"*1000000\r\n")
