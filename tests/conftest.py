@@ -83,7 +83,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     mode = fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH
     root = item.config.rootpath
     with (root / "pyproject.toml").open() as lock:
-        # The second lock keeps new tests from overtaking a waiting one.
+        # The turnstile keeps new tests from overtaking a waiting one.
         with (root / "Makefile").open() as turnstile:
             fcntl.flock(turnstile, fcntl.LOCK_EX)
             fcntl.flock(lock, mode)

@@ -104,7 +104,7 @@ class RenewedResults(list[Result]):
     """A request's results, together with its extended ``deadline``.
 
     The deadline is extended when a replica executes some of the request's operations and postpones
-    an expensive one (``Status.POSTPONED``).
+    an expensive one (``Status.POSTPONED``), and while the request waits for a large command.
     """
 
     def __init__(self, results: Sequence[Result], deadline: float) -> None:

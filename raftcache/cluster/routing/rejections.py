@@ -81,4 +81,5 @@ class MemoryRejections:
         """Record the result of a transaction that this node has coordinated, and pass it to
         ``finish``.
         """
-        finish((self.record(results[0]),))
+        result = self.record(results[0])
+        finish(results if result is results[0] else (result,))

@@ -482,9 +482,8 @@ class Coordinator:
             for op, result in zip(self._atomic.ops, self._results(replies), strict=True)
             if watches_intact
         )
-        self._finish(
-            (Result(Status.OK if watches_intact else Status.PRECONDITION_FAILED, parts=parts),)
-        )
+        status = Status.OK if watches_intact else Status.PRECONDITION_FAILED
+        self._finish(RenewedResults([Result(status, parts=parts)], self._deadline))
 
     def _on_sequenced(self, results: Sequence[Result]) -> None:
         """Deliver the result of a read-only transaction that the sequencer executed.

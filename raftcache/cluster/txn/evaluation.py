@@ -428,6 +428,8 @@ class _Evaluation:
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
         if extra_s := extra_time_s(groups, size, len(self._keys)):
             self._extend(extra_s)
+        if self._runtime.now() >= self._deadline:  # a read may have outlasted the clients
+            return [_UNAVAILABLE]
         txn = self._runtime.random.randbytes(TXN_BYTES)
         voters = transactions.voters(groups, extra_s)
         unlocks: dict[int, list[bytes]] = {}
@@ -445,7 +447,8 @@ class _Evaluation:
             evaluated = _without_versions(results[0]), fingerprint(op.op)
             prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
             requests[index] = home[0], prepare
-        deadline = min(self._deadline, self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
+        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
+        deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
         transactions.coordinated.add(txn)
         votes: Sequence[Result] = wait(
             lambda finish: Round(transactions.router, requests, deadline + extra_s, finish).begin()

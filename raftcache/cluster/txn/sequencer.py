@@ -443,9 +443,10 @@ class Sequencer:
             self._on_results(commit, results)
 
         def renew(extra_s: float) -> float:
-            deadline = self._runtime.now() + self._router.limits.default_timeout + extra_s
+            now = self._runtime.now()
             for pipeline in commit.pipelines:
-                pipeline.submission.extend(deadline)
+                if not pipeline.submission.batch.is_abandoned(now):
+                    pipeline.submission.extend(now + self._router.limits.default_timeout + extra_s)
             return commit.deadline
 
         ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)

@@ -193,6 +193,8 @@ class FastPath:
         self._timeout_s = limits.default_timeout
         self.seconds = 0.0
         """Latency of the most recently completed batch, in seconds, for use in metrics."""
+        self.deadline = 0.0
+        """Monotonic deadline of the most recently completed batch, including any extension."""
         self.native = core.FastPath(
             submit=self._submit,
             render_reply=self.render_reply,
@@ -231,7 +233,7 @@ class FastPath:
         if type(results) is PartialResults:
             callers = callers.select(results.indexes)
         self.before_replies(callers)
-        deadline = final_deadline(results, started + self._timeout_s)
+        self.deadline = deadline = final_deadline(results, started + self._timeout_s)
         late = started + seconds > deadline - DEADLINE_TOLERANCE_S
         may_retry = seconds < RETRY_WITHIN_S and not late
         for kind, count in self.native.finish(callers, results, may_retry, late):

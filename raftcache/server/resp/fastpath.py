@@ -131,7 +131,7 @@ class RedisFastPath(FastPath):
         The fast path calls this when a command that reads keys from several groups has conflicted
         with concurrent writes.
         """
-        client.requeue(self._parse(text), self._service.now() - self.seconds)
+        client.requeue(self._parse(text), self.deadline - self._timeout_s)
 
     def _parse(self, data: bytes) -> list[list[bytes]]:
         parser = Parser(self._backend.max_value_bytes, self._backend.max_command_bytes)

@@ -15,7 +15,7 @@ from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.overlay import KeyReader
 from raftcache.server.resp.plans import CHUNK_KEYS
 from tests.support.cluster.stage import Stage
-from tests.support.resp.simulated_client import Client
+from tests.support.resp.simulated_client import Client, front_end
 
 TIMEOUT_S = 2.0
 SLOW_S = 12.0
@@ -78,29 +78,62 @@ def test_slow_read_times_out_when_its_progress_stops(
     assert results[0].status is Status.UNAVAILABLE
 
 
+def test_slow_read_is_not_committed_after_its_client_has_timed_out(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    with monkeypatch.context() as patch:
+        patch.setattr(KeyReader, "stalled_s", lambda reader: SLOW_S)
+        stage.until(lambda: bool(results))
+        stage.wait(0.5)
+    stage.wait(SLOW_S)
+    assert results[0].status in FAILED
+    assert stage.read(stage.key_of(0)).status is Status.NOT_FOUND
+
+
+def lock_keys(stage: Stage, is_large: bool = True) -> tuple[bytes, bytes, bytes]:
+    """Commit a transaction whose keys stay locked for ``SLOW_S``.
+
+    Returns:
+        The keys of a string in group 0, a string in group 1 and a set in group 0.
+    """
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    one, two, members = stage.key_of(0), stage.key_of(1), stage.key_of(0, 1)
+    node, committed = stage.node("n3"), list[Result]()
+    decide = node.transactions.decide
+
+    def decide_slowly(*args: Any, **options: Any) -> None:
+        node.runtime.call_later(SLOW_S, lambda: decide(*args, **options))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.transactions, "decide", decide_slowly)
+        patch.setattr(coordinator, "extra_time_s", lambda *_, **__: 2 * SLOW_S * is_large)
+        writes = Atomic((Set(one, b"1"), Set(two, b"2"), call("sadd", members, b"a")))
+        node.transactions.begin(writes, node.now() + TIMEOUT_S, committed.extend)
+        stage.until(lambda: bool(committed))
+    return one, two, members
+
+
+@pytest.mark.parametrize("native", [True, False])
+def test_multi_step_commands_keep_an_extended_timeout(stage: Stage, native: bool) -> None:
+    one, two, members = lock_keys(stage)
+    reader = Client(stage, "n3", front_end(stage, "n3", native))
+    mover = reader.another()
+    reader.send(("MGET", one, two))
+    mover.send(("SMOVE", members, stage.key_of(1, 1), "a"))
+    assert stage.until(lambda: bool(reader.unread and mover.unread), SLOW_S + 1) > SLOW_S - 1
+    assert (reader.unread, mover.unread) == (b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n", b":1\r\n")
+
+
 @pytest.mark.parametrize("via", ["n1", "n3"])
 @pytest.mark.parametrize("is_large", [True, False])
 def test_only_locks_of_a_large_transaction_extend_timeouts(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, via: str, is_large: bool
 ) -> None:
-    stage.lead(0, "n1")
-    stage.lead(1, "n2")
-    one, two, members = stage.key_of(0), stage.key_of(1), stage.key_of(0, 1)
-    decide, node = coordinator.Transactions.decide, stage.node(via)
-    monkeypatch.setattr(
-        coordinator.Transactions,
-        "decide",
-        lambda self, *args, **options: self.runtime.call_later(
-            SLOW_S, lambda: decide(self, *args, **options)
-        ),
-    )
-    committed, waiting, explicit = list[Result](), list[Result](), list[Result]()
-    with monkeypatch.context() as patch:
-        patch.setattr(coordinator, "extra_time_s", lambda *_, **__: 2 * SLOW_S * is_large)
-        writes = Atomic((Set(one, b"1"), Set(two, b"2"), call("sadd", members, b"a")))
-        node.transactions.begin(writes, node.now() + TIMEOUT_S, committed.extend)
-        stage.until(lambda: bool(committed))
-
+    monkeypatch.setattr(coordinator.Transactions, "_recover_overdue", lambda *_: None)
+    one, two, members = lock_keys(stage, is_large)
+    node, waiting, explicit = stage.node(via), list[Result](), list[Result]()
     deadline = ExtensibleDeadline(node.now() + TIMEOUT_S)
     for op in (Get(one), Set(two, b"2"), call("sunionstore", members, members)):
         node.submit((op,), deadline, waiting.extend)

@@ -21,7 +21,7 @@ from raftcache.cache.commands.plans import render_call, stored_key
 from raftcache.cache.commands.sets import Set
 from raftcache.cache.commands.streams.reading import parse_read
 from raftcache.cache.ops import Atomic, Get, Query, Result, Simple, Status
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.batches import FinishCallback, extended, final_deadline
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.server.resp.backend import Backend
 from raftcache.server.resp.plans import DeferredPlan
@@ -89,12 +89,19 @@ class CommandAttempt:
 
     def read(self, ops: Sequence[Get | Query]) -> SubSteps[Sequence[Result]]:
         """Submit reads and return their results. The reads are not atomic across groups."""
-        return (
-            yield DeferredPlan(lambda _, finish: self._backend.submit(ops, self._deadline, finish))
-        )
+        return self._wait(partial(self._backend.submit, ops))
+
+    def _wait(self, submit: Callable[[float, FinishCallback], None]) -> SubSteps[Sequence[Result]]:
+        """Return the results of ``submit(deadline, finish)``.
+
+        If the deadline was extended for a large command, the later steps keep the extension.
+        """
+        results = yield DeferredPlan(lambda _, finish: submit(self._deadline, finish))
+        self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
+        return results
 
     def _execute(self, op: Simple | Atomic) -> SubSteps[Sequence[Result]]:
-        return (yield DeferredPlan(lambda _, finish: self.submit(op, finish)))
+        return self._wait(lambda _, finish: self.submit(op, finish))
 
     def submit(self, op: Simple | Atomic, finish: FinishCallback) -> None:
         """Submit the command's main operation, and pass its result to ``finish``.
@@ -137,8 +144,7 @@ class CommandAttempt:
         reads = tuple(map(Get, keys))
         if self._backend.in_one_group(keys):
             return [*map(checked_any_type, (yield from self.read(reads)))]
-        submit_reads = partial(self._backend.service.atomically, Atomic(reads), self._deadline)
-        (result,) = yield DeferredPlan(lambda _, finish: submit_reads(finish))
+        (result,) = yield from self._wait(partial(self._backend.service.atomically, Atomic(reads)))
         return [*map(checked_any_type, split_result(result, len(reads)))]
 
     @property
