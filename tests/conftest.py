@@ -84,7 +84,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     root = item.config.rootpath
     with (root / "pyproject.toml").open() as lock:
         # The turnstile keeps new tests from overtaking a waiting one.
-        with (root / "Makefile").open() as turnstile:
+        with (root / "tests" / "conftest.py").open() as turnstile:
             fcntl.flock(turnstile, fcntl.LOCK_EX)
             fcntl.flock(lock, mode)
         try:
