@@ -43,6 +43,23 @@ def test_installation_page_names_python_versions_of_metadata() -> None:
     )
 
 
+def test_package_data_covers_all_data_files() -> None:
+    patterns = tomllib.loads(read("pyproject.toml"))["tool"]["setuptools"]["package-data"]
+    included = {
+        path
+        for package, globs in patterns.items()
+        for each in globs
+        for path in ROOT.joinpath(*package.split(".")).glob(each)
+    }
+    data_files = {
+        path
+        for package in ("raftcache", "jepsen_like")
+        for path in (ROOT / package).rglob("[!.]*.*")
+        if path.suffix not in (".py", ".md", ".so") and "__pycache__" not in path.parts
+    }
+    assert data_files <= included
+
+
 def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Dry-run ``make`` in a checkout whose ``.venv`` exists."""
     for name in ("Makefile", "pyproject.toml", "setup.py", "raftcache", "jepsen_like"):
