@@ -146,7 +146,8 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
         for example in shell_examples(GUIDE, "Bootstrap the cluster", "Connect a client"):
             line = example.line.replace("PASSWORD", "$(cat n1/password)")
             match_output(example.output, first.output(line))
-        script = ["EVAL", "return redis.call('INCR', KEYS[1])", "1", "restarts"]
+        # ``gcinfo`` makes the script run in a worker process.
+        script = ["EVAL", "gcinfo() return redis.call('INCR', KEYS[1])", "1", "restarts"]
         for number, node in enumerate(nodes, 1):
             node.output("systemctl restart raftcache && raftcache ready")
             cli = f"redis-cli --tls --cacert certs/ca.crt -h 10.0.0.{number} {shlex.join(script)}"
