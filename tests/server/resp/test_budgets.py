@@ -293,14 +293,14 @@ def check(found: list[Measurement], tolerance: float = TOLERANCE) -> None:
 
 
 OVER_BUDGET: Final = {
-    hostile: [b"EVAL"],
+    hostile: [],
     all_shapes: b"""
         DEL EXISTS MGET MSET MSETNX PFCOUNT SDIFF SINTER SUNION SUNIONSTORE TOUCH UNLINK WATCH
     """.split(),
 }
 """Known defects: these commands block the event loop for 100 to 900 ms, mostly when many clients
-each name thousands of keys, or when a script writes 60 MB. The cause is the size of the request,
-not the stored data. Remove a command from its list when it stays within the budget."""
+each name thousands of keys. The cause is the size of the request, not the stored data. Remove a
+command from its list when it stays within the budget."""
 
 
 async def measure(
@@ -327,9 +327,8 @@ async def test_redis_commands_stay_within_budget(ports: Ports, shapes_of: Shapes
 
 
 @pytest.mark.xfail(raises=AssertionError, strict=True, reason="known defects: see OVER_BUDGET")
-@pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
-async def test_known_slow_commands_stay_within_budget(ports: Ports, shapes_of: Shapes) -> None:
-    async for found in measure(ports.redis, shapes_of, True):
+async def test_known_slow_commands_stay_within_budget(ports: Ports) -> None:
+    async for found in measure(ports.redis, all_shapes, True):
         check(found)
 
 
