@@ -179,7 +179,7 @@ def encode_results(results: Sequence[Result], size: int) -> Iterator[bytes]:
     large value as a whole. The last fragment may be shorter.
     """
     buffer = bytearray()
-    for data in map(memoryview, _encoded_fields(results, size)):
+    for data in _encoded_fields(results, size):
         for start in range(0, len(data), size):
             buffer += data[start : start + size]
             if len(buffer) >= size:
