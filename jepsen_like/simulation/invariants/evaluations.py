@@ -356,7 +356,7 @@ def _identity(effects: Effects) -> Any:
     """
     times = effects.time_ms, effects.unix_ms
     sessions = [(use.session, use.seq, use.digest) for use in effects.sessions]
-    content = encode((effects.changes, sessions))
+    content = encode((effects.changes, effects.events, sessions))
     return effects.version, effects.steps, times, content, *keys_of(effects)
 
 

@@ -132,3 +132,16 @@ def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
             command = as_logged(machine, LogCommand(1, (), (Idempotent(session, 1, push),)))
     [(op, _)] = evaluations.take(command.ops[0], *apply_entry(machine, command))
     assert op.session == b"committed"
+
+
+def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
+    model, machine = ReferenceModel(), Machine()
+    notify = Configure(0, "allkeys-lru", 50, 3, events="KEA")
+    for op in (notify, Execute("rpush", b"jobs", (b"job",))):
+        apply_and_compare(model, machine, LogCommand(1, (), (op,)))
+    evaluations = Evaluations()
+    with evaluations.recording():
+        for name in ("lpop", "rpop"):
+            command = as_logged(machine, LogCommand(1, (), (Execute(name, b"jobs", ()),)))
+    [(evaluated, _)] = evaluations.take(command.ops[0], *apply_entry(machine, command))
+    assert evaluated.name == "rpop"
