@@ -12,7 +12,7 @@ import pytest
 
 from jepsen_like.clients.memcached_protocol import TextRequest
 from jepsen_like.clients.protocols import PROTOCOLS
-from jepsen_like.clients.resp import encode_command
+from jepsen_like.clients.resp import Null, encode_command
 from jepsen_like.live.systems import raftcache_containers
 from jepsen_like.simulation.cluster import PORTS, Cluster
 from jepsen_like.simulation.commands import memcached_model, redis_tester, tester
@@ -21,7 +21,7 @@ from jepsen_like.simulation.commands.http_model import EXCLUDED
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.keyspace_state import ExecutionInterval, KeyspaceState
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
-from jepsen_like.simulation.commands.redis_model import COMMANDS
+from jepsen_like.simulation.commands.redis_model import COMMANDS, execute
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.env.scheduler import Scheduler, Violation
 from jepsen_like.simulation.options import Options
@@ -125,6 +125,22 @@ def test_keyspace_state_edit_keeps_key_with_delayed_expiry() -> None:
     state.interval = ExecutionInterval(5.0, 5.1, fault_free_since=math.inf)
     state.edit(b"key", b"2")
     assert state.value(b"key") == b"2"
+
+
+@pytest.mark.parametrize(("expires_s", "aborts"), [(b"99", {True, False}), (b"103", {True})])
+def test_watch_may_miss_only_a_key_that_may_have_expired_before_its_creation(
+    expires_s: bytes, aborts: set[bool]
+) -> None:
+    requests = [(100, b"WATCH k"), (100, b"SET k v EXAT " + expires_s)]
+    requests += [(110, b"GET k"), (110, b"MULTI"), (110, b"EXEC")]
+    states = [KeyspaceState()]
+    for time, request in requests:
+        interval = ExecutionInterval(time, time + 0.1, wall_error_s=2)
+        command = partial(execute, args=tuple(request.split()))
+        outcomes = [each for state in states for each in state.outcomes(interval, 0, command)]
+        states = [state for _, state in outcomes]
+        states = [state for index, state in enumerate(states) if state not in states[:index]]
+    assert {reply is Null.ARRAY for reply, _ in outcomes} == aborts
 
 
 def test_redis_model_covers_every_command_and_arity() -> None:

@@ -232,11 +232,22 @@ class KeyspaceState:
 
     def __eq__(self, other: object) -> bool:
         names = ("databases", "sessions", "scripts", "recache_leases", "recache_tokens", "tokens")
-        return isinstance(other, KeyspaceState) and all(
-            getattr(self, name) == getattr(other, name) for name in names
+        return (
+            isinstance(other, KeyspaceState)
+            and all(getattr(self, name) == getattr(other, name) for name in names)
+            and self._removed_while_watched() == other._removed_while_watched()
         )
 
     __hash__ = None  # type: ignore[assignment]
+
+    def _removed_while_watched(self) -> set[tuple[int, QualifiedKey]]:
+        """Return each connection and key for which the key was removed after ``WATCH``."""
+        return {
+            (connection, key)
+            for connection, session in self.sessions.items()
+            for key, (_, watched_at) in session.watched.items()
+            if self._removed.get(key, 0) > watched_at
+        }
 
     def outcomes(
         self, interval: ExecutionInterval, connection: int, command: Callable[[KeyspaceState], Any]
@@ -353,6 +364,11 @@ class KeyspaceState:
                 del self.keys[key]  # the server never creates the key
             else:
                 self.remove(key)
+        # Only WATCH can distinguish a key that was never created from one that expired immediately.
+        elif old is None and expiry and expiry.earliest <= self.interval.end:
+            watched = any(self.qualify(key) in each.watched for each in self.sessions.values())
+            if watched and self.maybe():
+                del self.keys[key]
 
     def edit(self, key: bytes, value: bytes) -> None:
         """Replace the value of ``key``, preserving its TTL."""
