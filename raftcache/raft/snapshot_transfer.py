@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 RETRY_S: Final = 0.5
-"""Time that a follower waits after a failed installation before it accepts another snapshot."""
+"""Delay before the next transfer, after a follower has failed to install a snapshot or the leader
+has aborted a transfer to free memory.
+"""
 _NEVER: Final = -1e18
 
 _logger = structlog.get_logger()
@@ -120,6 +122,8 @@ class SnapshotTransfer:
         self._incoming: _Incoming | None = None
         self._aborted_at = _NEVER
         """Monotonic time at which this replica last failed to install a snapshot."""
+        self._resume_at = _NEVER
+        """Monotonic time before which no outgoing transfer starts."""
         self.sent = 0
         """Number of outgoing transfers started."""
         self.received = 0
@@ -189,7 +193,7 @@ class SnapshotTransfer:
         mark("snapshot transfer requested")
         if node in self._outgoing:
             return
-        header = self._header()
+        header = self._header() if self._runtime.now() >= self._resume_at else None
         if header is None or buggify("no snapshot yet") or (chunks := self.take()) is None:
             self._replication.on_snapshot_ended(node)  # retried shortly
             return
@@ -278,30 +282,28 @@ class SnapshotTransfer:
         if self._outgoing.pop(node, None) is not None:
             self._replication.on_snapshot_ended(node)
 
-    def abort_slow(self, log_bytes: int) -> bool:
+    def abort_slow(self, log_bytes: int) -> None:
         """Abort snapshot transfers that cannot keep up with the growth of the log.
 
         The leader must keep all entries after a snapshot that it is sending. During a slow
         transfer, the log would grow without bound and the follower would never catch up. The
-        follower receives a newer snapshot later.
+        follower receives a newer snapshot after ``RETRY_S``.
 
         Args:
             log_bytes: Number of bytes by which the log exceeds the most that a leader keeps for a
                 lagging follower. A transfer is aborted if it has sent less than half this many
                 bytes.
-
-        Returns:
-            Whether any transfer was aborted.
         """
         slow = [node for node, out in self._outgoing.items() if 2 * out.sent < log_bytes]
         for node in slow:
+            mark("slow snapshot transfer aborted")
+            self._resume_at = self._runtime.now() + RETRY_S
             _logger.warning(
                 "snapshot transfer aborted: write rate exceeds transfer rate",
                 group=self._id,
                 peer=node,
             )
             self.stop(node)
-        return bool(slow)
 
     async def store(self) -> None:
         """Write a snapshot of the current state to disk and compact the log."""

@@ -13,6 +13,7 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.config import memory
 from raftcache.native import ENABLED
+from raftcache.raft.snapshot_transfer import RETRY_S
 from tests.support.cluster.stage import Stage
 
 MB = 1024**2
@@ -94,6 +95,21 @@ def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
         if leader.followers["n3"].match > leader.log.last_index - 20:
             break
         stage.wait(0.002)
+
+
+def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
+    stage = make_stage()
+    stage.cluster.crash("n3", power=False)
+    write(stage, 200)
+    retain(stage, "n1", 2 * RESERVE)
+    stage.cluster.network.delay("n3", "n1", 0.02)
+    stage.cluster.start("n3")
+    snapshots = stage.node().replicas[0].raft.snapshots
+    stage.until(lambda: snapshots.sent > 0)
+    stage.wait(4 * RETRY_S)
+    assert 1 < snapshots.sent <= 5
+    stage.node().reserve.allocated_bytes = None
+    stage.until(lambda: len(stage.node("n3").hosted[0].machine.cache) == 200)
 
 
 @pytest.mark.parametrize("groups", [1, 3])
