@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.records import StringRecord
@@ -30,14 +29,11 @@ from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import evaluation, replica
 from raftcache.cluster.replica.replica import Replica
 from raftcache.runtime.counters import GroupMetrics
+from tests.support.cache.overlay import call
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.support.resp.simulated_client import Client
 
 OK = Result(Status.OK, value=b"+OK\r\n")
-
-
-def call(name: str, *args: bytes) -> Any:
-    return operation_for(COMMANDS_BY_NAME[name], args)
 
 
 def submit(stage: Stage, via: str, *ops: Any, timeout_s: float = TIMEOUT_S) -> list[Result]:

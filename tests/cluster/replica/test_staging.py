@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.overlay import Overlay
@@ -15,6 +14,7 @@ from raftcache.cache.ops import Atomic, Eval, Get, Prepare, Result, Set, Status
 from raftcache.cache.types import runs
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import replica
+from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -27,10 +27,6 @@ def small_stages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staging, "STAGE_ITEMS", 4)
     monkeypatch.setattr(runs, "RUN_ITEMS", 2)
     monkeypatch.setattr(replica, "APPLY_STEP_S", 0)
-
-
-def call(name: str, *args: bytes) -> Any:
-    return operation_for(COMMANDS_BY_NAME[name], args)
 
 
 def submit(stage: Stage, via: str, op: Any, deadline_type: type[float] = float) -> list[Result]:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Get, Incr, Result, Status
 from raftcache.cluster.batches import final_deadline
 from raftcache.cluster.replica import evaluation, large_replies, replica
+from tests.support.cache.overlay import call
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 
 
@@ -21,10 +21,6 @@ def one_command_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_machine, "MAX_READ_WORK", 1)
     monkeypatch.setattr(evaluation, "MAX_EVALUATION_OPERATIONS", 1)
     monkeypatch.setattr(evaluation, "MAX_HOLD_S", 0.0)
-
-
-def call(name: str, *args: bytes) -> Any:
-    return operation_for(COMMANDS_BY_NAME[name], args)
 
 
 def submit(stage: Stage, via: str, ops: list[Any], timeout_s: float = TIMEOUT_S) -> list[Any]:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import execute
 from raftcache.cache.ops import Atomic, Get, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
@@ -14,6 +13,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.overlay import KeyReader
 from raftcache.server.resp.plans import CHUNK_KEYS
+from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 
@@ -21,10 +21,6 @@ TIMEOUT_S = 2.0
 SLOW_S = 12.0
 """Duration of the slow step, which exceeds the default timeout."""
 FAILED = (Status.UNAVAILABLE, Status.UNKNOWN)
-
-
-def call(name: str, *args: bytes) -> Any:
-    return operation_for(COMMANDS_BY_NAME[name], args)
 
 
 def copy_slowly(

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from typing import Any
 
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.commands.replies import resolve_placeholders
+from raftcache.cache.commands.spec import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine.overlay import evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import LogCommand, Op, Prepare, Result, Status, encode_command
+
+
+def call(name: str, *args: bytes) -> Any:
+    """Return the operation for the Redis command ``name``."""
+    return operation_for(COMMANDS_BY_NAME[name], args)
 
 
 def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Result]]:
