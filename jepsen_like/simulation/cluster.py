@@ -351,6 +351,9 @@ class SimNode(Node):
             handle = partial(self._handle_forwarding, getattr(self.router, handler))
             setattr(self.router, handler, handle)
         self.router.submit = partial(self._submit_with_faults, self.router.submit)  # type: ignore[method-assign]
+        forwarder = self.router.forwarder
+        timed = partial(self._time_fragments, forwarder._forward_in_fragments)
+        forwarder._forward_in_fragments = timed  # type: ignore[method-assign]
         cluster.observer.on_node(self)
 
     @property
@@ -393,6 +396,14 @@ class SimNode(Node):
     ) -> None:
         self._sim.observer.on_forwarding(self, sender, message)
         handle(sender, message)
+
+    def _time_fragments(self, forward: Callable[..., Iterator[Any]], *args: Any) -> Iterator[Any]:
+        """Yield the messages of a large forwarded request, and record how long each one takes."""
+        scheduler = self._sim.scheduler
+        for message in forward(*args):
+            started_at = scheduler.now
+            yield message
+            self._sim.sent_fragments.append((self.name, started_at, scheduler.now))
 
     @property
     def members_on_disk(self) -> MembershipState:
@@ -747,6 +758,11 @@ class Cluster:
         """The settings with which each node was started, with one item per process start."""
         self.min_members = size
         """Smallest number of members that the cluster has had so far."""
+        self.sent_fragments: list[tuple[str, float, float]] = []
+        """The sender, start time and end time of each fragment of a large forwarded request.
+
+        The timeout of a request is suspended while its fragments are being sent.
+        """
         self.late_retries: list[bytes] = []
         """Idempotency keys of retried idempotent writes that were applied a second time.
 

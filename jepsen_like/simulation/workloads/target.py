@@ -151,8 +151,13 @@ class SimTarget(ClientHost):
             yield
         except RequestTimeout as error:
             since = self._scheduler.now - error.seconds
+            suspended_s = sum(
+                end - start
+                for sender, start, end in self._cluster.sent_fragments
+                if sender == node and start >= since
+            )
             # Each command of a pipeline has its own timeout.
-            overdue = error.seconds >= HANG_S * error.requests
+            overdue = error.seconds - suspended_s >= HANG_S * error.requests
             if overdue and self.is_healthy(node, since) and not self._may_be_extended():
                 self._scheduler.violation(
                     "request hung", f"{description} on {node}, pending since {since:.6f}"

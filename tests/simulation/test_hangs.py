@@ -1,0 +1,32 @@
+"""Tests of the check that a healthy node replies within the request timeout."""
+
+from __future__ import annotations
+
+import pytest
+
+from jepsen_like.clients.host import HANG_S
+from jepsen_like.clients.target import RequestTimeout
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.workloads.target import SimTarget
+
+
+@pytest.mark.parametrize(
+    ("fragment", "hung"),
+    [
+        pytest.param(("n1", 9.0, 9.2), False, id="explains the delay"),
+        pytest.param(("n1", 9.0, 9.05), True, id="too short"),
+        pytest.param(("n1", 1.0, 9.2), True, id="earlier request"),
+        pytest.param(("n2", 9.0, 9.2), True, id="other node"),
+    ],
+)
+def test_hang_check_excludes_only_the_time_spent_sending_fragments(
+    fragment: tuple[str, float, float], hung: bool
+) -> None:
+    scheduler = Scheduler("hangs")
+    cluster = Cluster(scheduler, 3, 1, durable_mode=False)
+    cluster.sent_fragments.append(fragment)
+    scheduler.run(10.0)
+    with pytest.raises(RequestTimeout), SimTarget(cluster).detect_hang("n1", "SET"):
+        raise RequestTimeout(HANG_S + 0.1, 1)
+    assert bool(scheduler.violations) is hung
