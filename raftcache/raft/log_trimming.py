@@ -53,14 +53,17 @@ def trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
     A leader makes two exceptions. For a connected follower that lags, it keeps up to
     ``log_lag_bytes``, unless the follower needs entries that are already gone. For a follower that
     is receiving a snapshot, it keeps all entries after the snapshot, as long as the transfer is at
-    least half as fast as the log's growth.
+    least half as fast as the log's growth. That allowance continues after the transfer, because the
+    follower would otherwise need another snapshot immediately.
     """
     log, snapshots = group.log, group.snapshots
     lag_bytes = group.options.log_lag_bytes or 4 * group.options.log_retention_bytes
     snapshots.abort_slow(log.bytes - lag_bytes)
     pinned, awaited = snapshots.pinned_index, not group.is_leader
     group.replication.flush_deferred()
-    if group.is_leader and log.bytes < lag_bytes:
+    if log.bytes < lag_bytes:
+        snapshots.catch_up_bytes = 0
+    if group.is_leader and log.bytes < lag_bytes + snapshots.catch_up_bytes:
         connected, followers = group.network.connected, group.followers.values()
         reached = [max(each.match, each.installed) for each in followers if connected(each.node)]
         needed = [index for index in reached if index >= log.first_index]

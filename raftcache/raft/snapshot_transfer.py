@@ -40,6 +40,8 @@ RETRY_S: Final = 0.5
 """Delay before the next transfer, after a follower has failed to install a snapshot or the leader
 has aborted a transfer to free memory.
 """
+LOG_BYTES_PER_SENT_BYTE: Final = 2
+"""Additional log that the leader may retain for a follower, per snapshot byte sent to it."""
 _NEVER: Final = -1e18
 
 _logger = structlog.get_logger()
@@ -132,6 +134,10 @@ class SnapshotTransfer:
         """Number of snapshots of this replica's own state that are being written to disk."""
         self.progress_bytes = 0
         """Bytes read from this replica's snapshots since the node last reset this counter."""
+        self.catch_up_bytes = 0
+        """Additional log bytes that may be retained for followers that have just installed a
+        snapshot. ``log_trimming`` resets this when the log is within its normal limit again.
+        """
         self.peak_bytes = 0
         """Peak size of the state machine, in bytes, since the last snapshot to disk began.
 
@@ -272,6 +278,7 @@ class SnapshotTransfer:
                 # The snapshot is installed. The acknowledgment may still be waiting for the
                 # follower's disk.
                 self._replication.on_snapshot_installed(node, out.index)
+                self.catch_up_bytes = LOG_BYTES_PER_SENT_BYTE * out.sent
             self.stop(node)
         else:
             out.acknowledged = max(out.acknowledged, message.offset)
@@ -294,8 +301,8 @@ class SnapshotTransfer:
                 lagging follower. A transfer is aborted if it has sent less than half this many
                 bytes.
         """
-        slow = [node for node, out in self._outgoing.items() if 2 * out.sent < log_bytes]
-        for node in slow:
+        min_sent = log_bytes / LOG_BYTES_PER_SENT_BYTE
+        for node in [node for node, out in self._outgoing.items() if out.sent < min_sent]:
             mark("slow snapshot transfer aborted")
             self._resume_at = self._runtime.now() + RETRY_S
             _logger.warning(

@@ -306,6 +306,27 @@ def test_snapshot_is_durable_before_acknowledgment() -> None:
         c.converge()
 
 
+@pytest.mark.parametrize("stalls", [False, True])
+def test_entries_written_during_transfer_are_kept_until_follower_stalls(stalls: bool) -> None:
+    c = RaftCluster(options=RaftOptions(log_retention_bytes=200, max_append_bytes=100))
+    leader, _ = make_far_behind(c)
+    hold_all_chunks(c, leader)
+    c.held = {("a", leader.name)}
+    for _ in range(12):  # more than the leader normally keeps for a lagging follower
+        c.write(leader.name, b"x" * 100)
+    c.until(lambda: c["a"].group.snapshots.received == 1)
+    c.held = {(leader.name, "a")}
+    c.until(lambda: not leader.group.snapshots.active)
+    for _ in range(50 if stalls else 0):
+        c.write(leader.name, b"x" * 100)
+    c.run_for(0.1)
+    kept = leader.raft_log.first_index <= leader.group.followers["a"].installed
+    assert kept is not stalls
+    c.held = set()
+    c.converge()
+    assert stalls or leader.group.snapshots.sent == 1
+
+
 def test_snapshots_are_taken_lazily() -> None:
     """Chunks are produced as they are sent, while later entries are applied."""
     c = RaftCluster(options=RaftOptions(log_retention_bytes=200, snapshot_window_bytes=128))
