@@ -45,6 +45,12 @@ def trim(group: RaftGroup) -> None:
         )
     if log.bytes > max_bytes * SLACK:
         trim_to_limit(group, max_bytes)
+    if snapshots.catch_up_bytes and log.bytes < _lag_bytes(group):
+        snapshots.catch_up_bytes = 0
+
+
+def _lag_bytes(group: RaftGroup) -> int:
+    return group.options.log_lag_bytes or 4 * group.options.log_retention_bytes
 
 
 def trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
@@ -53,17 +59,16 @@ def trim_to_limit(group: RaftGroup, max_bytes: int) -> None:
     A leader makes two exceptions. For a connected follower that lags, it keeps up to
     ``log_lag_bytes``, unless the follower needs entries that are already gone. For a follower that
     is receiving a snapshot, it keeps all entries after the snapshot, as long as the transfer is at
-    least half as fast as the log's growth. That allowance continues after the transfer, because the
-    follower would otherwise need another snapshot immediately.
+    least half as fast as the log's growth. After the transfer, the limit stays higher by twice the
+    snapshot's size until the log is below ``log_lag_bytes`` again. A full memory reserve overrides
+    both exceptions (see ``abandon_followers``).
     """
     log, snapshots = group.log, group.snapshots
-    lag_bytes = group.options.log_lag_bytes or 4 * group.options.log_retention_bytes
+    lag_bytes = _lag_bytes(group) + snapshots.catch_up_bytes
     snapshots.abort_slow(log.bytes - lag_bytes)
     pinned, awaited = snapshots.pinned_index, not group.is_leader
     group.replication.flush_deferred()
-    if log.bytes < lag_bytes:
-        snapshots.catch_up_bytes = 0
-    if group.is_leader and log.bytes < lag_bytes + snapshots.catch_up_bytes:
+    if group.is_leader and log.bytes < lag_bytes:
         connected, followers = group.network.connected, group.followers.values()
         reached = [max(each.match, each.installed) for each in followers if connected(each.node)]
         needed = [index for index in reached if index >= log.first_index]

@@ -278,7 +278,7 @@ class SnapshotTransfer:
                 # The snapshot is installed. The acknowledgment may still be waiting for the
                 # follower's disk.
                 self._replication.on_snapshot_installed(node, out.index)
-                self.catch_up_bytes = LOG_BYTES_PER_SENT_BYTE * out.sent
+                self.catch_up_bytes = max(self.catch_up_bytes, LOG_BYTES_PER_SENT_BYTE * out.sent)
             self.stop(node)
         else:
             out.acknowledged = max(out.acknowledged, message.offset)
@@ -293,13 +293,13 @@ class SnapshotTransfer:
         """Abort snapshot transfers that cannot keep up with the growth of the log.
 
         The leader must keep all entries after a snapshot that it is sending. During a slow
-        transfer, the log would grow without bound and the follower would never catch up. The
-        follower receives a newer snapshot after ``RETRY_S``.
+        transfer, the log would grow without bound and the follower would never catch up. After
+        an abort, the group starts no transfer for ``RETRY_S``.
 
         Args:
             log_bytes: Number of bytes by which the log exceeds the most that a leader keeps for a
-                lagging follower. A transfer is aborted if it has sent less than half this many
-                bytes.
+                lagging follower. A transfer is aborted if this exceeds ``LOG_BYTES_PER_SENT_BYTE``
+                times the bytes that it has sent.
         """
         min_sent = log_bytes / LOG_BYTES_PER_SENT_BYTE
         for node in [node for node, out in self._outgoing.items() if out.sent < min_sent]:

@@ -307,7 +307,7 @@ def test_snapshot_is_durable_before_acknowledgment() -> None:
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-def test_entries_written_during_transfer_are_kept_until_follower_stalls(stalls: bool) -> None:
+def test_entries_after_snapshot_are_kept_until_follower_stalls(stalls: bool) -> None:
     c = RaftCluster(options=RaftOptions(log_retention_bytes=200, max_append_bytes=100))
     leader, _ = make_far_behind(c)
     hold_all_chunks(c, leader)
@@ -324,7 +324,8 @@ def test_entries_written_during_transfer_are_kept_until_follower_stalls(stalls: 
     assert kept is not stalls
     c.held = set()
     c.converge()
-    assert stalls or leader.group.snapshots.sent == 1
+    assert leader.group.snapshots.sent == 1 + stalls
+    c.until(lambda: not leader.group.snapshots.catch_up_bytes)
 
 
 def test_snapshots_are_taken_lazily() -> None:
