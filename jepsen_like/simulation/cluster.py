@@ -397,13 +397,18 @@ class SimNode(Node):
         self._sim.observer.on_forwarding(self, sender, message)
         handle(sender, message)
 
-    def _time_fragments(self, forward: Callable[..., Iterator[Any]], *args: Any) -> Iterator[Any]:
-        """Yield the messages of a large forwarded request, and record how long each one takes."""
+    def _time_fragments(
+        self, forward: Callable[..., Iterator[Any]], head: Forward, fragments: Any, batch: Batch
+    ) -> Iterator[Any]:
+        """Yield the messages of a large forwarded batch, and update ``Cluster.forwarding_s``."""
         scheduler = self._sim.scheduler
-        for message in forward(*args):
+        for message in forward(head, fragments, batch):
             started_at = scheduler.now
             yield message
-            self._sim.sent_fragments.append((self.name, started_at, scheduler.now))
+            if message is not head and batch.extensible_until and not batch.finished:
+                key, totals = (self.name, batch.extensible_until), self._sim.forwarding_s
+                first_at, total_s = totals.get(key, (started_at, 0.0))
+                totals[key] = first_at, total_s + scheduler.now - started_at
 
     @property
     def members_on_disk(self) -> MembershipState:
@@ -758,10 +763,11 @@ class Cluster:
         """The settings with which each node was started, with one item per process start."""
         self.min_members = size
         """Smallest number of members that the cluster has had so far."""
-        self.sent_fragments: list[tuple[str, float, float]] = []
-        """The sender, start time and end time of each fragment of a large forwarded request.
+        self.forwarding_s: dict[tuple[str, float], tuple[float, float]] = {}
+        """The time of each large batch's first fragment, and the seconds spent sending fragments.
 
-        The timeout of a request is suspended while its fragments are being sent.
+        The batch's timeout is suspended for that long. The key is the sender and the batch's
+        ``extensible_until``, which is the same for all attempts.
         """
         self.late_retries: list[bytes] = []
         """Idempotency keys of retried idempotent writes that were applied a second time.

@@ -127,11 +127,13 @@ def test_keyspace_state_edit_keeps_key_with_delayed_expiry() -> None:
     assert state.value(b"key") == b"2"
 
 
-@pytest.mark.parametrize(("expires_s", "aborts"), [(b"99", {True, False}), (b"103", {True})])
+@pytest.mark.parametrize(
+    ("option", "aborts"), [(b"EXAT 99", {True, False}), (b"EXAT 103", {True}), (b"PX 1", {True})]
+)
 def test_watch_may_miss_only_a_key_that_may_have_expired_before_its_creation(
-    expires_s: bytes, aborts: set[bool]
+    option: bytes, aborts: set[bool]
 ) -> None:
-    requests = [(100, b"WATCH k"), (100, b"SET k v EXAT " + expires_s)]
+    requests = [(100, b"WATCH k"), (100, b"SET k v " + option)]
     requests += [(110, b"GET k"), (110, b"MULTI"), (110, b"EXEC")]
     states = [KeyspaceState()]
     for time, request in requests:

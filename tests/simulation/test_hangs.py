@@ -12,20 +12,20 @@ from jepsen_like.simulation.workloads.target import SimTarget
 
 
 @pytest.mark.parametrize(
-    ("fragment", "hung"),
+    ("sender", "start", "seconds", "hung"),
     [
-        pytest.param(("n1", 9.0, 9.2), False, id="explains the delay"),
-        pytest.param(("n1", 9.0, 9.05), True, id="too short"),
-        pytest.param(("n1", 1.0, 9.2), True, id="earlier request"),
-        pytest.param(("n2", 9.0, 9.2), True, id="other node"),
+        pytest.param("n1", 9.0, 0.2, False, id="explains the delay"),
+        pytest.param("n1", 9.0, 0.07, True, id="too short"),
+        pytest.param("n1", 1.0, 8.2, True, id="earlier request"),
+        pytest.param("n2", 9.0, 0.2, True, id="other node"),
     ],
 )
 def test_hang_check_excludes_only_the_time_spent_sending_fragments(
-    fragment: tuple[str, float, float], hung: bool
+    sender: str, start: float, seconds: float, hung: bool
 ) -> None:
     scheduler = Scheduler("hangs")
     cluster = Cluster(scheduler, 3, 1, durable_mode=False)
-    cluster.sent_fragments.append(fragment)
+    cluster.forwarding_s = {(sender, batch): (start, seconds) for batch in range(2)}
     scheduler.run(10.0)
     with pytest.raises(RequestTimeout), SimTarget(cluster).detect_hang("n1", "SET"):
         raise RequestTimeout(HANG_S + 0.1, 1)

@@ -365,7 +365,7 @@ class KeyspaceState:
             else:
                 self.remove(key)
         # Only WATCH can distinguish a key that was never created from one that expired immediately.
-        elif old is None and expiry and expiry.earliest <= self.interval.end:
+        elif old is None and expiry and expiry.unix_ms and expiry.earliest <= self.interval.end:
             watched = any(self.qualify(key) in each.watched for each in self.sessions.values())
             if watched and self.maybe():
                 del self.keys[key]

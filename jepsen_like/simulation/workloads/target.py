@@ -151,13 +151,14 @@ class SimTarget(ClientHost):
             yield
         except RequestTimeout as error:
             since = self._scheduler.now - error.seconds
-            suspended_s = sum(
-                end - start
-                for sender, start, end in self._cluster.sent_fragments
+            # The request's batch is unknown, so allow for the slowest candidate.
+            suspended_s = [
+                seconds
+                for (sender, _), (start, seconds) in self._cluster.forwarding_s.items()
                 if sender == node and start >= since
-            )
+            ]
             # Each command of a pipeline has its own timeout.
-            overdue = error.seconds - suspended_s >= HANG_S * error.requests
+            overdue = error.seconds - max(suspended_s, default=0) >= HANG_S * error.requests
             if overdue and self.is_healthy(node, since) and not self._may_be_extended():
                 self._scheduler.violation(
                     "request hung", f"{description} on {node}, pending since {since:.6f}"
