@@ -102,6 +102,8 @@ class _CrossGroupEvaluation:
         """
         installed = model.copy()
         installed.on_valid_effects = None
+        # The group may still vote no for lack of memory. The model checks that vote separately.
+        installed.settings = replace(model.settings, budget_bytes=0)
         installed.evaluate(part)
         for key in keys_of(part):
             self.keys[key] = model.entries.get(key), installed.entries.get(key), model.time_ms
