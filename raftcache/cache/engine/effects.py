@@ -63,7 +63,7 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
             extension.
     """
     table = cache.table
-    shift = table.version - op.version
+    shift, emitted = table.version - op.version, len(table.events or ())
     count = len(op.changes) if not (shift or large) and _install_in_c(cache, sessions, op) else None
     if count is None:
         if not is_current(cache, sessions, op):
@@ -78,7 +78,7 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
         if count := len(changes):
             apply_changes(cache, changes)
     if op.events:
-        cache.emit_events(op.events)
+        cache.emit_transaction_events(op.events, emitted)
     if count and table.used > table.budget:  # the changes alone may exceed the budget
         table.evict(count)
     for use in op.sessions:

@@ -274,9 +274,10 @@ class Participant:
         def expired(entry: Entry) -> bool:
             return 0 < entry.deadline <= now_ms
 
+        emitted = len(cache.table.events or ())
         if not cache.commit(changes):
             apply_changes(cache, {k: None if e is None or expired(e) else e for k, e in changes})
-        cache.emit_events(transaction.events)
+        cache.emit_transaction_events(transaction.events, emitted)
         cache.emit_events(("expired", key) for key, entry in changes if entry and expired(entry))
         cache.table.evict(len(changes))  # the budget may have shrunk since the vote
         if transaction.session is not None:

@@ -368,6 +368,26 @@ class Cache:
         if self.table.events is not None:
             self.table.events += events
 
+    def emit_transaction_events(self, events: Sequence[Event], since: int) -> None:
+        """Emit the notifications of a transaction whose changes were just stored.
+
+        A command can cause a notification without changing its key. If storing the changes has
+        evicted such a key, ``evicted`` must still be its last notification.
+
+        Args:
+            since: The length of ``table.events`` before the changes were stored.
+        """
+        emitted = self.table.events
+        if emitted is None:
+            return
+        removals = emitted[since:]
+        keys = {key for _, key in events} if removals else ()
+        early, late = list[Event](), list[Event]()
+        for name, key in removals:
+            is_last = name == "evicted" and key in keys and self.table.find(key) is None
+            (late if is_last else early).append((name, key))
+        emitted[since:] = [*early, *events, *late]
+
     def raise_version(self, version: int) -> None:
         """Raise the version counter to at least ``version``, so that later changes get higher
         versions.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.keyspace.table import DEFAULT_TABLE
 from raftcache.cache.ops import Atomic, Configure, Decide, Incr, LogCommand, Prepare, Set
+from tests.support.cache.overlay import apply, call
 
 
 def configure(budget_bytes: int) -> Configure:
@@ -37,3 +40,16 @@ def test_notifications_of_effects_precede_eviction_of_their_key() -> None:
     overlay.evaluate(Set(b"k", bytes(1000)))
     effects = overlay.effects()
     assert events_of(machine, configure(500), effects) == ["new", "set", "evicted"]
+
+
+@pytest.mark.parametrize("cross_group", [False, True])
+def test_notification_for_unchanged_key_precedes_its_eviction(cross_group: bool) -> None:
+    machine = Machine()
+    create = call("xgroup", b"create", b"stream", b"group", b"0", b"MKSTREAM")
+    apply(machine, LogCommand(1, (), (configure(1200), create)))
+    op = Atomic((call("xgroup", b"setid", b"stream", b"group", b"0"), Set(b"k", bytes(1000))))
+    two_phases = Prepare(b"t", ((0, 100), (1, 100)), 100, op), Decide(b"t", 100, True)
+    machine.cache.table.events = []
+    apply(machine, LogCommand(1, (), two_phases if cross_group else (op,)))
+    events = [event for event, _ in machine.cache.table.events]
+    assert events == ["xgroup-setid", "new", "set", "evicted"]
