@@ -20,6 +20,7 @@ WRITES: dict[str, tuple[tuple[bytes | str, ...], ...]] = {
     "pipeline": (("SET", "n", "1"), ("INCR", "n"), ("APPEND", "n", "0")),
     "cross-group": (("MSET", "n", "1", "m", "1", "o", "1"),),
     "transaction": (("MULTI",), ("INCR", "n"), ("EXEC",)),
+    "blocking": (("BLPOP", "list", "0"),),
     "script": (("EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"),),
 }
 
@@ -82,6 +83,20 @@ def test_rejected_transaction_keeps_selected_database(
     assert admin.pipeline(("GET", "n")) == [b"$1\r\n7\r\n"]
 
 
+@pytest.mark.parametrize(
+    "command", ["SMOVE %b %b a", "RPOPLPUSH %b %b", "LMPOP 2 %b %b LEFT", "BLPOP %b %b 0"]
+)
+def test_cross_group_move_or_pop_times_out_with_its_pipeline(command: str) -> None:
+    stage = Stage(size=1, groups=2, durable=False)
+    admin, source = Client(stage, "n1"), stage.key_of(0)
+    admin.pipeline(("SADD" if "SMOVE" in command else "RPUSH", source, "a"))
+    client = admin.another()
+    pause(admin)
+    client.send(("INCR", "n"), tuple((command.encode() % (source, stage.key_of(1))).split()))
+    assert all(reply.startswith(REJECTED) for reply in client.replies(2))
+    assert admin.pipeline(("EXISTS", source)) == [b":1\r\n"]
+
+
 def test_half_closed_client_gets_replies_unless_paused(stage: Stage) -> None:
     admin = Client(stage, "n1")
     client = admin.another()
@@ -106,3 +121,11 @@ def test_progressing_pipeline_does_not_time_out() -> None:
     replies = client.pipeline(*[("INCR", "n"), ("DBSIZE",)] * count)[::2]
     assert replies == [b":%d\r\n" % number for number in range(1, count + 1)]
     assert stage.scheduler.now - started > 2 * timeout_s
+
+
+def test_time_spent_blocked_does_not_count_toward_the_next_timeout(stage: Stage) -> None:
+    client = Client(stage, "n1")
+    client.send(("BLPOP", "list", str(TIMEOUT_S + 1)), *[("BLPOP", "list", "0")] * 2)
+    stage.wait(2 * TIMEOUT_S + 2)
+    client.another().pipeline(("RPUSH", "list", "a", "b"))
+    assert [reply[:3] for reply in client.replies(3)] == [b"*-1", b"*2\r", b"*2\r"]

@@ -65,8 +65,11 @@ def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
         planned: The plan to return if the command does not block and all its keys are in one group.
     """
     spec, arguments = COMMANDS_BY_NAME[args[0].lower().decode()], args[1:]
-    attempt = CommandAttempt(session, spec, arguments)
+    arrived = session.connection.arrival.since if session.connection else None
+    attempt = CommandAttempt(session, spec, arguments, arrived or None)
     condition = _block_condition(spec, arguments) if "blocking" in spec.flags else None
+    if spec.writes:
+        attempt.check_deadline()
     if condition is not None and session.connection is not None:
         if len(attempt.keys) > MAX_BLOCKING_KEYS:
             raise RedisError(

@@ -53,15 +53,22 @@ class CommandAttempt:
     Args:
         spec: The command's declaration.
         arguments: The arguments after the command name.
+        since: Monotonic time from which the timeout is measured. The default is now.
     """
 
-    def __init__(self, session: Session, spec: CommandSpec, arguments: Sequence[bytes]) -> None:
+    def __init__(
+        self,
+        session: Session,
+        spec: CommandSpec,
+        arguments: Sequence[bytes],
+        since: float | None = None,
+    ) -> None:
         assert spec.find_keys is not None
         self._session, self._backend = session, session.backend
         self._spec, self._arguments = spec, arguments
         self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
-        self._deadline = self._backend.deadline()
+        self._deadline = self._backend.deadline(since)
 
     def reply(self) -> SubSteps[bytes]:
         """Run the command and return its reply.
@@ -76,6 +83,11 @@ class CommandAttempt:
                 render_call((yield from self._execute(self.make_op(*self._arguments))))
             )
         return (yield from _CROSS_GROUP_METHODS[self._spec.cross_group](self))
+
+    def check_deadline(self) -> None:
+        """Raise a ``CLUSTERDOWN`` error if the command has timed out before it could start."""
+        if not self._before_deadline:
+            checked(Result(Status.UNAVAILABLE))
 
     # -- operations
 
