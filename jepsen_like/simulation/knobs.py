@@ -22,6 +22,7 @@ from itertools import product
 from typing import Final
 
 from jepsen_like.simulation.marks import is_within
+from raftcache.cache.engine import staging
 from raftcache.cluster.replica import evaluation, replica
 from raftcache.native import core
 
@@ -244,9 +245,11 @@ THROUGHPUT_KNOBS: Final = {
         (replica, "MAX_ENTRY_WORK"),
         (replica, "MAX_ENTRY_BYTES"),
         (evaluation, "MAX_EVALUATION_OPERATIONS"),
+        (staging, "STAGE_BYTES"),
+        (staging, "STAGE_ITEMS"),
     )
 }
-"""Production values of the limits that determine how many operations a log entry contains.
+"""Production values of the limits that determine how much data a log entry contains.
 
 With the reduced values and slow simulated hardware, a group commits only about 25 operations per
 second, which is less than the clients send. Like a fault, such an overload must end before the

@@ -88,15 +88,16 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
     The kinds are 0 for a change, 1 for a read, 2 for a missed key and 3 for a keyspace
     notification.
     """
+    limit = STAGE_BYTES  # the simulator can change the constant while this generator is suspended
     for change in op.changes:
         size = change_bytes(change)
-        if not change.kind or size <= STAGE_BYTES:
+        if not change.kind or size <= limit:
             yield 0, change, size
             continue
         empty = (b"",) * len(change.splices)
         for part, splices in enumerate(change.splices):
-            for start in range(0, len(splices), STAGE_BYTES):
-                chunk = splices[start : start + STAGE_BYTES]
+            for start in range(0, len(splices), limit):
+                chunk = splices[start : start + limit]
                 yield (
                     0,
                     replace(change, splices=(*empty[:part], chunk, *empty[part + 1 :])),
