@@ -10,7 +10,7 @@ The node takes increasingly drastic measures as the reserve fills:
    are complete and their followers have caught up. Like the proposal quota of CockroachDB, this
    prevents an endless series of snapshots. Writes are not delayed for a stalled consumer.
 3. When the reserve is full, it aborts snapshot transfers and backups, and drops the entries of
-   lagging followers.
+   lagging followers. Writes wait for snapshots to the local disk and for deleted data to be freed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ retaining entries for a lagging replica.
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
 """Minimum progress of snapshots, backups and lagging replicas, in bytes per second.
 
-Below this rate they count as stalled, and writes are not throttled to let them finish.
+Below this rate they count as stalled, and writes are not throttled to let them finish. The
+exception is a snapshot to the local disk while the reserve is full.
 """
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
@@ -115,7 +116,7 @@ class MemoryReserve:
                 self.abort_backups()
                 for replica in replicas:
                     replica.raft.state_check.cancel()
-        self._throttle(replicas, used, now)
+        self._throttle(replicas, used, retained, now)
         self._request_snapshot(replicas)
 
     def _free_deleted(self, replicas: list[Replica]) -> int:
@@ -158,9 +159,12 @@ class MemoryReserve:
                     break
         return total
 
-    def _throttle(self, replicas: list[Replica], used: int, now: float) -> None:
-        """Decide which groups must delay writes, given that ``used`` bytes of the reserve are in
-        use.
+    def _throttle(self, replicas: list[Replica], used: int, retained: int, now: float) -> None:
+        """Decide which groups must delay writes.
+
+        Args:
+            used: Usage of the reserve, in bytes.
+            retained: The part of ``used`` that is not in the Raft logs.
         """
         low, large = LOW * self.limit, LARGE_LOG * self.limit
         streamed = trimmed = 0
@@ -186,8 +190,9 @@ class MemoryReserve:
         for replica in replicas:
             raft = replica.raft
             if raft.snapshots.storing or replica.machine.cache.discarded:
-                # This work cannot be aborted, and depends on no other node.
-                throttled = delay or (used > self.limit and progressing)
+                # This work cannot be aborted, and depends on no other node. However slow it is,
+                # only delaying writes limits the memory that it retains.
+                throttled = delay or (used > self.limit and (progressing or retained > 0))
             elif raft.is_leader:
                 throttled = delay and (_retains(replica) or raft.log.memory > large)
             else:

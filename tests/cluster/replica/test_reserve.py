@@ -8,7 +8,7 @@ import itertools
 
 import pytest
 
-from raftcache.cache.ops import Set, Status
+from raftcache.cache.ops import Clear, Result, Set, Status
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.config import memory
@@ -195,3 +195,34 @@ def test_shrunk_group_takes_a_snapshot_when_a_restart_would_not_fit() -> None:
     raft = stage.node().replicas[0].raft
     raft.snapshots.peak_bytes = 14 * MB
     stage.until(lambda: raft.snapshots.peak_bytes < MB)
+
+
+@pytest.mark.parametrize("work", ["snapshot", "deletion"])
+def test_full_reserve_delays_writes_until_slow_local_work_ends(
+    work: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = make_stage(durable=True)
+    write(stage, 5)
+    node, results = stage.node(), list[Result]()
+    replica, resumed = node.replicas[0], node.runtime.future()
+
+    async def store_slowly(*_: object) -> bool:
+        await resumed
+        return False
+
+    with monkeypatch.context() as patch:
+        if work == "snapshot":
+            patch.setattr(replica.raft.log, "store_snapshot", store_slowly)
+            node.runtime.spawn(replica.raft.snapshots.store(), "snapshot")
+        else:
+            patch.setattr(type(replica.machine), "reclaim", lambda *_: None)
+            stage.submit(Clear(), 0)
+        stage.wait(3.0)
+        node.reserve.allocated_bytes = lambda: 12 * MB + 2 * RESERVE
+        stage.wait(0.1)
+        node.submit((Set(b"key", VALUE),), node.now() + 5.0, results.extend)
+        stage.wait(2 * reserve.MAX_DELAY_S)
+        assert not results
+    resumed.set_result(None)
+    stage.until(lambda: bool(results))
+    assert results[0].status is Status.CREATED
