@@ -18,6 +18,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import structlog
+
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
 from raftcache.config import Settings
@@ -39,8 +41,8 @@ retaining entries for a lagging replica.
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
 """Minimum progress of snapshots, backups and lagging replicas, in bytes per second.
 
-Below this rate they count as stalled, and writes are not throttled to let them finish. The
-exception is a snapshot to the local disk while the reserve is full.
+Below this rate they count as stalled, and writes are not throttled to let them finish. A full
+reserve still delays writes for a snapshot to the local disk, and for deleted data to be freed.
 """
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
@@ -48,11 +50,17 @@ BACKOFF_S: Final = 10.0
 """Time for which write throttling is suspended after it has failed to keep memory usage within the
 reserve.
 """
+MAX_STALL_S: Final = 2.0
+"""Time for which a leader delays writes for a stalled local snapshot before it transfers
+leadership.
+"""
 MAX_FREE_STEPS: Final = 32
 """Maximum number of steps in which deleted data is freed per call of ``on_timer``.
 
 Each step frees ``FREED_PER_TIMER`` entries.
 """
+
+_log = structlog.get_logger()
 
 
 class MemoryReserve:
@@ -91,7 +99,7 @@ class MemoryReserve:
         """Rate at which snapshots, backups and lagging replicas progress, in bytes per second,
         averaged over about 1 second.
         """
-        self._checked_at = self._released_at = self._resume_at = runtime.now()
+        self._checked_at = self._released_at = self._resume_at = self._unstalled_at = runtime.now()
 
     def on_timer(self) -> None:
         """Keep the usage of the memory reserve within its limit.
@@ -117,6 +125,7 @@ class MemoryReserve:
                 for replica in replicas:
                     replica.raft.state_check.cancel()
         self._throttle(replicas, used, retained, now)
+        self._transfer_if_stalled(replicas, now)
         self._request_snapshot(replicas)
 
     def _free_deleted(self, replicas: list[Replica]) -> int:
@@ -201,6 +210,17 @@ class MemoryReserve:
             if throttled:
                 mark("writes throttled to limit log and snapshot memory")
             replica.throttle(throttled)
+
+    def _transfer_if_stalled(self, replicas: list[Replica], now: float) -> None:
+        """Transfer the leadership of groups whose writes wait for a stalled local snapshot."""
+        waiting = [x.raft for x in replicas if x.raft.throttled and x.raft.snapshots.storing]
+        if not waiting or self._rate >= MIN_PROGRESS_BYTES_PER_S:
+            self._unstalled_at = now
+        elif now - self._unstalled_at > MAX_STALL_S:
+            self._unstalled_at = now
+            for raft in waiting:
+                _log.warning("writes delayed: snapshot to disk is too slow", group=raft.id)
+                raft.transfers.begin(None)
 
     def _request_snapshot(self, replicas: list[Replica]) -> None:
         """Request a snapshot of a group that has shrunk, if a restart would need too much memory.

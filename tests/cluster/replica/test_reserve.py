@@ -226,3 +226,22 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
     resumed.set_result(None)
     stage.until(lambda: bool(results))
     assert results[0].status is Status.CREATED
+
+
+def test_stalled_local_snapshot_does_not_make_the_group_unavailable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = make_stage(durable=True)
+    write(stage, 5)
+    node = stage.node()
+    raft, stored = node.replicas[0].raft, node.runtime.future()
+    retain(stage, "n1", 2 * RESERVE)
+    monkeypatch.setattr(raft.log, "store_snapshot", lambda *_: stored)
+    node.runtime.spawn(raft.snapshots.store(), "snapshot")
+    stage.wait(2 * reserve.MAX_STALL_S)
+    for number in range(30):
+        assert stage.set(b"new%d" % number, b"value", "n2").status is Status.CREATED
+        stage.wait(0.5)
+    assert raft.throttled and not raft.is_leader
+    stored.set_result(False)
+    stage.until(lambda: len(node.replicas[0].machine.cache) == 35)
