@@ -196,6 +196,9 @@ class Channels:
         self._arrivals += 1
         order = now + size * YIELD_S_PER_BYTE, self._arrivals
         publisher = _Publisher(order, messages, size, deadline - now, finish, abandoned)
+        if deadline <= now:
+            _reject(publisher)
+            return
         heapq.heappush(self._publishers, publisher)
         self._send_waiting()
 

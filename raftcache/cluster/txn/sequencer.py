@@ -20,7 +20,14 @@ from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
-from raftcache.cluster.batches import DECLINED, Batch, ExtensibleDeadline, FinishCallback, size_of
+from raftcache.cluster.batches import (
+    DEADLINE_TOLERANCE_S,
+    DECLINED,
+    Batch,
+    ExtensibleDeadline,
+    FinishCallback,
+    size_of,
+)
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
@@ -90,6 +97,18 @@ _LOCKED: Final = Result(Status.LOCKED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
+def may_have_timed_out(remaining_s: float, timeout_s: float) -> bool:
+    """Return whether a request that ended ``remaining_s`` before its deadline may have reached its
+    timeout of ``timeout_s``.
+    """
+    return remaining_s <= _expiry_margin_s(timeout_s) + DEADLINE_TOLERANCE_S
+
+
+def _expiry_margin_s(timeout_s: float) -> float:
+    """Return how many seconds before its deadline a transaction with this timeout can fail."""
+    return min(EXPIRY_MARGIN_S, timeout_s / 10)
+
+
 def suits_sequencer(op: Atomic) -> bool:
     """Return whether a cross-group transaction should go to the sequencer, which accepts only small
     write transactions.
@@ -115,7 +134,7 @@ class _Submission:
 
         They all get their results at the same time.
         """
-        self.expires_at = batch.deadline - min(EXPIRY_MARGIN_S, (batch.deadline - now) / 10)
+        self.expires_at = batch.deadline - _expiry_margin_s(batch.deadline - now)
 
     @property
     def extensible(self) -> bool:

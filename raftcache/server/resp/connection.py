@@ -33,9 +33,10 @@ from raftcache.cache.ops import (
     Write,
     mark_indeterminate,
 )
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, RenewedResults, final_deadline
+from raftcache.cluster.batches import RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.epochs import Member
+from raftcache.cluster.txn.sequencer import may_have_timed_out
 from raftcache.native import core
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
@@ -106,6 +107,8 @@ _OVER_REPLY_LIMIT: Final = error(
     "ERR the total reply size exceeds max_response_bytes; this command was not applied"
 )
 _EVALSHA: Final = (b"EVALSHA", b"evalsha")
+_TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
+"""The statuses with which an operation can time out."""
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 """Command names that reveal an HTTP request sent to the Redis port.
 
@@ -316,6 +319,8 @@ class Connection(ClientConnection):
         """Monotonic clock time at which the current batch started."""
         self._deadline = 0.0
         """Deadline for the operations of the current batch."""
+        self._expired = False
+        """Whether the current batch timed out before it started."""
         self._maybe_applied = False
         """Whether an earlier write of the current multi-step command may have been applied.
 
@@ -550,9 +555,8 @@ class Connection(ClientConnection):
         evaluates = False  # whether such a write has a command on a collection
         self.has_sent_request = self.has_sent_request or not self.reserved
         tick = self._tick
-        pause = backend.pause
-        if self._started_at >= self._deadline:
-            pause = None  # the commands have timed out, so reject them without waiting
+        self._expired = self._started_at >= self._deadline
+        pause = None if self._expired else backend.pause  # expired commands fail without waiting
         for args in commands:
             if pause is not None and pause.delays(session, args):
                 if not count:
@@ -752,14 +756,15 @@ class Connection(ClientConnection):
     def _step(self, session: Session, steps: Steps, results: Sequence[Result] | None) -> None:
         """Resume the generator of a multi-step command, and start the work that it yields next.
 
-        The command's timeout restarts whenever the command receives results.
+        The command's timeout restarts after each step, unless that step or an earlier command of
+        the pipeline has timed out.
 
         Args:
             results: The results of the operations that the generator last yielded. This is None
                 when the generator starts, and empty after a delay.
         """
         backend = self._backend
-        if results:
+        if results and not self._expired and not any(x.status in _TIMEOUTS for x in results):
             self._deadline = backend.deadline()
         try:
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
@@ -793,12 +798,13 @@ class Connection(ClientConnection):
                 backend.call_soon(self._step, session, steps, results)
 
         if isinstance(step, RestartTimeout):
-            if self.now() < self._started_at + backend.limits.max_command_time:
+            limit = self._started_at + backend.limits.max_command_time
+            if not self._expired and self.now() < limit:
                 self._deadline = backend.deadline()
             step = None
         if isinstance(step, DeferredPlan):
             resume: Any = partial(backend.call_soon, partial(self._step, session, steps))
-            step.begin(backend.deadline(), resume)
+            step.begin(self._deadline if self._expired else backend.deadline(), resume)
             return
         if not (self._maybe_applied or step is None or isinstance(step, float)):
             self.pending_finish = finish
@@ -843,8 +849,7 @@ class Connection(ClientConnection):
         ops = [op for reply in replies for op in reply.returned]
 
         def finish(results: Sequence[Result]) -> None:
-            if self.now() < final_deadline(results, deadline) - DEADLINE_TOLERANCE_S:
-                self.arrival.reset()
+            self._restart_timeout(results, deadline)
             rest = iter(results)
             for reply in replies:
                 reply.complete(rest)
@@ -864,12 +869,17 @@ class Connection(ClientConnection):
         else:
             backend.call_soon(finish, [Result(Status.UNAVAILABLE)] * len(ops))
 
+    def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
+        """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
+        remaining_s = final_deadline(results, deadline) - self.now()
+        if not may_have_timed_out(remaining_s, self._backend.limits.default_timeout):
+            self.arrival.reset()
+
     def _finish(self, results: Sequence[Result]) -> None:
         """Send the replies of the current batch, given the results of its operations."""
         backend, now = self._backend, self.now()
         seconds, self.session.blocked_s = now - self._started_at - self.session.blocked_s, 0.0
-        if now < final_deadline(results, self._deadline) - DEADLINE_TOLERANCE_S:
-            self.arrival.reset()
+        self._restart_timeout(results, self._deadline)
         for name, count in self._counts.items():
             backend.counters.observe(name, seconds, count)
         if self._batch:

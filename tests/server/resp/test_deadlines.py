@@ -10,6 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
+from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 
@@ -129,3 +130,42 @@ def test_time_spent_blocked_does_not_count_toward_the_next_timeout(stage: Stage)
     stage.wait(2 * TIMEOUT_S + 2)
     client.another().pipeline(("RPUSH", "list", "a", "b"))
     assert [reply[:3] for reply in client.replies(3)] == [b"*-1", b"*2\r", b"*2\r"]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "INCR stalled; BLPOP list 0",
+        "INCR stalled; RPOPLPUSH list other",
+        "INCR stalled; LMPOP 2 list other LEFT",
+        "INCR stalled; EXISTS stalled other; BLPOP list 0",
+        "INCR stalled; XREAD BLOCK 1 STREAMS other 0; LPOP list",
+        "INCR stalled; PUBLISH channel message; LPOP list",
+        "SMOVE set stalled a; INCR stalled; BLPOP list 0",
+        "MSET other 1 stalled 1; LPUSH stalled a; BLPOP list 0",
+    ],
+)
+@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+def test_pipeline_times_out_with_its_first_command(commands: str, native: bool) -> None:
+    stage = Stage(size=1, groups=3, durable=False, native=native)
+    keys = {name: stage.key_of(group) for group, name in enumerate(("list", "other", "stalled"))}
+    keys["set"], client = stage.key_of(0, 1), Client(stage, "n1", front_end(stage, "n1", native))
+    client.pipeline(("RPUSH", keys["list"], "a"), ("SADD", keys["set"], "a"))
+    stage.node().replicas[2].pause()
+    pipeline = [tuple(keys.get(x, x) for x in each.split()) for each in commands.split(";")]
+    client.send(*pipeline)
+    stage.wait(TIMEOUT_S + 1)
+    assert client.data.count(b"\r\n") == len(pipeline)
+    assert client.replies(len(pipeline))[-1].startswith(REJECTED)
+    assert client.pipeline(("LLEN", keys["list"])) == [b":1\r\n"]
+
+
+@pytest.mark.parametrize("command", ["PUBLISH channel message", "FUNCTION FLUSH", "ACL SETUSER u"])
+def test_paused_command_without_keys_is_rejected_at_its_deadline(
+    stage: Stage, command: str
+) -> None:
+    client = Client(stage, "n1")
+    client.pipeline(("CLIENT", "PAUSE", "3600000"))
+    client.send(tuple(command.split()))
+    stage.wait(TIMEOUT_S)
+    assert client.replies(1)[0].startswith(b"-CLUSTERDOWN")

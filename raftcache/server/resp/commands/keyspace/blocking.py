@@ -65,18 +65,15 @@ def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
         planned: The plan to return if the command does not block and all its keys are in one group.
     """
     spec, arguments = COMMANDS_BY_NAME[args[0].lower().decode()], args[1:]
-    arrived = session.connection.arrival.since if session.connection else None
-    attempt = CommandAttempt(session, spec, arguments, arrived or None)
+    attempt = CommandAttempt(session, spec, arguments)
     condition = _block_condition(spec, arguments) if "blocking" in spec.flags else None
-    if spec.writes:
-        attempt.check_deadline()
     if condition is not None and session.connection is not None:
         if len(attempt.keys) > MAX_BLOCKING_KEYS:
             raise RedisError(
                 f"ERR too many keys for a blocking command; the limit is {MAX_BLOCKING_KEYS}"
             )
-        return BlockedCommand(session, spec, arguments, condition).steps()
-    return planned if session.backend.in_one_group(attempt.keys) else attempt.reply()
+        return attempt.start(BlockedCommand(session, spec, arguments, condition).steps())
+    return planned if session.backend.in_one_group(attempt.keys) else attempt.start(attempt.reply())
 
 
 class _BlockCondition(NamedTuple):

@@ -24,7 +24,7 @@ from raftcache.cache.ops import Atomic, Get, Query, Result, Simple, Status
 from raftcache.cluster.batches import FinishCallback, extended, final_deadline
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.server.resp.backend import Backend
-from raftcache.server.resp.plans import DeferredPlan
+from raftcache.server.resp.plans import DeferredPlan, Steps
 from raftcache.server.resp.replies import (
     NULL,
     NULL_ARRAY,
@@ -53,22 +53,15 @@ class CommandAttempt:
     Args:
         spec: The command's declaration.
         arguments: The arguments after the command name.
-        since: Monotonic time from which the timeout is measured. The default is now.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        spec: CommandSpec,
-        arguments: Sequence[bytes],
-        since: float | None = None,
-    ) -> None:
+    def __init__(self, session: Session, spec: CommandSpec, arguments: Sequence[bytes]) -> None:
         assert spec.find_keys is not None
         self._session, self._backend = session, session.backend
         self._spec, self._arguments = spec, arguments
         self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
-        self._deadline = self._backend.deadline(since)
+        self._deadline = self._backend.deadline()
 
     def reply(self) -> SubSteps[bytes]:
         """Run the command and return its reply.
@@ -84,10 +77,17 @@ class CommandAttempt:
             )
         return (yield from _CROSS_GROUP_METHODS[self._spec.cross_group](self))
 
-    def check_deadline(self) -> None:
-        """Raise a ``CLUSTERDOWN`` error if the command has timed out before it could start."""
+    def start(self, steps: Steps) -> Steps:
+        """Run the command's ``steps``, with the timeout measured from the command's arrival.
+
+        Raises:
+            RedisError: The command timed out while it waited for earlier commands or a pause.
+        """
+        if (connection := self._session.connection) is not None:
+            self._deadline = self._backend.deadline(connection.arrival.since or None)
         if not self._before_deadline:
             checked(Result(Status.UNAVAILABLE))
+        return (yield from steps)
 
     # -- operations
 
