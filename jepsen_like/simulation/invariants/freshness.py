@@ -48,6 +48,8 @@ class FreshnessChecker:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._rng = cluster.scheduler.make_rng("questions")
+        self.probing = True
+        """Whether test reads are submitted. Reads from other sources are always checked."""
         self._times: list[list[float]] = [[] for _ in range(cluster.groups)]
         self._indexes: list[list[int]] = [[] for _ in range(cluster.groups)]
         """Log indexes of the applied entries, per group.
@@ -83,6 +85,8 @@ class FreshnessChecker:
 
         The reads may fail, but must not be served from a state that is too stale.
         """
+        if not self.probing:
+            return
         replica, bound_s = node.hosted[group], self._rng.choice(STALENESS_S)
 
         def submit(kind: BatchKind, on_done: AttemptEnded = lambda *_: None) -> None:

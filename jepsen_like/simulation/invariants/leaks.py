@@ -60,6 +60,10 @@ SAMPLE_DELAYS_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
 A node may retain an abandoned transaction for a while. The delays add up to more than that time, so
 that the transaction is not mistaken for a leak.
 """
+DISCARDED_PATH: Final = ".cache.discarded"
+"""Part of the ``Holding.path`` of every resource that is queued to be freed incrementally."""
+RECLAIM_PROGRESS_S: Final = 2.0
+"""Seconds within which a node must free some of its discarded tables and indexes."""
 FLUSH_PROBABILITY: Final = 0.2
 """Fraction of runs that empty the cluster as ``FLUSHALL`` does, instead of deleting each key.
 
@@ -340,13 +344,32 @@ class LeakChecker:
                     del suspects[name]
             if not suspects:
                 return
-        for name, leaks in suspects.items():
-            details = ", ".join(f"{leak.path} = {leak.amount}" for leak in (leaks or {}).values())
+        for name, held in suspects.items():
+            leaks = [*(held or {}).values()]
+            if all(DISCARDED_PATH in x.path for x in leaks) and self._await_reclaim(nodes[name]):
+                remaining = self._excess(nodes[name])
+                leaks = [remaining[x.location] for x in leaks if x.location in remaining]
+            if not leaks:
+                continue
+            details = ", ".join(f"{leak.path} = {leak.amount}" for leak in leaks)
             scheduler.violation(
                 "resource leak",
                 f"{name} still holds resources after all keys were deleted and all clients"
                 f" disconnected: {details}",
             )
+
+    def _await_reclaim(self, node: SimNode) -> bool:
+        """Run while ``node`` keeps freeing discarded objects, and return whether it freed them all.
+
+        With reduced limits (see ``knobs``), this can take longer than ``SAMPLE_DELAYS_S``.
+        """
+        before = math.inf
+        while left := sum(abs(x.amount) for x in self._holdings(node) if DISCARDED_PATH in x.path):
+            if left >= before:
+                return False
+            before = left
+            self._scheduler.run(self._scheduler.now + RECLAIM_PROGRESS_S)
+        return True
 
     def _disconnect_clients(self) -> None:
         """Kill the client process while some connections are in the middle of a request."""

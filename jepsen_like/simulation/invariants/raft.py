@@ -389,11 +389,14 @@ class InvariantChecker(Observer):
     def check_leaks(self) -> None:
         """Run ``LeakChecker.check``, after releasing the results that other checkers refer to.
 
-        A node counts a large result as client memory until its last reference is dropped.
+        A node counts a large result as client memory until its last reference is dropped. Test
+        reads are suspended, because a read in flight during every sample would look like a leak.
         """
         self.freshness.drop_finished_reads()
         self._rpc_replies.drop_finished_reads()
+        self.freshness.probing = False
         self.leaks.check()
+        self.freshness.probing = True
 
     def _check_deadlines(self, node: SimNode) -> None:
         """Check that no request is outstanding past its deadline."""

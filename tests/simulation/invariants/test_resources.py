@@ -16,10 +16,13 @@ import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants import freshness, leaks
 from jepsen_like.simulation.invariants.evaluations import Evaluations
+from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import THROUGHPUT_KNOBS
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
@@ -88,9 +91,9 @@ def test_leak_check_reports_leftover_timers_and_tasks(monkeypatch: pytest.Monkey
         loop.create_task(asyncio.Event().wait())  # noqa: RUF006  (the loop keeps it)
 
     patch_after(monkeypatch, ConnectionLimiter, "acquire", begin)
-    leaks = violation_details("resource leak")
-    assert "timer ConnectionLimiter.stop = " in leaks
-    assert "task Event.wait = " in leaks
+    details = violation_details("resource leak")
+    assert "timer ConnectionLimiter.stop = " in details
+    assert "task Event.wait = " in details
 
 
 @pytest.mark.integration
@@ -99,9 +102,9 @@ def test_leak_check_reports_leftover_file(monkeypatch: pytest.MonkeyPatch) -> No
         node.runtime.disk.create(f"/data/left-{node.random_int()}")
 
     patch_after(monkeypatch, Node, "on_group_change", create)
-    leaks = violation_details("resource leak")
-    assert "file left-N = " in leaks
-    assert "open left-N = " in leaks
+    details = violation_details("resource leak")
+    assert "file left-N = " in details
+    assert "open left-N = " in details
 
 
 @pytest.mark.integration
@@ -183,3 +186,39 @@ def test_recorded_evaluation_does_not_retain_values() -> None:
     del overlay
     gc.collect()
     assert sys.getrefcount(value) == references
+
+
+def idle_cluster(nodes: int) -> tuple[Cluster, InvariantChecker]:
+    """Start a cluster with one group and no workload, and return it with its checkers."""
+    cluster = Cluster(Scheduler(1), nodes, 1, durable_mode=False)
+    invariants = InvariantChecker(cluster)
+    SimTarget(cluster)  # creates the client process
+    cluster.start_all()
+    cluster.scheduler.run(2.0)
+    return cluster, invariants
+
+
+@pytest.mark.parametrize("stuck", [False, True])
+def test_leak_check_waits_only_while_discarded_indexes_shrink(
+    monkeypatch: pytest.MonkeyPatch, stuck: bool
+) -> None:
+    monkeypatch.setattr(replica, "FREED_PER_TIMER", 64)
+    if stuck:
+        monkeypatch.setattr(scan.KeyIndex, "drop", lambda *_: True)
+    cluster, invariants = idle_cluster(1)
+    cache = cluster.nodes["n1"].replicas[0].machine.cache
+    for _ in range(50):
+        list(cache.key_index().steps())
+        cache.drop_index()
+    invariants.check_leaks()
+    assert [x.kind for x in cluster.scheduler.violations] == (["resource leak"] if stuck else [])
+    assert bool(cache.discarded) is stuck
+
+
+def test_leak_check_suspends_freshness_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(freshness, "PROBES_PER_S", 5000.0)
+    monkeypatch.setattr(leaks, "SAMPLE_DELAYS_S", (0.1, 0.1))
+    cluster, invariants = idle_cluster(3)
+    invariants.freshness.start()
+    invariants.check_leaks()
+    assert cluster.scheduler.violations == []
