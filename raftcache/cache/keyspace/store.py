@@ -459,9 +459,12 @@ class Cache:
         """
         self.table.reclaim(limit)
         if self.discarded:
-            first = self.discarded.popleft()
-            if first.drop(limit):
-                self.discarded.append(first)
+            # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
+            count = 1 + len(self.discarded) // 8
+            for _ in range(count):
+                first = self.discarded.popleft()
+                if first.drop(max(1, limit // count)):
+                    self.discarded.append(first)
 
     def random_key(self, draw: int) -> Result:
         """Return a result with an unexpired key selected by the random number ``draw``, or

@@ -151,3 +151,12 @@ def test_state_replaced_by_snapshot_is_freed_incrementally(
     restored.replace(machine)
     del machine
     assert steps_to_free(restored) > ENTRIES // 100
+
+
+@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
+@pytest.mark.parametrize("flushes", [1, 20])
+def test_repeated_flushes_do_not_accumulate_tables(table_type: type[Table], flushes: int) -> None:
+    machine = Machine(table_type=table_type)
+    for _ in range(200):
+        machine.apply(LogCommand(0, (), (Set(b"key", b"value"), Clear()) * flushes))
+        assert len(machine.cache.discarded) < 50 * flushes
