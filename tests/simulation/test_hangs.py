@@ -8,7 +8,7 @@ from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.target import RequestTimeout
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.simulation.workloads.target import CRASH_GRACE_S, NETWORK_GRACE_S, SimTarget
 
 
 @pytest.mark.parametrize(
@@ -30,3 +30,18 @@ def test_hang_check_excludes_only_the_time_spent_sending_fragments(
     with pytest.raises(RequestTimeout), SimTarget(cluster).detect_hang("n1", "SET"):
         raise RequestTimeout(HANG_S + 0.1, 1)
     assert bool(scheduler.violations) is hung
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.3])
+def test_restart_does_not_shorten_the_grace_period_after_packet_loss(loss: float) -> None:
+    cluster = Cluster(Scheduler("hangs"), 3, 1, durable_mode=False)
+    target = SimTarget(cluster)
+    cluster.start_all()
+    cluster.network.loss = loss
+    cluster.crash("n1", power=True)
+    target.update_health()
+    cluster.network.loss = 0.0
+    cluster.start("n1")
+    target.update_health()
+    assert target.is_healthy("n1", CRASH_GRACE_S + 0.1) is (not loss)
+    assert target.is_healthy("n1", NETWORK_GRACE_S + 0.1)

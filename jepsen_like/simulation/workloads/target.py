@@ -76,6 +76,8 @@ class SimTarget(ClientHost):
         self.last_reached_at: Mapping[str, float] = {}
         """Simulated time at which the run most recently reached each coverage mark."""
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
+        self._loss_grace_until = 0.0
+        """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
         self.by_token: dict[bytes, Operation] = {}
         """The writes that clients have sent with an idempotency key, by that key.
@@ -124,6 +126,8 @@ class SimTarget(ClientHost):
         be reported as a hang. Call this at short intervals.
         """
         now = self._scheduler.now
+        if self._cluster.network.loss:
+            self._loss_grace_until = now + NETWORK_GRACE_S
         for name in self.nodes:
             process = self._cluster.process(name)
             if process is None or process.is_degraded:
@@ -133,14 +137,14 @@ class SimTarget(ClientHost):
             self._processes[name] = process
             network = self._cluster.network
             reachable = network.is_reachable(CLIENTS, name) and network.is_reachable(name, CLIENTS)
-            if network.loss or not reachable or self.process.is_degraded:
+            if not reachable or self.process.is_degraded:
                 self._healthy_since[name] = now + NETWORK_GRACE_S
 
     def is_healthy(self, node: str, since: float) -> bool:
         """Return whether ``node`` has been healthy and reachable from clients since the time
         ``since``.
         """
-        return self._healthy_since[node] < since
+        return max(self._healthy_since[node], self._loss_grace_until) < since
 
     @contextlib.contextmanager
     def detect_hang(self, node: str, description: str) -> Iterator[None]:
