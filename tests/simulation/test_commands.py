@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -21,6 +22,7 @@ from jepsen_like.simulation.commands.http_model import EXCLUDED
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.keyspace_state import ExecutionInterval, KeyspaceState
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
+from jepsen_like.simulation.commands.redis_generator import CommandGenerator
 from jepsen_like.simulation.commands.redis_model import COMMANDS, execute
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.env.scheduler import Scheduler, Violation
@@ -252,3 +254,10 @@ def test_memcached_model_rejects_last_reply(dialogue: str) -> None:
             memcached_model.check_reply(state, TextRequest(tuple(line.split()), b"v"), actual)
         )
     assert verdicts == [*[True] * (len(verdicts) - 1), False]
+
+
+@pytest.mark.parametrize("subcommand", [b"KILL", b"UNBLOCK"])
+def test_generated_client_command_targets_no_other_client(subcommand: bytes) -> None:
+    generator = CommandGenerator(random.Random(0), TABLE, lambda: 0.0)
+    commands = [generator.command(TABLE[b"CLIENT"]) for _ in range(500)]
+    assert min(int(args[-1]) for args in commands if args[1].upper() == subcommand) > 10**6

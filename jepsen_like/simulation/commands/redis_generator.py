@@ -82,7 +82,7 @@ SYNTAX: Final = {
     "pubsub": "<CHANNELS|NUMPAT|NUMSUB name>",
     "info": "<clients|persistence|keyspace|stats>",
     "client": "<ID|GETNAME|SETNAME name|INFO|LIST|NO-EVICT ON|GETREDIR|TRACKINGINFO"
-    "|KILL ID 999999999|PAUSE 20 <WRITE|ALL>|UNBLOCK 1|SETINFO lib-name name>",
+    "|KILL ID 999999999|PAUSE 20 <WRITE|ALL>|UNBLOCK 999999999|SETINFO lib-name name>",
     "cluster": "<INFO|KEYSLOT key|MYID|LINKS>",
     "object": "<ENCODING|REFCOUNT|IDLETIME> key",
     "memory": "<USAGE key|STATS|DOCTOR|PURGE>",
