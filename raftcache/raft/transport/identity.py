@@ -249,7 +249,7 @@ class Membership:
             node: The sender of ``introduction``.
             introduction: The sender's handshake message.
             address: This node's peer address, or None if it may change between restarts.
-            failed: Nodes to which the last connection attempt failed.
+            failed: Nodes to which the last connection attempt failed or is overdue.
         """
         self._reported_ids[node] = introduction.cluster_id
         if (

@@ -912,7 +912,9 @@ class Peers:
             self._check_colocate_prefixes(introduction)
             return  # a new node, which will adopt this node's cluster ID
         address = None if options.explicit_address else options.address
-        trusted = membership.accepts_cluster_id(node, introduction, address, self._failure_reasons)
+        silent = (x for x in self._addresses if self.disconnected_s(x) > HANDSHAKE_TIMEOUT_S)
+        unreachable = {*self._failure_reasons, *silent}
+        trusted = membership.accepts_cluster_id(node, introduction, address, unreachable)
         if (joining and trusted) or introduction.cluster_id == membership.cluster_id:
             self._check_cluster_version(node, introduction)
             if joining and (introduction.groups, introduction.colocate_prefixes) != (
