@@ -145,3 +145,20 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
             command = as_logged(machine, LogCommand(1, (), (Execute(name, b"jobs", ()),)))
     [(evaluated, _)] = evaluations.take(command.ops[0], *apply_entry(machine, command))
     assert evaluated.name == "rpop"
+
+
+def test_evaluation_is_replayed_with_the_budget_that_it_used() -> None:
+    """The group still rejects the transaction, because the new budget applies to its vote."""
+    model, machine = ReferenceModel(), Machine()
+    prepare = Prepare(b"txn", ((0, 100),), 100, Atomic((Execute("sadd", b"set", (b"a",)),)))
+    command = LogCommand(1, (), (Configure(10, "noeviction", 50, 3), prepare))
+    assert apply_and_compare(model, machine, command)[1].status is not Status.OK
+
+
+def test_idempotent_read_in_a_locked_session_matches_the_model() -> None:
+    model, machine = ReferenceModel(), Machine()
+    part = Atomic((Execute("sadd", b"set", (b"a",)),))
+    prepare = Prepare(b"txn", ((0, 100),), 100, part, session=(b"session", 1))
+    assert apply_and_compare(model, machine, LogCommand(1, (), (prepare,)))[0].status is Status.OK
+    read = Idempotent(b"session", 2, Query("llen", b"list", ()))
+    assert apply_and_compare(model, machine, LogCommand(1, (), (read,))) == []
