@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from typing import Protocol
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -32,6 +32,11 @@ from raftcache.cluster.service import (
 )
 from raftcache.config import Settings
 from raftcache.raft.fail_stop import describe_stop
+
+_NO_SNAPSHOT_HINT: Final = (
+    "; no leader can send one. If all other replicas have lost their data, recover the other"
+    " groups, restart this node, and run `raftcache force-recovery`"
+)
 
 
 class StatusSources(ReplicaOwner, Protocol):
@@ -108,8 +113,10 @@ class StatusReporter:
                 " vote until they do"
             )
         for group, replica in self._node.replica_manager.replicas.items():
-            if (stop := replica.raft.fail_stop.stop) is not None:
-                return describe_stop(group, stop)
+            raft = replica.raft
+            if (stop := raft.fail_stop.stop) is not None:
+                no_source = raft.fail_stop.discarded and (raft.is_leader or not raft.has_leader)
+                return describe_stop(group, stop) + _NO_SNAPSHOT_HINT * no_source
         pending_reason = pending_reason or self._node.reports.needs_forced_recovery()
         for group, replica in self._replicas.items():
             raft, nodes = replica.raft, self._topology.placement[group]

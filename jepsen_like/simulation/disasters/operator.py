@@ -113,6 +113,8 @@ class Operator:
                 cluster.bootstrap()  # confirms the membership list of the existing cluster
             for group in sorted(self._lost_groups):
                 self._force_recovery(group)
+            if self._lost_groups:
+                self._restart_without_state()
         self._lost_groups.clear()
         self._marks.suspended = False
 
@@ -126,6 +128,15 @@ class Operator:
         self._scheduler.log("fault", f"force-recovery of group {group} on {node.name}")
         self.cluster.counts["lossy forced recoveries"] += 1
         node.process.call_soon(node.force_recovery, (), (group,))
+
+    def _restart_without_state(self) -> None:
+        """Restart the nodes that wait for a snapshot of a group whose data is lost elsewhere."""
+        for name, node in [*self.cluster.nodes.items()]:
+            others = [x.raft for group in node.replicas for _, x in self.cluster.replicas(group)]
+            others_ready = all(x.has_leader and not x.recovery.active for x in others)
+            if others_ready and "restart this node" in (node.not_ready_reason() or ""):
+                self.cluster.crash(name, power=False)
+                self.cluster.start(name)
 
     def _problems(self) -> list[str]:
         """Return the reasons why the cluster is not fully available, or is still rebalancing."""
