@@ -319,7 +319,6 @@ def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
 def test_blank_members_rejoin_before_a_connection_attempt_times_out() -> None:
     stage = Stage(durable=True, size=5, groups=1, replication=3)
     cluster, before = stage.cluster, ids(stage.cluster)
-    cluster.network.rto_max = 1.0  # a connection attempt takes 4 s to fail
     cluster.crash("n2", power=True)
     restart_blank(cluster, ("n4", "n5"))
-    stage.until(lambda: ids(cluster) == before, 2.5)
+    stage.until(lambda: len(cluster.nodes) == 4 and ids(cluster) == before, 2.5)
