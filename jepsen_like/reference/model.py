@@ -442,6 +442,15 @@ class ReferenceModel:
             setattr(other, name, value.copy() if isinstance(value, (dict, list)) else value)
         return other
 
+    def with_settings(self, settings: Configure) -> ReferenceModel:
+        """Return a copy of the model on which ``evaluate`` uses ``settings``."""
+        other = self.copy()
+        other.settings = settings
+        other.protected_bytes = sum(
+            entry.size for key, entry in other.entries.items() if other._is_protected(key, entry)
+        )
+        return other
+
     def _stage(self, op: Stage) -> Result:
         earlier = self.staged if op.index else []
         follows = [each.transfer for each in earlier] == [op.transfer] * op.index
@@ -469,6 +478,8 @@ class ReferenceModel:
         Args:
             reply_bytes: ``Prepare.reply_bytes``, if ``op`` is the ``Atomic`` of a ``Prepare``.
         """
+        if type(op) is Idempotent and type(op.op) not in _IDEMPOTENT_TYPES:
+            return Result(Status.INVALID)  # the leader rejects it without waiting for locks
         self._evaluated, self._reserved_reply_bytes = self._evaluated or set(), reply_bytes
         return self._run(op, None)
 

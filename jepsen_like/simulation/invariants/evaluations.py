@@ -63,8 +63,6 @@ class Evaluation(list[tuple[Any, Result]]):
         """``Prepare.reply_bytes``, if the operation is one group's part of a cross-group
         transaction.
         """
-        self.budget_bytes = 0
-        """The group's memory budget during the evaluation, or 0 for no limit."""
 
     def events_difference(self, found: Iterable[Event], steps: Iterable[Step]) -> str:
         """Describe how the logged notifications differ from those of a replay, if they do."""
@@ -211,7 +209,6 @@ class Evaluations:
                 evaluation = Evaluation(
                     self.evaluated, self.cache.notifies, self.reserved_reply_bytes
                 )
-                evaluation.budget_bytes = self.cache.table.budget
                 pending.setdefault(_identity(effects), []).append(evaluation)
                 return effects
 
@@ -307,10 +304,6 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
     """
     replayed, installed = model.copy(), model.copy()
     replayed.on_valid_effects = installed.on_valid_effects = None
-    # The budget may have changed since the evaluation. The model checks separately whether the
-    # effects fit into the current one.
-    replayed.settings = replace(model.settings, budget_bytes=evaluation.budget_bytes)
-    installed.settings = replayed.settings
     for op, result in evaluation:
         # Expired entries use memory until a log entry removes them.
         if result.status is Status.OUT_OF_MEMORY and model.changed:

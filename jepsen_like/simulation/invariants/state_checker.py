@@ -494,7 +494,11 @@ class _GroupChecker:
                 counts["messages for expired transactions"] += 1
         return results
 
-    def _replay(self, model: ReferenceModel, effects: Effects) -> None:
+    def _replay(
+        self, model: ReferenceModel, effects: Effects, settings: Configure | None = None
+    ) -> None:
+        if settings is not None and settings != model.settings:
+            model = model.with_settings(settings)
         self._replayed = self._replayed or self._evaluations.difference(model, effects)
 
     def _settings_difference(self, node: SimNode, command: LogCommand, before: Configure) -> str:
@@ -608,8 +612,10 @@ class _GroupChecker:
             command = replace(command, ops=(_NOTIFY, *retries))
         for _ in range(RANDOM_ENTRIES):
             late = self._rng.random() < LATE_EFFECTS_PROBABILITY
+            # A ``Prepare`` is evaluated before any change of the settings in the same log entry.
+            replay = partial(self._replay, model, settings=model.settings)
             # Validation does not cover the settings, so late effects may differ from a replay.
-            model.on_valid_effects = None if late else partial(self._replay, model)
+            model.on_valid_effects = None if late else replay
             machine.cache.table.evicted, command = [], as_logged(machine, command, late=late)
             notifies = notifies and (machine.cache.notifies or command.ops[:1] == (_NOTIFY,))
             machine.cache.table.events = [] if notifies else None

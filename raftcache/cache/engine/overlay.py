@@ -551,10 +551,10 @@ class Overlay(Transaction):
                 _merge(savepoint, outer)
 
     def _evaluate_idempotent(self, op: Idempotent) -> Result:
-        if session_lock(op.session) in self._locks:
-            raise KeyLockedError(session_lock(op.session))
         if not is_repeatable(op.op):
             return Result(Status.INVALID)
+        if session_lock(op.session) in self._locks:
+            raise KeyLockedError(session_lock(op.session))
         use = SessionUse(op.session, op.seq, fingerprint(op.op), None)
         earlier = self._last_uses.get(op.session)
         cached = self._sessions.peek(self.cache.time_ms, use, earlier)

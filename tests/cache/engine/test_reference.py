@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Prepare,
     Query,
     Result,
+    Set,
     Simple,
     Status,
 )
@@ -47,7 +48,10 @@ def visible(machine: Machine) -> dict[bytes, Result]:
 
 def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogCommand) -> list[Result]:
     evaluations, differences = Evaluations(), list[str]()
-    model.on_valid_effects = lambda op: differences.append(evaluations.difference(model, op))
+    before = model.settings
+    model.on_valid_effects = lambda op: differences.append(
+        evaluations.difference(model.with_settings(before), op)
+    )
     with evaluations.recording():
         command = as_logged(machine, command)
     evicted = machine.cache.table.evicted = []
@@ -147,18 +151,21 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
     assert evaluated.name == "rpop"
 
 
-def test_evaluation_is_replayed_with_the_budget_that_it_used() -> None:
-    """The group still rejects the transaction, because the new budget applies to its vote."""
+def test_idempotent_read_is_invalid_while_its_session_is_locked() -> None:
     model, machine = ReferenceModel(), Machine()
-    prepare = Prepare(b"txn", ((0, 100),), 100, Atomic((Execute("sadd", b"set", (b"a",)),)))
-    command = LogCommand(1, (), (Configure(10, "noeviction", 50, 3), prepare))
-    assert apply_and_compare(model, machine, command)[1].status is not Status.OK
+    prepare = Prepare(b"txn", (), 100, Atomic(()), session=(b"session", 1))
+    read = Idempotent(b"session", 2, Query("llen", b"jobs", ()))
+    for op in (prepare, read):
+        apply_and_compare(model, machine, LogCommand(1, (), (op,)))
+    assert model.evaluate(read).status is Status.INVALID
+    assert model.evaluate(replace(read, op=Set(b"k", b"v"))).status is Status.LOCKED
 
 
-def test_idempotent_read_in_a_locked_session_matches_the_model() -> None:
+@pytest.mark.parametrize(("budget", "vote"), [(10, Status.TOO_LARGE), (2000, Status.OUT_OF_MEMORY)])
+def test_prepare_is_replayed_with_the_settings_of_its_evaluation(budget: int, vote: Status) -> None:
     model, machine = ReferenceModel(), Machine()
-    part = Atomic((Execute("sadd", b"set", (b"a",)),))
-    prepare = Prepare(b"txn", ((0, 100),), 100, part, session=(b"session", 1))
-    assert apply_and_compare(model, machine, LogCommand(1, (), (prepare,)))[0].status is Status.OK
-    read = Idempotent(b"session", 2, Query("llen", b"list", ()))
-    assert apply_and_compare(model, machine, LogCommand(1, (), (read,))) == []
+    fill = Configure(2000, "allkeys-lru", 50, 3), Set(b"k", bytes(1500))
+    apply_and_compare(model, machine, LogCommand(1, (), fill))
+    prepare = Prepare(b"txn", (), 100, Atomic((Execute("rpush", b"jobs", (bytes(600),)),)))
+    command = LogCommand(1, (), (Configure(budget, "noeviction", 50, 3), prepare))
+    assert apply_and_compare(model, machine, command)[1].status is vote
