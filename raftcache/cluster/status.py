@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.replica.manager import ReplicaManager, ReplicaOwner
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.service import (
     ClusterStatus,
     GroupStatus,
@@ -32,11 +33,6 @@ from raftcache.cluster.service import (
 )
 from raftcache.config import Settings
 from raftcache.raft.fail_stop import describe_stop
-
-_NO_SNAPSHOT_HINT: Final = (
-    "; no leader can send one. If all other replicas have lost their data, recover the other"
-    " groups, restart this node, and run `raftcache force-recovery`"
-)
 
 
 class StatusSources(ReplicaOwner, Protocol):
@@ -113,10 +109,8 @@ class StatusReporter:
                 " vote until they do"
             )
         for group, replica in self._node.replica_manager.replicas.items():
-            raft = replica.raft
-            if (stop := raft.fail_stop.stop) is not None:
-                no_source = raft.fail_stop.discarded and (raft.is_leader or not raft.has_leader)
-                return describe_stop(group, stop) + _NO_SNAPSHOT_HINT * no_source
+            if (stop := replica.raft.fail_stop.stop) is not None:
+                return describe_stop(group, stop) + _restart_hint(replica)
         pending_reason = pending_reason or self._node.reports.needs_forced_recovery()
         for group, replica in self._replicas.items():
             raft, nodes = replica.raft, self._topology.placement[group]
@@ -384,6 +378,14 @@ class StatusReporter:
             verified_index=raft.state_check.verified_index,
             state_conflict=raft.state_check.conflict,
         )
+
+
+def _restart_hint(replica: Replica) -> str:
+    """Return the remedy for a discarded state that is on disk and that no leader can replace."""
+    raft = replica.raft
+    if raft.fail_stop.discarded and raft.log.on_disk and (raft.is_leader or not raft.has_leader):
+        return ". If no other node with data will return, restart this node to rebuild that state"
+    return ""
 
 
 def _force_recovery_hint(lost: str) -> str:

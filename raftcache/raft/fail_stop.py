@@ -319,6 +319,11 @@ class FailStop:
             )
         if stop.index != index:
             raise ValueError(f"group {group.id} is stopped at entry {stop.index}, not {index}")
+        if self.discarded and self._log.on_disk:
+            raise ValueError(
+                f"cannot skip the entry: {group.node} has discarded its state of group {group.id}."
+                f" Restart {group.node} to rebuild that state from its data directory"
+            )
         self._check_voters(force)
         partial = stop.cause is not StopCause.CRASHED
         if partial and not keep_partial:

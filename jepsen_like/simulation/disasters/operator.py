@@ -111,12 +111,39 @@ class Operator:
                 return
             if self._lost_groups and "raftcache bootstrap" in str(self._problems()):
                 cluster.bootstrap()  # confirms the membership list of the existing cluster
+            if self._restart_discarded_survivor():
+                continue
             for group in sorted(self._lost_groups):
                 self._force_recovery(group)
-            if self._lost_groups:
-                self._restart_without_state()
         self._lost_groups.clear()
         self._marks.suspended = False
+
+    def _restart_discarded_survivor(self) -> bool:
+        """Restart a node that has discarded the last state of a group to receive a snapshot.
+
+        In in-memory mode, the restart waits until the node's other groups have recovered.
+
+        Returns:
+            Whether a node was restarted.
+        """
+        cluster = self.cluster
+        recovering = {
+            group: [replica.raft.recovery.active for _, replica in cluster.replicas(group)]
+            for group in range(cluster.groups)
+        }
+        for name, node in cluster.nodes.items():
+            discarded = {group for group, x in node.hosted.items() if x.raft.fail_stop.discarded}
+            if not any(all(recovering[group]) for group in discarded & self._lost_groups):
+                continue
+            if cluster.durable_mode:
+                cluster.crash(name, power=False)
+            elif any(any(recovering[group]) for group in node.replicas):
+                continue
+            else:
+                self.wipe([name])
+            cluster.start(name)
+            return True
+        return False
 
     def _force_recovery(self, group: int) -> None:
         """Force recovery of a leaderless group on a random replica that has data."""
@@ -128,15 +155,6 @@ class Operator:
         self._scheduler.log("fault", f"force-recovery of group {group} on {node.name}")
         self.cluster.counts["lossy forced recoveries"] += 1
         node.process.call_soon(node.force_recovery, (), (group,))
-
-    def _restart_without_state(self) -> None:
-        """Restart the nodes that wait for a snapshot of a group whose data is lost elsewhere."""
-        for name, node in [*self.cluster.nodes.items()]:
-            others = [x.raft for group in node.replicas for _, x in self.cluster.replicas(group)]
-            others_ready = all(x.has_leader and not x.recovery.active for x in others)
-            if others_ready and "restart this node" in (node.not_ready_reason() or ""):
-                self.cluster.crash(name, power=False)
-                self.cluster.start(name)
 
     def _problems(self) -> list[str]:
         """Return the reasons why the cluster is not fully available, or is still rebalancing."""

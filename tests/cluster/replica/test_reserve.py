@@ -245,33 +245,3 @@ def test_stalled_local_snapshot_does_not_make_the_group_unavailable(
     assert raft.throttled and not raft.is_leader
     stored.set_result(False)
     stage.until(lambda: len(node.replicas[0].machine.cache) == 35)
-
-
-@pytest.mark.parametrize("durable", [False, True])
-@pytest.mark.parametrize("forced_first", [False, True])
-def test_only_survivor_without_state_is_recovered_after_a_restart(
-    durable: bool, forced_first: bool
-) -> None:
-    stage = make_stage(durable=durable)
-    cluster = stage.cluster
-    stage.set(b"old", b"value")
-    write(stage, 120)  # so that the state cannot be rebuilt from the in-memory log
-    stage.wait(0.5)
-    stage.node("n3").hosted[0].raft.fail_stop.discard_state()
-    for name in ("n1", "n2"):
-        cluster.wipe(name)
-        cluster.start(name)
-    stage.wait(3.0)
-    if forced_first:
-        stage.node("n3").force_recovery()
-        stage.wait(3.0)
-    assert "restart this node" in (stage.node("n3").not_ready_reason() or "")
-    cluster.crash("n3", power=False)
-    cluster.start("n3")
-    stage.wait(3.0)
-    survivor = max(cluster.nodes.values(), key=lambda x: x.hosted[0].raft.log.last_index)
-    survivor.force_recovery()
-    stage.until(stage.ready, 10.0)
-    if durable:
-        assert stage.read(b"old").value == b"value"
-    assert stage.set(b"new", b"value").status is Status.CREATED

@@ -278,3 +278,53 @@ def test_later_forced_recovery_prevails_over_earlier_one() -> None:
             assert stage.set(key, value, survivor).status is Status.CREATED
     cluster.start_all()
     assert_converges(stage, keys, b"kept")
+
+
+def leave_only_discarded_replica(stage: Stage) -> bytes:
+    """Discard the survivor's state, wipe the other nodes, and return a key with the value "old"."""
+    for _ in range(60):  # compacts the log, so that new replicas need a snapshot
+        stage.set(b"filler", b"x" * 2000)
+    stage.wait(2.0)
+    (key,) = make_survivor_lag(stage, 0)
+    stage.node(SURVIVOR).hosted[0].raft.fail_stop.discard_state()
+    for name in ("n1", "n2"):
+        stage.cluster.wipe(name)
+    stage.cluster.network.heal()
+    stage.wait(5.0)
+    return key
+
+
+@pytest.mark.parametrize("already_forced", [False, True])
+@pytest.mark.parametrize("durable", [True, False])
+def test_discarded_survivor_recovers_after_restart(durable: bool, already_forced: bool) -> None:
+    stage = Stage(durable=durable, groups=1)
+    key = leave_only_discarded_replica(stage)
+    stage.cluster.start_all()
+    if already_forced:
+        assert stage.node(SURVIVOR).force_recovery() == [0]
+    stage.wait(3.0)
+    assert ("restart this node" in str(stage.node(SURVIVOR).not_ready_reason())) is durable
+    stage.cluster.crash(SURVIVOR, power=False)
+    stage.cluster.start(SURVIVOR)
+    if durable or already_forced:
+        force_recovery(stage)
+    else:
+        stage.cluster.bootstrap()
+    stage.until(stage.ready)
+    assert replica_values(stage, [key]) == [[b"old" if durable else None]] * 3
+
+
+def test_skip_entry_rejects_discarded_state_that_is_on_disk() -> None:
+    stage = Stage(groups=1)
+    key = leave_only_discarded_replica(stage)
+    node = stage.node(SURVIVOR)
+    node.force_recovery(("n1", "n2"))
+    stage.wait(3.0)
+    stop = node.hosted[0].raft.fail_stop.stop
+    assert stop is not None
+    with pytest.raises(ValueError, match="Restart n3"):
+        node.skip_entry(0, stop.index, keep_partial=True, force=True)
+    stage.cluster.crash(SURVIVOR, power=False)
+    stage.cluster.start(SURVIVOR)
+    stage.wait(3.0)
+    assert stage.read(key, SURVIVOR).value == b"old"
