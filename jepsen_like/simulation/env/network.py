@@ -21,10 +21,12 @@ from jepsen_like.simulation.env.connection import Connection
 from jepsen_like.simulation.env.links import Links
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.scheduler import Scheduler
+from raftcache.runtime.effects import CONNECT_TIMEOUT_S
 
 SYN_RETRIES_S: Final = (0.0, 1.0, 2.0, 4.0, 8.0)
 """Delay in seconds before each attempt to send a SYN to an unresponsive host (exponential backoff,
-RFC 6298). Each delay is capped at ``rto_max``.
+RFC 6298). Each delay is capped at ``rto_max``. As in production, connecting fails after at most
+``CONNECT_TIMEOUT_S``.
 """
 MAX_RECORDINGS: Final = 16
 """Maximum number of recorded connections that are retained for simulated replay attacks."""
@@ -127,7 +129,8 @@ class Network(Links):
         self.resolve(host)
         target = process.name if host in ("127.0.0.1", "localhost", "::1") else host
         waiter: asyncio.Future[asyncio.Transport] = process.loop.create_future()
-        self._send_syn(process, (target, port), factory, waiter, 0)
+        deadline = self.scheduler.now + CONNECT_TIMEOUT_S
+        self._send_syn(process, (target, port), factory, waiter, 0, deadline)
         return await waiter
 
     def resolve(self, host: str) -> None:
@@ -148,6 +151,7 @@ class Network(Links):
         factory: Callable[[], asyncio.Protocol],
         waiter: asyncio.Future[asyncio.Transport],
         attempt: int,
+        deadline: float,
     ) -> None:
         """Send a SYN, retrying according to ``SYN_RETRIES_S`` if it is dropped."""
         source, target = process.name, address[0]
@@ -157,13 +161,15 @@ class Network(Links):
                 waiter.set_exception(error)
 
         def arrive() -> None:
-            if not process.alive:
+            if not process.alive or self.scheduler.now >= deadline:
                 return
+            if timer is not None:
+                timer.cancel()  # healing has expedited the SYN
             cut = self._blocked.get((source, target)) or self._blocked.get((target, source))
             if cut is CutMode.REFUSE:
                 process.call_soon(fail, OSError(errno.EHOSTUNREACH, f"no route to {address}"))
             elif cut is CutMode.STALL or target in self._down:
-                self._send_syn(process, address, factory, waiter, attempt + 1)
+                self._send_syn(process, address, factory, waiter, attempt + 1, deadline)
             elif (listener := self._listeners.get(address)) is None:
                 error = ConnectionRefusedError(
                     errno.ECONNREFUSED, f"connection refused by {address}"
@@ -172,12 +178,17 @@ class Network(Links):
             else:
                 self._accept(process, listener, factory, waiter)
 
-        if attempt >= len(SYN_RETRIES_S):
+        def time_out() -> None:
             process.call_soon(
                 fail, TimeoutError(errno.ETIMEDOUT, f"timed out connecting to {address}")
             )
+
+        if attempt >= len(SYN_RETRIES_S):
+            time_out()
             return
         delay = min(SYN_RETRIES_S[attempt], self.rto_max) + self.transit_time(source, target)
+        late = self.scheduler.now + delay >= deadline
+        timer = self.scheduler.call_at(deadline, time_out) if late else None
         self._send(delay, arrive)
 
     def _accept(

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from jepsen_like.faults.partitions import CutMode
+from raftcache.runtime.effects import CONNECT_TIMEOUT_S
 from tests.support.jepsen.world import Recorder, World, link
 
 
@@ -102,6 +103,15 @@ def test_connect_across_partition_times_out_unless_healed(
         world.run(30.0)
         outcomes.append(type(outcome[0]))
     assert outcomes == [TimeoutError, ConnectionRefusedError]
+
+
+def test_connect_times_out_as_in_production(world: World) -> None:
+    world.network.partition([["a"], ["b", "c"]])
+    outcome = try_connect(world, 9)
+    world.run(CONNECT_TIMEOUT_S - 0.01)
+    assert not outcome
+    world.run(0.02)
+    assert [type(each) for each in outcome] == [TimeoutError]
 
 
 def test_partition_stalls_data_until_healed(world: World) -> None:
