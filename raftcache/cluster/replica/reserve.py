@@ -50,10 +50,8 @@ BACKOFF_S: Final = 10.0
 """Time for which write throttling is suspended after it has failed to keep memory usage within the
 reserve.
 """
-MAX_STALL_S: Final = 2.0
-"""Time for which a leader delays writes for a stalled local snapshot before it transfers
-leadership.
-"""
+WARNING_INTERVAL_S: Final = 60.0
+"""Minimum time between two warnings about a slow snapshot to the local disk."""
 MAX_FREE_STEPS: Final = 32
 """Maximum number of steps in which deleted data is freed per call of ``on_timer``.
 
@@ -99,7 +97,7 @@ class MemoryReserve:
         """Rate at which snapshots, backups and lagging replicas progress, in bytes per second,
         averaged over about 1 second.
         """
-        self._checked_at = self._released_at = self._resume_at = self._unstalled_at = runtime.now()
+        self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
     def on_timer(self) -> None:
         """Keep the usage of the memory reserve within its limit.
@@ -125,7 +123,6 @@ class MemoryReserve:
                 for replica in replicas:
                     replica.raft.state_check.cancel()
         self._throttle(replicas, used, retained, now)
-        self._transfer_if_stalled(replicas, now)
         self._request_snapshot(replicas)
 
     def _free_deleted(self, replicas: list[Replica]) -> int:
@@ -202,6 +199,8 @@ class MemoryReserve:
                 # This work cannot be aborted, and depends on no other node. However slow it is,
                 # only delaying writes limits the memory that it retains.
                 throttled = delay or (used > self.limit and (progressing or retained > 0))
+                if throttled and raft.snapshots.storing and not progressing:
+                    self._warn_slow_snapshot(replica.id, now)
             elif raft.is_leader:
                 throttled = delay and (_retains(replica) or raft.log.memory > large)
             else:
@@ -211,16 +210,12 @@ class MemoryReserve:
                 mark("writes throttled to limit log and snapshot memory")
             replica.throttle(throttled)
 
-    def _transfer_if_stalled(self, replicas: list[Replica], now: float) -> None:
-        """Transfer the leadership of groups whose writes wait for a stalled local snapshot."""
-        waiting = [x.raft for x in replicas if x.raft.throttled and x.raft.snapshots.storing]
-        if not waiting or self._rate >= MIN_PROGRESS_BYTES_PER_S:
-            self._unstalled_at = now
-        elif now - self._unstalled_at > MAX_STALL_S:
-            self._unstalled_at = now
-            for raft in waiting:
-                _log.warning("writes delayed: snapshot to disk is too slow", group=raft.id)
-                raft.transfers.begin(None)
+    def _warn_slow_snapshot(self, group: int, now: float) -> None:
+        # A leadership transfer is no remedy. If another replica is throttled too, the new leader
+        # cannot commit its first entry, and the group also stops serving reads.
+        if now >= self._warn_at:
+            self._warn_at = now + WARNING_INTERVAL_S
+            _log.warning("writes delayed: snapshot to disk is too slow", group=group)
 
     def _request_snapshot(self, replicas: list[Replica]) -> None:
         """Request a snapshot of a group that has shrunk, if a restart would need too much memory.

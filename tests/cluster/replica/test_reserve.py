@@ -5,6 +5,7 @@ catch up.
 from __future__ import annotations
 
 import itertools
+from unittest.mock import Mock
 
 import pytest
 
@@ -228,20 +229,17 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
     assert results[0].status is Status.CREATED
 
 
-def test_stalled_local_snapshot_does_not_make_the_group_unavailable(
+def test_stalled_local_snapshots_are_logged_and_do_not_block_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    stage = make_stage(durable=True)
+    stage, log = make_stage(durable=True), Mock()
+    monkeypatch.setattr(reserve, "_log", log)
     write(stage, 5)
-    node = stage.node()
-    raft, stored = node.replicas[0].raft, node.runtime.future()
-    retain(stage, "n1", 2 * RESERVE)
-    monkeypatch.setattr(raft.log, "store_snapshot", lambda *_: stored)
-    node.runtime.spawn(raft.snapshots.store(), "snapshot")
-    stage.wait(2 * reserve.MAX_STALL_S)
-    for number in range(30):
-        assert stage.set(b"new%d" % number, b"value", "n2").status is Status.CREATED
-        stage.wait(0.5)
-    assert raft.throttled and not raft.is_leader
-    stored.set_result(False)
-    stage.until(lambda: len(node.replicas[0].machine.cache) == 35)
+    for name, node in stage.cluster.nodes.items():
+        raft = node.replicas[0].raft
+        retain(stage, name, 2 * RESERVE)
+        monkeypatch.setattr(raft.log, "store_snapshot", Mock(return_value=node.runtime.future()))
+        node.runtime.spawn(raft.snapshots.store(), "snapshot")
+    stage.wait(10.0)
+    assert log.warning.call_count == 3
+    assert all(stage.read(stage.key_of(0), name).value == VALUE for name in stage.cluster.names)
