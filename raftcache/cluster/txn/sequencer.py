@@ -97,11 +97,16 @@ _LOCKED: Final = Result(Status.LOCKED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
-def may_have_timed_out(remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a request that ended ``remaining_s`` before its deadline may have reached its
-    timeout of ``timeout_s``.
+def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: float) -> bool:
+    """Return whether a request has used up its timeout of ``timeout_s``.
+
+    The request ended with ``results``, ``remaining_s`` before its deadline. A failure counts if it
+    is within ``EXPIRY_MARGIN_S`` of the deadline.
     """
-    return remaining_s <= _expiry_margin_s(timeout_s) + DEADLINE_TOLERANCE_S
+    return remaining_s <= DEADLINE_TOLERANCE_S or (
+        remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
+        and any(each.status in (Status.UNAVAILABLE, Status.UNKNOWN) for each in results)
+    )
 
 
 def _expiry_margin_s(timeout_s: float) -> float:

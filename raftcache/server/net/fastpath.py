@@ -23,7 +23,7 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import PartialResults, final_deadline
 from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.txn.sequencer import may_have_timed_out
+from raftcache.cluster.txn.sequencer import reached_deadline
 from raftcache.native import ENABLED, core
 from raftcache.runtime.tick import GATHER
 from raftcache.server.net.context import ServerContext
@@ -235,7 +235,7 @@ class FastPath:
             callers = callers.select(results.indexes)
         self.before_replies(callers)
         self.deadline = deadline = final_deadline(results, started + self._timeout_s)
-        late = may_have_timed_out(deadline - started - seconds, self._timeout_s)
+        late = reached_deadline(results, deadline - started - seconds, self._timeout_s)
         may_retry = seconds < RETRY_WITHIN_S and not late
         for kind, count in self.native.finish(callers, results, may_retry, late):
             self.count(kind, count, seconds)

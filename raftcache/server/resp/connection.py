@@ -36,7 +36,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.epochs import Member
-from raftcache.cluster.txn.sequencer import may_have_timed_out
+from raftcache.cluster.txn.sequencer import reached_deadline
 from raftcache.native import core
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
@@ -764,8 +764,12 @@ class Connection(ClientConnection):
                 when the generator starts, and empty after a delay.
         """
         backend = self._backend
-        if results and not self._expired and not any(x.status in _TIMEOUTS for x in results):
-            self._deadline = backend.deadline()
+        if results and not self._expired:
+            now = self.now()
+            if not any(each.status in _TIMEOUTS for each in results):
+                self._deadline = backend.deadline()
+            elif reached_deadline(results, self._deadline - now, backend.limits.default_timeout):
+                self._deadline = now
         try:
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
         except StopIteration as end:
@@ -872,7 +876,7 @@ class Connection(ClientConnection):
     def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
         """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
         remaining_s = final_deadline(results, deadline) - self.now()
-        if not may_have_timed_out(remaining_s, self._backend.limits.default_timeout):
+        if not reached_deadline(results, remaining_s, self._backend.limits.default_timeout):
             self.arrival.reset()
 
     def _finish(self, results: Sequence[Result]) -> None:

@@ -169,3 +169,17 @@ def test_paused_command_without_keys_is_rejected_at_its_deadline(
     client.send(tuple(command.split()))
     stage.wait(TIMEOUT_S)
     assert client.replies(1)[0].startswith(b"-CLUSTERDOWN")
+
+
+@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+def test_success_just_before_the_deadline_restarts_the_timeout(native: bool) -> None:
+    stage = Stage(size=1, groups=2, durable=False, native=native)
+    client, replicas = Client(stage, "n1", front_end(stage, "n1", native)), stage.node().replicas
+    replicas[0].pause()
+    replicas[1].pause()
+    client.send(("SET", stage.key_of(0), "1"), ("FLUSHALL",))
+    stage.wait(TIMEOUT_S - 0.05)
+    replicas[0].resume()
+    stage.wait(1.0)
+    replicas[1].resume()
+    assert client.replies(2) == [b"+OK\r\n"] * 2
