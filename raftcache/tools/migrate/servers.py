@@ -523,10 +523,10 @@ class RedisServer:
             self.masters = self._addresses[:1]
             return
         outcome = await self._attempt(self._addresses[0], None, [[("CLUSTER", "SLOTS")]], False)
-        if isinstance(outcome, str):
-            self._addresses.append(self._addresses.pop(0))
-        else:
+        if not isinstance(outcome, str):
             self._update_slots(outcome[0][0][0])
+        elif not failed:  # advance only once per call, so that no node is skipped
+            self._addresses.append(self._addresses.pop(0))
 
     async def _execute_on(
         self, database: int | None, commands: Sequence[Command], master: RedisAddress | None = None
