@@ -20,8 +20,9 @@ async def enqueue() -> None:
     queue, number = await create_pool(settings), 0
     while number < 1000:
         try:
-            await queue.enqueue_job("record_job", number)
-            number += 1
+            # arq returns None if the transaction is aborted or the connection fails.
+            if await queue.enqueue_job("record_job", number):
+                number += 1
         except Exception:
             await asyncio.sleep(0.1)
 
