@@ -107,7 +107,8 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     op = op.op if type(op) is Idempotent else op
     # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
     independent = type(op) is Atomic and op.independent
-    return any(
+    ops = op.ops if type(op) is Atomic else (op,)
+    return not SINGLE_KEY.issuperset(map(type, ops)) and any(
         type(each) in (Eval, Packed)
         or (isinstance(each, Call) and reads_other_keys(each))
         or (
@@ -117,7 +118,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
             )
             and len({*slots.groups_of(keys_used(each))}) > 1
         )
-        for each in (op.ops if type(op) is Atomic else (op,))
+        for each in ops
         if type(each) not in SINGLE_KEY
     )
 

@@ -7,6 +7,7 @@ blocking for long while preserving atomicity.
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import starmap
@@ -70,8 +71,11 @@ class Slice:
     def __init__(self, group: int) -> None:
         self.group = group
         self.ops: list[Simple] = []
-        self.indexes: list[int] = []
-        """For each operation in ``ops``, its index in the whole transaction."""
+        self.indexes = array("I")
+        """For each operation in ``ops``, its index in the whole transaction.
+
+        Unlike a list, an array has no elements for the garbage collector to visit.
+        """
         self.watched: list[tuple[bytes, int]] = []
 
     def all_keys(self) -> tuple[bytes, ...]:
@@ -118,7 +122,7 @@ def split_into_slices(
                 ops = [*starmap(Set, items)]  # the C extension prepares only these
             elif type(each) is SetMany:
                 ops = [SetMany(tuple(items), each.only_new)]
-            buckets[number].indexes += [index] * len(ops)
+            buckets[number].indexes.fromlist([index] * len(ops))
             buckets[number].ops += ops
             if len(items) > SLICE_KEYS:
                 yield
@@ -153,7 +157,7 @@ def split_by_group(
         indexes[group].append(index)
     slices = [Slice(group) for group in sorted(indexes)]
     for each in slices:
-        each.indexes = indexes[each.group]
+        each.indexes.fromlist(indexes[each.group])
         each.ops = [ops[index] for index in each.indexes]
     return slices
 
@@ -194,7 +198,7 @@ def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
     Args:
         independent: The value of ``Atomic.independent``.
     """
-    return not any(
+    return SINGLE_KEY.issuperset(map(type, ops)) or not any(
         op.only_new and independent if type(op) is SetMany else len(keys_used(op)) > 1
         for op in ops
         if type(op) not in SINGLE_KEY
