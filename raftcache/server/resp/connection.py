@@ -109,6 +109,8 @@ _OVER_REPLY_LIMIT: Final = error(
 _EVALSHA: Final = (b"EVALSHA", b"evalsha")
 _TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
 """The statuses with which an operation can time out."""
+_TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
+"""The prefixes of the replies with which a command can time out."""
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 """Command names that reveal an HTTP request sent to the Redis port.
 
@@ -837,6 +839,13 @@ class Connection(ClientConnection):
             continuation, self._continuation = self._continuation, None
             self._run_exclusive(self.session, continuation(reply))
             return
+        if reply.startswith(_TIMEOUT_ERRORS):
+            # The successful steps of a failed command do not restart its pipeline's timeout.
+            backend, now = self._backend, self.now()
+            remaining_s = backend.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
+            failure = (Result(Status.UNAVAILABLE),)
+            if reached_deadline(failure, remaining_s, backend.limits.default_timeout):
+                self._deadline = now
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]
         self._finish(())

@@ -142,17 +142,25 @@ def test_time_spent_blocked_does_not_count_toward_the_next_timeout(stage: Stage)
         "INCR stalled; XREAD BLOCK 1 STREAMS other 0; LPOP list",
         "INCR stalled; PUBLISH channel message; LPOP list",
         "SMOVE set stalled a; INCR stalled; BLPOP list 0",
+        "RPOPLPUSH list stalled; INCR stalled; BLPOP list 0",
+        "RENAME set stalled; SMOVE set stalled a; INCR stalled; BLPOP list 0",
+        "SUNIONSTORE stalled set; INCR stalled; BLPOP list 0",
         "MSET other 1 stalled 1; LPUSH stalled a; BLPOP list 0",
     ],
 )
 @pytest.mark.parametrize("native", sorted({False, ENABLED}))
-def test_pipeline_times_out_with_its_first_command(commands: str, native: bool) -> None:
+@pytest.mark.parametrize("pause_ms", [0, 500])
+def test_pipeline_times_out_with_its_first_command(
+    commands: str, native: bool, pause_ms: int
+) -> None:
     stage = Stage(size=1, groups=3, durable=False, native=native)
     keys = {name: stage.key_of(group) for group, name in enumerate(("list", "other", "stalled"))}
     keys["set"], client = stage.key_of(0, 1), Client(stage, "n1", front_end(stage, "n1", native))
     client.pipeline(("RPUSH", keys["list"], "a"), ("SADD", keys["set"], "a"))
     stage.node().replicas[2].pause()
     pipeline = [tuple(keys.get(x, x) for x in each.split()) for each in commands.split(";")]
+    if pause_ms:
+        client.pipeline(("CLIENT", "PAUSE", str(pause_ms)))
     client.send(*pipeline)
     stage.wait(TIMEOUT_S + 1)
     assert client.data.count(b"\r\n") == len(pipeline)
