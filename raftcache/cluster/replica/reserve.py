@@ -211,7 +211,7 @@ class MemoryReserve:
             replica.throttle(throttled)
 
     def _warn_slow_snapshot(self, group: int, now: float) -> None:
-        # A leadership transfer is no remedy. If another replica is throttled too, the new leader
+        # A leadership transfer does not help. If another replica is throttled too, the new leader
         # cannot commit its first entry, and the group also stops serving reads.
         if now >= self._warn_at:
             self._warn_at = now + WARNING_INTERVAL_S

@@ -100,8 +100,8 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: float) -> bool:
     """Return whether a request has used up its timeout of ``timeout_s``.
 
-    The request ended with ``results``, ``remaining_s`` before its deadline. A failure counts if it
-    is within ``EXPIRY_MARGIN_S`` of the deadline.
+    The request ended with ``results``, ``remaining_s`` before its deadline. ``UNAVAILABLE`` and
+    ``UNKNOWN`` also count shortly before the deadline (see ``_expiry_margin_s``).
     """
     return remaining_s <= DEADLINE_TOLERANCE_S or (
         remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
