@@ -41,8 +41,8 @@ PROBES: Final = 6
 PROBE_INTERVAL_S: Final = 0.15
 """Seconds between checks that a blocked consumer has been woken by a push to its queue.
 
-A check succeeds if a write to another key of the same group succeeds while the consumer could
-proceed. The consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
+A check succeeds if the group of each of the consumer's keys accepts a write while the consumer
+could proceed. The consumer has missed its wakeup if ``PROBES`` consecutive checks succeed.
 """
 COUNTERS: Final = {
     "list": "list elements pushed",
@@ -189,6 +189,8 @@ class QueueWorkload(SelfCheckingClient):
         """The type of the queues in the current round."""
         self._plain_readers: set[str] = set()
         """The streams on which a client blocks without a timeout and without a consumer group."""
+        self._awaited: dict[tuple[str, str], list[str]] = {}
+        """The keys of each consumer without a timeout, by its node and first key."""
 
     async def _pause(self) -> None:
         await self._host.think(0.0)
@@ -393,7 +395,7 @@ class QueueWorkload(SelfCheckingClient):
         """Block on ``key`` and sometimes on a second, empty key. Return the reply, or None."""
         client = self._host.resp(node)
         several = self._kind != "stream" and self._random.random() < 0.4
-        keys = [key, next(self._names)] if several else [key]
+        keys = self._awaited[node, key] = [key, next(self._names)] if several else [key]
         if self._kind == "list":
             command = ["BRPOP", *keys, "0"]
         elif self._kind == "stream" and self._random.random() < 0.3:
@@ -460,7 +462,8 @@ class QueueWorkload(SelfCheckingClient):
                 if blocked_consumer.done():
                     return
                 # A write to the queue itself would wake the consumer once more.
-                await self._call(client, TIMEOUT_S, "SET", f"{{{key}}}probe", "x")
+                for each in self._awaited[node, key]:  # the pop needs the groups of all its keys
+                    await self._call(client, TIMEOUT_S, "SET", f"{{{each}}}probe", "x")
                 exists = await self._call(client, TIMEOUT_S, "EXISTS", key)  # waits for any lock
                 if not exists and self._kind != "stream":
                     return
