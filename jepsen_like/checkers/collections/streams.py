@@ -164,7 +164,7 @@ def _owned(group: Any, consumer: str) -> list[str]:
 
 @command("XGROUP")
 def _xgroup(keys: Keyspace, action: str, key: str, name: str, *args: str) -> Any:
-    if not keys.get(key, "stream") and args[1:] != ("MKSTREAM",):
+    if not keys.get(key, "stream") and "MKSTREAM" not in map(str.upper, args[1:]):
         raise ErrorReplyError("ERR")
     stream, event = _create(keys, key), f"xgroup-{action.lower()}"
     match action, args:
