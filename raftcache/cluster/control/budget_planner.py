@@ -28,11 +28,12 @@ UNITS_PER_SHARE: Final = 16
 
 Every group keeps at least one unit, and smaller amounts are not redistributed.
 """
-AGE_RATIO: Final = 1.6
+AGE_RATIO: Final = 2.0
 """Minimum ratio between the idle times of two groups' oldest keys at which memory is redistributed.
 The group with the more recently used keys receives the memory.
 
-The margin keeps sampling errors from moving memory back and forth.
+The margin keeps memory from moving back and forth. It must cover sampling errors and the effect of
+one transfer, which can enlarge a small group by 50% or more.
 """
 
 
