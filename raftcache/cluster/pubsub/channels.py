@@ -291,7 +291,15 @@ class Channels:
         deadline: float,
         finish: Callable[[list[SubscriptionsReply] | None], None],
     ) -> None:
-        nodes = [node for node in self._peers.connected_nodes if node not in self._congested]
+        """Send ``request`` to all nodes, and call ``finish`` as ``_start_round`` does.
+
+        Requests would accumulate for a slow node whose connection is congested, because clients do
+        not wait for its replies. Such a node is skipped unless a majority requires it.
+        """
+        connected = [*self._peers.connected_nodes]
+        nodes = [x for x in connected if not (x in self._slow_nodes and x in self._congested)]
+        if not self._is_majority([self._node, *nodes]):
+            nodes = connected
         self._start_round(request, nodes, deadline, finish)
         self.on_query(self._node, request)
 
@@ -478,8 +486,9 @@ class Channels:
         cutoff = self._now() - SLOW_NODE_TIMEOUT_S
         for number, pending in [*self._rounds.items()]:
             if pending.started <= cutoff:
-                slow = (node for node in pending.awaited if node != self._node)
-                self._slow_nodes.update(dict.fromkeys(slow, self._round))
+                for node in pending.awaited:
+                    if node != self._node:
+                        self._slow_nodes.setdefault(node, self._round)
             self._finish_if_complete(number)
         self._drop_publishers(lambda publisher: publisher.abandoned())
         self._send_waiting()

@@ -62,6 +62,39 @@ def test_publish_on_a_congested_connection_disconnects_no_subscriber() -> None:
     assert not listener_client.closed
 
 
+@pytest.mark.parametrize("congested", [["n3"], ["n2", "n3"]])
+def test_query_includes_nodes_with_a_congested_connection(congested: list[str]) -> None:
+    stage = Stage(durable=False)
+    subscriber(stage, "n3").pipeline(("PSUBSCRIBE", "news.*"))
+    client = Client(stage, "n1")
+    for name in congested:
+        stage.node("n1").channels.on_congested(name, True)
+    assert client.pipeline(
+        ("PUBSUB", "NUMSUB", "news"), ("PUBSUB", "CHANNELS"), ("PUBSUB", "NUMPAT")
+    ) == [b"*2\r\n$4\r\nnews\r\n:1\r\n", b"*1\r\n$4\r\nnews\r\n", b":1\r\n"]
+
+
+@pytest.mark.parametrize("needed", [False, True])
+def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
+    monkeypatch: pytest.MonkeyPatch, needed: bool
+) -> None:
+    stage = Stage(durable=False)
+    client, received = Client(stage, "n1"), list[object]()
+    with monkeypatch.context() as patch:
+        patch.setattr(stage.node("n3").channels, "_send_reply", lambda *_: None)
+        assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
+    stage.node("n1").channels.on_congested("n3", True)
+    if needed:
+        stage.cluster.crash("n2", power=False)
+        stage.wait(0.1)
+    subscriptions = stage.node("n3").channels.subscriptions
+    find = subscriptions.find
+    monkeypatch.setattr(subscriptions, "find", lambda *args: (received.append(args), find(*args)))
+    assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
+    stage.wait(0.1)
+    assert bool(received) == needed
+
+
 def test_publishers_skip_a_node_that_stops_responding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channels, "WINDOW_BYTES", 1)
     stage = Stage(durable=False)
