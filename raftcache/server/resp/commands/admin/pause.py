@@ -67,7 +67,9 @@ class Pause:
             return False
         commands = (queued for queued, _ in commands_in(session.queue or ()))
         return not self._writes_only or any(
-            "write" in each.flags or (each.group == "scripting" and not each.reads)
+            "write" in each.flags
+            or each.publishes
+            or (each.group == "scripting" and not each.reads)
             for each in (commands if command.name == "exec" else [command])
         )
 

@@ -135,6 +135,22 @@ async def test_client_pause_delays_commands(served: Served) -> None:
     assert await reading == b"$-1\r\n"
 
 
+@pytest.mark.parametrize("command", ["PUBLISH", "SPUBLISH"])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_write_pause_delays_publishing(command: str, in_transaction: bool) -> None:
+    stage = Stage(size=1, durable=False)
+    client = Client(stage, "n1")
+    admin, publish = client.another(), (command, "news", "a")
+    if in_transaction:
+        client.pipeline(("MULTI",), publish)
+    admin.pipeline(("CLIENT", "PAUSE", "3600000", "WRITE"))
+    client.send(("EXEC",) if in_transaction else publish)
+    stage.wait(1.0)
+    assert not client.unread
+    admin.pipeline(("CLIENT", "UNPAUSE"))
+    assert client.replies(1) == [b"*1\r\n:0\r\n" if in_transaction else b":0\r\n"]
+
+
 async def test_client_pause_expires(served: Served) -> None:
     assert await served.call("CLIENT", "PAUSE", 50) == b"+OK\r\n"
     assert await served.call("SET", "k", "v") == b"+OK\r\n"
