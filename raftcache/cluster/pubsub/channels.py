@@ -117,6 +117,38 @@ class _Window:
     bytes: int = 0
 
 
+@dataclass(slots=True)
+class _SlowNode:
+    """A node whose replies to publishes and subscription queries are not awaited.
+
+    The node has caught up once it replies to the latest request. Under continuous traffic, a newer
+    request is always in flight, so a timely reply to the probe counts too.
+
+    Attributes:
+        latest: ID of the latest request that was sent to the node.
+        probe: ID of the request whose round trip is being measured, or 0.
+        probe_sent_at: Time on the monotonic clock at which that request was sent.
+    """
+
+    latest: int
+    probe: int = 0
+    probe_sent_at: float = 0.0
+
+    def record_request(self, number: int, now: float) -> None:
+        """Record that the request with the ID ``number`` was sent."""
+        self.latest = number
+        if not self.probe:
+            self.probe, self.probe_sent_at = number, now
+
+    def record_reply(self, number: int, now: float) -> bool:
+        """Record the reply to the request ``number``, and return whether the node has caught up."""
+        if number == self.probe:
+            self.probe = 0
+            if now - self.probe_sent_at < SLOW_NODE_TIMEOUT_S:
+                return True
+        return number == self.latest
+
+
 class _Publisher(NamedTuple):
     """A batch of Pub/Sub messages that is queued until no node has too many undelivered bytes
     (``WINDOW_BYTES``).
@@ -156,12 +188,7 @@ class Channels:
         """
         self._round = 0
         self._rounds: dict[int, _Round] = {}
-        self._slow_nodes: dict[str, int] = {}
-        """Nodes that publishers no longer wait for, because these nodes reply too slowly.
-
-        The value is the ID of the latest request sent to the node. A reply to that request shows
-        that the node has caught up.
-        """
+        self._slow_nodes: dict[str, _SlowNode] = {}
         self._congested: dict[str, None] = {}
         self._windows: dict[str, _Window] = {}
         self._publishers: list[_Publisher] = []
@@ -320,7 +347,7 @@ class Channels:
         for node in nodes:
             self._peers.send(node, encoded)
             if node in self._slow_nodes:
-                self._slow_nodes[node] = message.round
+                self._slow_nodes[node].record_request(message.round, self._now())
 
     def on_reply(self, node: str, reply: SubscriptionsReply) -> None:
         """Record the reply of ``node`` to a pub/sub publish or subscription query.
@@ -328,7 +355,9 @@ class Channels:
         The reply also acknowledges the request, which frees its bytes in the flow-control window
         for ``node``.
         """
-        if self._slow_nodes.get(node) == reply.round:
+        slow = self._slow_nodes.get(node)
+        if slow is not None and slow.record_reply(reply.round, self._now()):
+            mark("slow Pub/Sub node caught up")
             del self._slow_nodes[node]
         pending = self._rounds.get(reply.round)
         if pending is not None and node in pending.awaited:
@@ -488,7 +517,7 @@ class Channels:
             if pending.started <= cutoff:
                 for node in pending.awaited:
                     if node != self._node:
-                        self._slow_nodes.setdefault(node, self._round)
+                        self._slow_nodes.setdefault(node, _SlowNode(self._round))
             self._finish_if_complete(number)
         self._drop_publishers(lambda publisher: publisher.abandoned())
         self._send_waiting()

@@ -95,6 +95,28 @@ def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
     assert bool(received) == needed
 
 
+@pytest.mark.parametrize(("delay_s", "receivers"), [(0.02, 1), (0.4, 0)])
+def test_slow_node_is_counted_again_under_continuous_traffic(
+    monkeypatch: pytest.MonkeyPatch, delay_s: float, receivers: int
+) -> None:
+    stage, delays = Stage(durable=False), iter([0.5])
+    subscriber(stage, "n3")
+    node, client = stage.node("n3"), Client(stage, "n1")
+    send_reply, publishers = node.channels._send_reply, [client.another() for _ in range(10)]
+    monkeypatch.setattr(
+        node.channels,
+        "_send_reply",
+        lambda *args: node.process.call_later(next(delays, delay_s), send_reply, *args),
+    )
+    assert client.pipeline(("PUBLISH", "news", "a")) == [b":0\r\n"]
+    for publisher in publishers * 20:
+        publisher.send(("PUBLISH", "other", "a"))
+        stage.wait(0.005)
+    client.send(("PUBLISH", "news", "a"))
+    stage.wait(0.05)
+    assert client.unread == b":%d\r\n" % receivers
+
+
 def test_publishers_skip_a_node_that_stops_responding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channels, "WINDOW_BYTES", 1)
     stage = Stage(durable=False)
