@@ -256,7 +256,7 @@ class ScriptCommands:
             raise RedisError(_WRONG_ARITY)
         if "noscript" in spec.flags:
             raise RedisError(_NOT_ALLOWED)
-        if self._read_only and spec.writes:
+        if self._read_only and (spec.writes or spec.publishes):
             raise RedisError(_READ_ONLY)
         try:
             spec.check_subcommand(args)
