@@ -93,6 +93,8 @@ would have to report an unknown outcome.
 """
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
+"""The statuses with which an operation can time out."""
 _LOCKED: Final = Result(Status.LOCKED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 
@@ -101,12 +103,18 @@ def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: f
     """Return whether a request has used up its timeout of ``timeout_s``.
 
     The request ended with ``results``, ``remaining_s`` before its deadline. ``UNAVAILABLE`` and
-    ``UNKNOWN`` also count shortly before the deadline (see ``_expiry_margin_s``).
+    ``UNKNOWN`` also count shortly before the deadline (see ``near_deadline``).
     """
     return remaining_s <= DEADLINE_TOLERANCE_S or (
-        remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
-        and any(each.status in (Status.UNAVAILABLE, Status.UNKNOWN) for each in results)
+        near_deadline(remaining_s, timeout_s) and any(each.status in TIMEOUTS for each in results)
     )
+
+
+def near_deadline(remaining_s: float, timeout_s: float) -> bool:
+    """Return whether a request with a timeout of ``timeout_s`` can time out ``remaining_s`` before
+    its deadline.
+    """
+    return remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
 
 
 def _expiry_margin_s(timeout_s: float) -> float:

@@ -19,6 +19,7 @@ from msgspec import Meta
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
 from raftcache.cache.result_size import trim_results
+from raftcache.cluster.txn.sequencer import TIMEOUTS
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl import RequiredPermissions
@@ -39,6 +40,7 @@ from raftcache.server.http.operations import (
     parse,
 )
 from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
+from raftcache.server.http.protocol import handler_of
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     deadline_of,
@@ -225,6 +227,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
                 # The client will retry the whole batch; stop here to preserve the order.
                 results += [Result(Status.UNAVAILABLE)] * (len(ops) - len(results))
                 break
+    handler_of(request).reports_timeout = any(each.status in TIMEOUTS for each in results)
     # An atomic batch that writes has already checked the response size before committing.
     committed = atomic and any(isinstance(each, Write) for each in operations)
     returned = results if committed else trim_results(results, limits.max_response_bytes)

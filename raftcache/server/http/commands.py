@@ -25,6 +25,7 @@ from raftcache.server.http.problems import (
     ProblemType,
     bad_request,
 )
+from raftcache.server.http.protocol import handler_of
 from raftcache.server.http.query import Query, TimeoutQuery
 from raftcache.server.http.request import (
     connection_of,
@@ -36,6 +37,7 @@ from raftcache.server.http.request import (
 )
 from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.http.validation import describe_json_error
+from raftcache.server.resp.connection import TIMEOUT_ERRORS
 from raftcache.server.resp.internal_client import InternalClient, is_supported
 from raftcache.server.resp.internal_client import encode_request as as_resp
 from raftcache.server.resp.replies import OUT_OF_MEMORY, exec_abort_error
@@ -162,7 +164,7 @@ async def commands(request: web.Request, query: Query) -> web.Response:
         )  # otherwise the commands would run non-atomically
     client = InternalClient(server.redis, connection_of(request))
     connection_of(request).on_disconnect = client.half_close
-    replies = await client.execute(data)
+    replies = await client.execute(data, handler_of(request).received_at)
     connection_of(request).on_disconnect = None
     reader = ReplyConverter(replies)
     if atomic:
@@ -177,6 +179,7 @@ async def commands(request: web.Request, query: Query) -> web.Response:
                 chunks.append(chunk)
                 if tick.exhausted:
                     await tick.pause()
+        handler_of(request).reports_timeout = reader.found_timeout
         return web.Response(
             headers=JSON_HEADERS, body=b"".join([*chunks, b"]}" if is_list else b""])
         )
@@ -243,6 +246,8 @@ class ReplyConverter:
 
     def __init__(self, data: bytes) -> None:
         self._data, self._offset = data, 0
+        self.found_timeout = False
+        """Whether a converted reply is an error with which a command can time out."""
 
     def read_line(self) -> tuple[bytes, bytes]:
         """Read the next line and return its type byte and its content."""
@@ -284,6 +289,7 @@ class ReplyConverter:
         """Yield the next reply, in chunks, as a JSON object with either ``result`` or ``error``."""
         self._skip_pushes()
         failed = self._data.startswith(b"-", self._offset)
+        self.found_timeout |= self._data.startswith(TIMEOUT_ERRORS, self._offset)
         parts = [] if failed else [b'{"result":']
         stack: list[list[int]] = [[1, 0, 0]]
         """For each open array or map: its element count, the elements read, and whether it is a

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from raftcache.cluster.txn.sequencer import near_deadline
 from raftcache.runtime.buggify import buggify
 from raftcache.server.acl import User
 from raftcache.server.http import fastpath
@@ -158,7 +159,8 @@ class HttpConnection(ClientConnection):
                 return
             if in_headers and handler.head is not None:
                 self.busy, self.has_sent_request = True, True
-                handler.received_at = self.arrival.begin(self.now())
+                handler.started_at = self.now()
+                handler.received_at = self.arrival.begin(handler.started_at)
             elif not self.busy and handler.complete:  # the rest of the body has been discarded
                 self._release_handler(handler)
             if self.backlog == size:
@@ -259,11 +261,20 @@ class HttpConnection(ClientConnection):
         assert handler is not None
         # A stream may have begun before the node started to drain.
         self._close_after_request |= not keep_alive or self.server.draining
-        if status not in _TIMEOUT_STATUSES:
+        if status not in _TIMEOUT_STATUSES and not self._timed_out(handler):
             self.arrival.reset()
         if handler.complete:
             self._release_handler(handler)
         self.reply((output,))
+
+    def _timed_out(self, handler: SingleRequestHandler) -> bool:
+        """Return whether a request used up its timeout although its status code does not show it.
+
+        This happens if a part of the request timed out, or if the request expired in the queue and
+        needed no deadline. A long request that succeeded, such as a long poll, has not timed out.
+        """
+        ended_at = self.now() if handler.reports_timeout else handler.started_at
+        return near_deadline(handler.received_at + handler.timeout_s - ended_at, handler.timeout_s)
 
     def write_through(self, data: bytes) -> None:
         """Write a part of a streamed response directly to the socket.

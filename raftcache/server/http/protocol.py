@@ -163,6 +163,11 @@ class SingleRequestHandler(web.RequestHandler):
         """The body stream, set together with ``head``."""
         self.received_at = 0.0
         """Arrival time on the monotonic clock, from which the timeout is measured."""
+        self.started_at = 0.0
+        """Time on the monotonic clock at which the request left the connection's queue."""
+        self.timeout_s = self.connection.server.limits.default_timeout
+        self.reports_timeout = False
+        """Whether the body of a 200 response reports an operation that may have timed out."""
         self.status = 0
         """Status code of the response, or 0 until its headers have been prepared."""
         self.cancellable = True

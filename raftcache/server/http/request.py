@@ -148,8 +148,10 @@ def timeout_of(request: web.Request, query: TimeoutQuery) -> float:
 
 
 def deadline_of(request: web.Request, query: TimeoutQuery) -> float:
-    """Return the request's deadline on the monotonic clock."""
-    return handler_of(request).received_at + timeout_of(request, query)
+    """Set the request's timeout, and return its deadline on the monotonic clock."""
+    handler = handler_of(request)
+    handler.timeout_s = timeout_of(request, query)
+    return handler.received_at + handler.timeout_s
 
 
 async def execute(request: web.Request, operation: Read | Write, deadline: float) -> Result:

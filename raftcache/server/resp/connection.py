@@ -36,7 +36,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.epochs import Member
-from raftcache.cluster.txn.sequencer import reached_deadline
+from raftcache.cluster.txn.sequencer import TIMEOUTS, near_deadline, reached_deadline
 from raftcache.native import core
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
@@ -107,9 +107,7 @@ _OVER_REPLY_LIMIT: Final = error(
     "ERR the total reply size exceeds max_response_bytes; this command was not applied"
 )
 _EVALSHA: Final = (b"EVALSHA", b"evalsha")
-_TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
-"""The statuses with which an operation can time out."""
-_TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
+TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
 """The prefixes of the replies with which a command can time out."""
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 """Command names that reveal an HTTP request sent to the Redis port.
@@ -768,7 +766,7 @@ class Connection(ClientConnection):
         backend = self._backend
         if results and not self._expired:
             now = self.now()
-            if not any(each.status in _TIMEOUTS for each in results):
+            if not any(each.status in TIMEOUTS for each in results):
                 self._deadline = backend.deadline()
             elif reached_deadline(results, self._deadline - now, backend.limits.default_timeout):
                 self._deadline = now
@@ -839,12 +837,11 @@ class Connection(ClientConnection):
             continuation, self._continuation = self._continuation, None
             self._run_exclusive(self.session, continuation(reply))
             return
-        if reply.startswith(_TIMEOUT_ERRORS):
+        if reply.startswith(TIMEOUT_ERRORS):
             # The successful steps of a failed command do not restart its pipeline's timeout.
             backend, now = self._backend, self.now()
             remaining_s = backend.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
-            failure = (Result(Status.UNAVAILABLE),)
-            if reached_deadline(failure, remaining_s, backend.limits.default_timeout):
+            if near_deadline(remaining_s, backend.limits.default_timeout):
                 self._deadline = now
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]

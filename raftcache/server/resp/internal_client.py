@@ -57,12 +57,16 @@ class InternalClient(asyncio.Transport):
         self.session = connection.session
         self.session.resp3 = True
 
-    async def execute(self, requests: bytes) -> bytes:
+    async def execute(self, requests: bytes, received_at: float) -> bytes:
         """Run the encoded ``requests``, followed by ``QUIT``, and return all replies.
 
         The replies are incomplete if the server closes the connection early.
+
+        Args:
+            received_at: Arrival time on the monotonic clock, from which the timeout is measured.
         """
         try:
+            self._connection.arrival.record(received_at)
             self._connection.receive(requests + _QUIT)
             if self._client.disconnected:
                 self.half_close()
