@@ -122,7 +122,8 @@ class _SlowNode:
     """A node whose replies to publishes and subscription queries are not awaited.
 
     The node has caught up once it replies to the latest request. Under continuous traffic, a newer
-    request is always in flight, so a timely reply to the probe counts too.
+    request is always in flight, so one request at a time is timed as a probe. A timely reply to
+    that request also shows that the node has caught up.
 
     Attributes:
         latest: ID of the latest request that was sent to the node.
@@ -318,7 +319,8 @@ class Channels:
         deadline: float,
         finish: Callable[[list[SubscriptionsReply] | None], None],
     ) -> None:
-        """Send ``request`` to all nodes, and call ``finish`` as ``_start_round`` does.
+        """Send ``request`` to all nodes, and call ``finish`` with their replies, or with None if no
+        majority replies by ``deadline``.
 
         Requests would accumulate for a slow node whose connection is congested, because clients do
         not wait for its replies. Such a node is skipped unless a majority requires it.

@@ -111,8 +111,8 @@ def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: f
 
 
 def near_deadline(remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a request with a timeout of ``timeout_s`` can time out ``remaining_s`` before
-    its deadline.
+    """Return whether a failure ``remaining_s`` before the deadline counts as a timeout, for a
+    request with a timeout of ``timeout_s``.
     """
     return remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
 
