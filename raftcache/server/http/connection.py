@@ -270,11 +270,16 @@ class HttpConnection(ClientConnection):
     def _timed_out(self, handler: SingleRequestHandler) -> bool:
         """Return whether a request used up its timeout although its status code does not show it.
 
-        This happens if a part of the request timed out, or if the request expired in the queue and
-        needed no deadline. A long request that succeeded, such as a long poll, has not timed out.
+        This happens if a part of the request timed out, or if the request expired in the queue but
+        was served because its endpoint has no timeout. A long request that succeeded, such as a
+        long poll, has not timed out.
         """
-        ended_at = self.now() if handler.reports_timeout else handler.started_at
-        return near_deadline(handler.received_at + handler.timeout_s - ended_at, handler.timeout_s)
+        if handler.reports_timeout:
+            ended_at, timeout_s = self.now(), handler.timeout_s
+        else:  # a very short timeout is near its deadline from the start
+            ended_at = handler.started_at
+            timeout_s = max(handler.timeout_s, self.server.limits.default_timeout)
+        return near_deadline(handler.received_at + timeout_s - ended_at, timeout_s)
 
     def write_through(self, data: bytes) -> None:
         """Write a part of a streamed response directly to the socket.

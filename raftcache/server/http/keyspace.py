@@ -326,19 +326,19 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
                 f"{name} is not supported for a deletion by prefix, so nothing was applied. Omit"
                 " the header, or delete the keys with POST /v1/batch."
             )
-    timeout_s = timeout_of(request, query)
+    timeout_s, restarts_timeout = timeout_of(request, query), False
 
     async def next_deadline() -> float:
         """Return the deadline of the next step, provided that the user is still authorized.
 
         The deletion also stops if the connection is lost, so that ``max_clients`` limits the number
-        of deletions in progress.
+        of deletions in progress. The default timeout restarts with each step after the first.
         """
+        nonlocal restarts_timeout
         if request.transport is None or request.transport.is_closing():
             raise problem_for_result(Result(Status.UNAVAILABLE))
-        deadline = (
-            service.now() + timeout_s if query.timeout is None else deadline_of(request, query)
-        )
+        deadline = service.now() + timeout_s if restarts_timeout else deadline_of(request, query)
+        restarts_timeout = query.timeout is None
         if not server_of(request).context.access.current:
             await wait_for_user_table(request, True, deadline)
         require(

@@ -29,11 +29,11 @@ def commands(body: object) -> str:
     return f"POST /v1/commands {json.dumps(body)}"
 
 
-def run(lines: list[str]) -> tuple[list[bytes], bool]:
-    """Send a pipeline while the group of the key ``STALLED`` accepts no writes.
+def run(lines: list[str], stall_s: float = 4 * REQUEST_TIMEOUT_S) -> tuple[list[bytes], bool]:
+    """Send a pipeline while the group of the key ``STALLED`` accepts no writes for ``stall_s``.
 
     Returns:
-        The status codes, and whether the key ``LAST`` was written.
+        The status codes, and whether the key ``LAST`` exists.
     """
     stage = Stage(size=1, groups=3, durable=False, memcached_bind=f"n1:{MEMCACHED_PORT}")
     client, text = PortClient(stage, HTTP_PORT), "\n".join(lines)
@@ -41,7 +41,9 @@ def run(lines: list[str]) -> tuple[list[bytes], bool]:
         text = text.replace(name, stage.key_of(group).decode())
     stage.node().replicas[2].pause()
     client.run_in_node(client.connection.data_received, b"".join(map(encode, text.split("\n"))))
-    stage.wait(4 * REQUEST_TIMEOUT_S)
+    stage.wait(stall_s)
+    stage.node().replicas[2].resume()
+    stage.wait(REQUEST_TIMEOUT_S)
     statuses = re.findall(rb"HTTP/1.1 (\d+)", client.received_commands())
     assert len(statuses) == len(lines)
     return statuses, stage.read(stage.key_of(0)).status is Status.OK
@@ -73,6 +75,7 @@ def test_write_times_out_with_its_pipeline(earlier: list[str], write: str) -> No
     "earlier",
     [
         [f"GET /v1/keys/OTHER?wait={2 * REQUEST_TIMEOUT_S:g}s"],
+        [f"GET /v1/keys/OTHER?wait={2 * REQUEST_TIMEOUT_S:g}s&timeout=5ms"],
         [commands([["BLPOP", "OTHER", 2 * REQUEST_TIMEOUT_S]])],
         ["PUT /v1/keys/STALLED 1", f"PUT /v1/keys/OTHER?timeout={2 * REQUEST_TIMEOUT_S:g}s 1"],
     ],
@@ -81,3 +84,11 @@ def test_late_success_restarts_the_timeout_of_its_pipeline(earlier: list[str], w
     statuses, applied = run([*earlier, write])
     assert statuses[-2] in (b"200", b"201", b"404")
     assert applied
+
+
+@pytest.mark.parametrize("deletion", ["DELETE /v1/keys?prefix=LAST", "DELETE /v1/keys/LAST"])
+def test_deletion_times_out_with_its_pipeline(deletion: str) -> None:
+    slow = f"PUT /v1/keys/STALLED?timeout={2 * REQUEST_TIMEOUT_S:g}s 1"
+    statuses, exists = run(["PUT /v1/keys/LAST 1", slow, deletion], 2.1 * REQUEST_TIMEOUT_S)
+    assert statuses == [b"201", b"503", b"503"]
+    assert exists
