@@ -29,7 +29,12 @@ SHARED_FIXTURE_DIRS: Final = (
     "tests/tools/migrate/",
 )
 """Directories whose tests share an expensive fixture, and therefore run on one worker."""
-LONG_FILES: Final = ("tests/native/test_sanitizers.py", "tests/simulation/test_seeds.py")
+LONG_FILES: Final = (
+    "tests/processes/test_rolling_upgrade.py",
+    "tests/runtime/test_buggify.py",
+    "tests/native/test_sanitizers.py",
+    "tests/simulation/test_seeds.py",
+)
 """Files with a few long tests. pytest-xdist would start them last, leaving other workers idle."""
 
 settings.register_profile(

@@ -17,7 +17,7 @@ from tests.support.processes.tls import (
 from tests.support.waiting import wait_until
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsCluster]:
     directory = tmp_path_factory.mktemp("tls")
     (directory / "passwords").write_text(f"{PASSWORD}\n")
