@@ -285,8 +285,7 @@ class BlockedCommand:
         """
         session, attempt = self._session, self._attempt()
         if self._closing:
-            session.closing = True
-            return b""
+            return self._abandon()
         if self._unblocked is not None:
             return self._unblocked
         self._backend.context.access.check_lease()
@@ -297,10 +296,17 @@ class BlockedCommand:
             return null
         if timed_out:  # the keys have not yet been confirmed to be empty
             found = yield from attempt.probe([each.key for each in self._awaited()])
-            if all(each.status is Status.NOT_FOUND for each in found) or self._closing:
+            if all(each.status is Status.NOT_FOUND for each in found):
                 return null
+            if self._closing:
+                return self._abandon()
         reply = yield from attempt.reply()
         return reply if reply not in NULL_REPLIES else null if timed_out else None
+
+    def _abandon(self) -> bytes:
+        """Close the connection without a reply, because a null reply would report empty keys."""
+        self._session.closing = True
+        return b""
 
     @property
     def _closing(self) -> bool:

@@ -295,6 +295,27 @@ def test_disconnected_client_pops_nothing(shared: BlockingCluster) -> None:
     assert half_closed.closed and half_closed.unread == b""
 
 
+@pytest.mark.parametrize("command", ["BLPOP {a} {b} 0.1", "BLMOVE {a} {b} LEFT LEFT 0.1"])
+@pytest.mark.parametrize("shutdown", [False, True])
+def test_closing_client_gets_no_timeout_reply_for_a_nonempty_list(
+    cluster: BlockingCluster, command: str, shutdown: bool
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    cluster.call(f"RPUSH {cluster.a} x")
+    stage.isolate("n2")
+    client = cluster.blocked_client(command.format(a=cluster.a, b=cluster.b), "n2")
+    stage.wait(0.1)  # the command has timed out, and waits for a read of its keys
+    if shutdown:
+        stage.node("n2").process.call_soon(client._connection.close)
+    else:
+        client.half_close()
+    stage.cluster.network.heal()
+    stage.until(lambda: client.closed)
+    assert client.unread == b""
+    assert cluster.call(f"LLEN {cluster.a}") == integer(1)
+
+
 def test_client_kill_ends_blocking_command(shared: BlockingCluster) -> None:
     client = shared.client("n3")
     number = client.pipeline(("CLIENT", "ID"))[0][1:-2].decode()
