@@ -258,9 +258,9 @@ class ReferenceModel:
         """Idempotency sessions (stored results of idempotent writes) by ID, least recently used
         first.
         """
-        self.dropped_sessions: dict[bytes, None] = {}
-        """IDs of idempotency sessions (stored results of idempotent writes) that have expired or
-        been evicted.
+        self.dropped_sessions: dict[bytes, int] = {}
+        """The time of last use in milliseconds, by ID, of the idempotency sessions (stored results
+        of idempotent writes) that have expired or been evicted.
         """
         self.late_retries: list[bytes] = []
         """IDs of the idempotency sessions (stored results of idempotent writes) that the last log
@@ -601,8 +601,12 @@ class ReferenceModel:
             too_large = len(sessions) > 1 and size > max_bytes
             if not expired and not too_large and len(sessions) <= settings.max_idempotency_keys:
                 break
-            del sessions[oldest]
-            self.dropped_sessions[oldest] = None
+            self.dropped_sessions[oldest] = sessions.pop(oldest).used_ms
+
+    def evicted_session(self, name: bytes) -> bool:
+        """Return whether a limit removed the idempotency session ``name`` before it expired."""
+        used_ms = None if name in self.sessions else self.dropped_sessions.get(name)
+        return used_ms is not None and self.time_ms < used_ms + self.settings.idempotency_key_ttl_ms
 
     # -- memory accounting and recency
 

@@ -244,6 +244,10 @@ class Evaluations:
             return max((each.add(model, effects) for each in waiting), default="")
         evaluation = next(iter(self._pending.get(_identity(effects), ())), None)
         same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
+        # The eviction of a stored result that a retry has used does not change the version.
+        same_state = same_state and not any(
+            use.result is None and model.evicted_session(use.session) for use in effects.sessions
+        )
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
             return ""
         locked = {key for transaction in model.prepared.values() for key in transaction.locked}

@@ -105,6 +105,23 @@ def test_every_operation_type_matches_the_model() -> None:
         apply_and_compare(model, machine, drawing.command())
 
 
+def test_retry_is_valid_if_its_stored_result_is_evicted_after_the_evaluation() -> None:
+    model, machine, evaluations = ReferenceModel(), Machine(), Evaluations()
+    settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
+    push = Idempotent(b"first", 1, Execute("rpush", b"k", (b"a",)))
+    for op in (settings, push):
+        apply_and_compare(model, machine, LogCommand(0, (), (op,)))
+    with evaluations.recording():
+        retry = as_logged(machine, LogCommand(0, (), (push,)))
+    no_change = Idempotent(b"second", 1, Execute("lpop", b"missing", ()))
+    apply_and_compare(model, machine, LogCommand(0, (), (no_change,)))
+    differences = list[str]()
+    model.on_valid_effects = lambda op: differences.append(evaluations.difference(model, op))
+    results = apply_entry(machine, retry)
+    assert model.apply(retry, [], results) == results
+    assert differences == [""]
+
+
 @pytest.mark.parametrize("delay", [0, 1])
 def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None:
     """With a delay, the effects are outdated by one log entry, so that some fail validation."""
