@@ -258,10 +258,8 @@ class ReferenceModel:
         """Idempotency sessions (stored results of idempotent writes) by ID, least recently used
         first.
         """
-        self.dropped_sessions: dict[bytes, int] = {}
-        """The time of last use in milliseconds, by ID, of the idempotency sessions (stored results
-        of idempotent writes) that have expired or been evicted.
-        """
+        self.dropped_sessions: dict[bytes, ReferenceSession] = {}
+        """The idempotency sessions that have expired or been evicted, by ID."""
         self.late_retries: list[bytes] = []
         """IDs of the idempotency sessions (stored results of idempotent writes) that the last log
         entry used after they had expired or been evicted.
@@ -601,12 +599,20 @@ class ReferenceModel:
             too_large = len(sessions) > 1 and size > max_bytes
             if not expired and not too_large and len(sessions) <= settings.max_idempotency_keys:
                 break
-            self.dropped_sessions[oldest] = sessions.pop(oldest).used_ms
+            last = sessions.pop(oldest)
+            digest = last.op if isinstance(last.op, bytes) else fingerprint(last.op)
+            self.dropped_sessions[oldest] = last._replace(op=digest, result=detached(last.result))
 
-    def evicted_session(self, name: bytes) -> bool:
-        """Return whether a limit removed the idempotency session ``name`` before it expired."""
-        used_ms = None if name in self.sessions else self.dropped_sessions.get(name)
-        return used_ms is not None and self.time_ms < used_ms + self.settings.idempotency_key_ttl_ms
+    def with_evicted_sessions(self, names: Iterable[bytes]) -> ReferenceModel:
+        """Return a copy of the model that restores the idempotency sessions ``names``.
+
+        Only sessions that a limit has evicted are restored, and only if they have not expired.
+        """
+        other, ttl_ms = self.copy(), self.settings.idempotency_key_ttl_ms
+        for name in names:
+            if (last := self.dropped_sessions.get(name)) and self.time_ms < last.used_ms + ttl_ms:
+                other.sessions.setdefault(name, last)
+        return other
 
     # -- memory accounting and recency
 
@@ -1638,6 +1644,16 @@ def effects_in(op: Any) -> Effects | None:
     """Return ``op`` if it is an ``Effects``, or the ``Effects`` in a ``Prepare``."""
     inner = op.part if type(op) is Prepare else op
     return inner if type(inner) is Effects else None
+
+
+def detached(result: Result) -> Result:
+    """Return a copy of ``result`` that shares no value with a node.
+
+    A node counts a large value as client memory for as long as it is referenced, so a value that a
+    checker keeps would look like a leak.
+    """
+    value = result.value and bytes(memoryview(result.value))
+    return replace(result, value=value, parts=tuple(map(detached, result.parts)))
 
 
 def shifted(result: Result, version: int, shift: int) -> Result:

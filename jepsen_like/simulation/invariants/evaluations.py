@@ -25,6 +25,7 @@ from jepsen_like.reference.model import (
     ReferenceEntry,
     ReferenceModel,
     Step,
+    detached,
     effects_in,
     keys_of,
     locks_of,
@@ -200,7 +201,7 @@ class Evaluations:
                     and (self.all_groups or _has_script(op))
                 ):
                     on_read_set(op, {key: x[1] if x else 0 for key, x in self._stored.items()})
-                self.evaluated += ((op, _detached(result)),)
+                self.evaluated += ((op, detached(result)),)
                 return result
 
         class RecordingOverlay(Recorder):
@@ -244,12 +245,11 @@ class Evaluations:
             return max((each.add(model, effects) for each in waiting), default="")
         evaluation = next(iter(self._pending.get(_identity(effects), ())), None)
         same_state = (effects.version, effects.time_ms) == (model.version, model.time_ms)
-        # The eviction of a stored result that a retry has used does not change the version.
-        same_state = same_state and not any(
-            use.result is None and model.evicted_session(use.session) for use in effects.sessions
-        )
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
             return ""
+        # A stored result may be evicted after a retry has used it, without a change of the version.
+        if retried := [use.session for use in effects.sessions if use.result is None]:
+            model = model.with_evicted_sessions(retried)
         locked = {key for transaction in model.prepared.values() for key in transaction.locked}
         if not any(locked & locks_of(op) for op, _ in evaluation):
             return _replay(model, evaluation, effects)
@@ -344,16 +344,6 @@ def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
             if entry is not None and not 0 < entry.deadline <= model.time_ms:
                 other.entries[key] = entry
     return other
-
-
-def _detached(result: Result) -> Result:
-    """Return a copy of ``result`` that shares no value with the node.
-
-    A node counts a large value as client memory for as long as it is referenced. An evaluation that
-    is never applied remains recorded, so its values would look like a leak.
-    """
-    value = result.value and bytes(memoryview(result.value))
-    return replace(result, value=value, parts=tuple(map(_detached, result.parts)))
 
 
 def _identity(effects: Effects) -> Any:

@@ -105,12 +105,15 @@ def test_every_operation_type_matches_the_model() -> None:
         apply_and_compare(model, machine, drawing.command())
 
 
-def test_retry_is_valid_if_its_stored_result_is_evicted_after_the_evaluation() -> None:
+@pytest.mark.parametrize("corrupt", [False, True])
+def test_retry_is_compared_with_a_stored_result_evicted_after_the_evaluation(corrupt: bool) -> None:
     model, machine, evaluations = ReferenceModel(), Machine(), Evaluations()
     settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
     push = Idempotent(b"first", 1, Execute("rpush", b"k", (b"a",)))
     for op in (settings, push):
         apply_and_compare(model, machine, LogCommand(0, (), (op,)))
+    if corrupt:
+        model.sessions[b"first"] = model.sessions[b"first"]._replace(result=Result(Status.OK, 7))
     with evaluations.recording():
         retry = as_logged(machine, LogCommand(0, (), (push,)))
     no_change = Idempotent(b"second", 1, Execute("lpop", b"missing", ()))
@@ -119,7 +122,7 @@ def test_retry_is_valid_if_its_stored_result_is_evicted_after_the_evaluation() -
     model.on_valid_effects = lambda op: differences.append(evaluations.difference(model, op))
     results = apply_entry(machine, retry)
     assert model.apply(retry, [], results) == results
-    assert differences == [""]
+    assert [bool(each) for each in differences] == [corrupt]
 
 
 @pytest.mark.parametrize("delay", [0, 1])
