@@ -606,7 +606,7 @@ class ReferenceModel:
     def with_evicted_sessions(self, names: Iterable[bytes]) -> ReferenceModel:
         """Return a copy of the model that restores the idempotency sessions ``names``.
 
-        Only sessions that a limit has evicted are restored, and only if they have not expired.
+        A session is restored only if it has been dropped although its TTL has not passed.
         """
         other, ttl_ms = self.copy(), self.settings.idempotency_key_ttl_ms
         for name in names:

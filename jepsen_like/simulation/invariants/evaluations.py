@@ -248,7 +248,9 @@ class Evaluations:
         if not evaluation or not same_state or any(_has_script(op) for op, _ in evaluation):
             return ""
         # A stored result may be evicted after a retry has used it, without a change of the version.
-        if retried := [use.session for use in effects.sessions if use.result is None]:
+        # Only the first use of a session can depend on it.
+        first_uses = {use.session: use for use in reversed(effects.sessions)}
+        if retried := [name for name, use in first_uses.items() if use.result is None]:
             model = model.with_evicted_sessions(retried)
         locked = {key for transaction in model.prepared.values() for key in transaction.locked}
         if not any(locked & locks_of(op) for op, _ in evaluation):

@@ -125,6 +125,16 @@ def test_retry_is_compared_with_a_stored_result_evicted_after_the_evaluation(cor
     assert [bool(each) for each in differences] == [corrupt]
 
 
+def test_retry_is_applied_again_once_if_its_stored_result_was_evicted_earlier() -> None:
+    model, machine = ReferenceModel(), Machine()
+    settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
+    push = Idempotent(b"first", 1, Execute("rpush", b"k", (b"a",)))
+    for op in (settings, push, Idempotent(b"second", 1, Execute("lpop", b"missing", ()))):
+        apply_and_compare(model, machine, LogCommand(0, (), (op,)))
+    apply_and_compare(model, machine, LogCommand(0, (), (push, push)))
+    assert machine.overlay(0).evaluate(Query("llen", b"k", ())).value == b":2\r\n"
+
+
 @pytest.mark.parametrize("delay", [0, 1])
 def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None:
     """With a delay, the effects are outdated by one log entry, so that some fail validation."""
