@@ -96,6 +96,19 @@ def test_pure_python_editable_install_removes_a_stale_extension(checkout: Path) 
     assert load(checkout) == "_disabled"
 
 
+def test_editable_install_is_importable_from_the_parent_of_the_checkout(
+    checkout: Path, tmp_path: Path
+) -> None:
+    checkout = checkout.rename(tmp_path / "raftcache")
+    result = build(checkout, "editable", CC="false", **PURE)
+    assert result.returncode == 0, result.stderr
+    with zipfile.ZipFile(next(checkout.glob("dist/*.whl"))) as archive:
+        archive.extractall(tmp_path / "installed")
+    code = "import site; site.addsitedir('installed'); import raftcache; print(raftcache.__file__)"
+    output = subprocess.check_output([sys.executable, "-S", "-c", code], cwd=tmp_path, text=True)
+    assert output.strip() == str(checkout / "raftcache/__init__.py")
+
+
 @pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
 def test_editable_build_replaces_a_pure_python_install(checkout: Path) -> None:
     """``module.c`` is emptied so that it compiles quickly."""
