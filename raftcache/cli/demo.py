@@ -177,6 +177,7 @@ def _run_cluster(plan: Any, command: str | None) -> int:
 
     started = time.monotonic()
     with LocalCluster(plan) as cluster:
+        cluster.keep_directory = False  # an interrupted start is not a failure
         from rich.console import Console
 
         console = Console(stderr=command is not None, highlight=False)

@@ -145,7 +145,8 @@ class LocalCluster:
         self.keep_directory = True
         """Whether to keep a temporary directory on exit, to preserve its logs.
 
-        It is kept if the cluster never became ready or the context exited with an exception.
+        It is kept if the nodes started but never became ready, or if the context exited with an
+        exception.
         """
         self.directory = (
             Path(tempfile.mkdtemp(prefix="raftcache-demo-"))
@@ -166,7 +167,8 @@ class LocalCluster:
     def __enter__(self) -> LocalCluster:
         try:
             self.start()
-        except BaseException:
+        except BaseException as error:
+            self.keep_directory = isinstance(error, Exception) and bool(self.nodes)
             self.stop()
             raise
         return self

@@ -150,7 +150,8 @@ def test_demo_nodes_ignore_conflicting_environment() -> None:
     assert [group["policy"] for group in groups] == ["cache-s3fifo"] * 6
 
 
-def test_demo_reports_port_in_use() -> None:
+def test_demo_reports_port_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
@@ -158,6 +159,18 @@ def test_demo_reports_port_in_use() -> None:
     assert result.returncode == 1
     assert f"cannot listen on port {port}".encode() in result.stderr
     assert b"Traceback" not in result.stderr
+    assert not list(tmp_path.glob("raftcache-demo-*"))
+
+
+def test_demo_removes_its_directory_if_interrupted_during_startup(
+    demo: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    process = demo("--memory")
+    wait_until(lambda: any(tmp_path.glob("raftcache-demo-*/n1.log")), "the first node to start")
+    process.send_signal(signal.SIGINT)
+    assert process.wait(TIMEOUT_S) == 0
+    assert not list(tmp_path.glob("raftcache-demo-*"))
 
 
 def test_demo_nodes_exit_when_demo_is_killed(
