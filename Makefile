@@ -49,7 +49,9 @@ help: ## List the available targets
 
 demo: $(VENV)/installed ## Start a local three-node cluster (Ctrl-C to stop)
 	@# With job control, Ctrl-C goes only to the demo, so make sees a normal exit.
-	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS)
+	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS) || { status=$$?; \
+	    [ $$status -gt 2 ] || echo 'To pass options through make, use DEMO_FLAGS, as in: make demo DEMO_FLAGS="--port 0"'; \
+	    exit $$status; }
 
 test: $(VENV)/installed-dev ## Run the default tests (about 5 minutes)
 	@$(call pytest,not (integration or e2e or nightly))
