@@ -40,12 +40,12 @@ import uvloop
 
 from raftcache.cache.ops import Get, Result, Set
 from raftcache.cli.serve import GC_THRESHOLDS
+from raftcache.compat.redis.server import RespServer
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime, Listener
 from raftcache.server.http import HttpServer
 from raftcache.server.net.context import ServerContext
-from raftcache.server.resp import RespServer
 from raftcache.tools.loadgen.protocols import DIALECTS, LoadRun
 from raftcache.tools.loadgen.workload import Workload, requests
 

@@ -16,7 +16,6 @@ import structlog
 
 from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
@@ -32,7 +31,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
-from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap, BootstrapResult
 from raftcache.cluster.control.controller import Controller
@@ -93,13 +91,8 @@ from raftcache.cluster.messages import (
     payload,
 )
 from raftcache.cluster.metadata.clock import ClusterClock
-from raftcache.cluster.metadata.script_cache import ScriptStore
-from raftcache.cluster.metadata.sentinel_names import ServiceNames
 from raftcache.cluster.metadata.users import UserStore, UserStoreDependencies
 from raftcache.cluster.overview import OverviewCollector
-from raftcache.cluster.pubsub.changefeed import ChangeFeeds
-from raftcache.cluster.pubsub.channels import Channels
-from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
@@ -112,9 +105,16 @@ from raftcache.cluster.service import ClusterStatus, Consistency, Overview
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
-from raftcache.cluster.txn.evaluation import CrossGroupEvaluator
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
+from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
+from raftcache.compat.redis.evaluation.cross_group import CrossGroupEvaluator
+from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
+from raftcache.compat.redis.pubsub.channels import Channels
+from raftcache.compat.redis.scripting.script_cache import ScriptStore
+from raftcache.compat.redis.sentinel_names import ServiceNames
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.native import ENABLED

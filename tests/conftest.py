@@ -26,7 +26,7 @@ SHARED_FIXTURE_DIRS: Final = (
     "tests/docker/",
     "tests/packages/",
     "tests/tls/",
-    "tests/tools/migrate/",
+    "tests/compat/redis/migrate/",
 )
 """Directories whose tests share an expensive fixture, and therefore run on one worker."""
 LONG_FILES: Final = (

@@ -9,8 +9,8 @@ from random import Random
 from typing import Final
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.ops import Expire, LogCommand, Op, Set, Status, encode_command
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 
 Commands = list[list[bytes]]
 """Redis commands, in which ``KEY`` stands for the name of the key."""

@@ -18,6 +18,7 @@ from raftcache.cache.keyspace.table import Entry
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.replica.replica import Replica
+from raftcache.compat.redis.server.connection import Connection
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.election import Election
@@ -25,7 +26,6 @@ from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
 from raftcache.raft.read_index import LeaderReads, ReadCallback
-from raftcache.server.resp.connection import Connection
 
 _notify_leadership = RaftGroup._notify_leadership
 _read = Machine.read

@@ -1,5 +1,5 @@
 """The reference model's execution of Redis commands that have handler functions in
-``raftcache.cache.commands``.
+``raftcache.compat.redis.commands``.
 
 The model calls each command's production handler, and implements only the step that applies the
 handler's result to the keyspace. The ``semantics`` module compares the handlers with an independent
@@ -13,16 +13,16 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
-from raftcache.cache.commands.context import WRONG_TYPE, Args, Expiry, Keys
-from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import PREFIXES, database_of, name_of
-from raftcache.cache.engine.execute import HANDLER_BUGS
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Edit, Entry
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import Collection
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
+from raftcache.compat.redis.commands.context import WRONG_TYPE, Args, Expiry, Keys
+from raftcache.compat.redis.commands.replies import encode_reply
+from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
 
 
 class CallResult(NamedTuple):

@@ -27,7 +27,6 @@ from jepsen_like.clients.collections import (
 )
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, ReferenceModel
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
@@ -65,6 +64,7 @@ from raftcache.cache.ops import (
     Stage,
     TakeRefreshLease,
 )
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")

@@ -43,10 +43,7 @@ from jepsen_like.reference.sizes import (
     session_bytes,
     value_bytes,
 )
-from raftcache.cache.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
-from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.engine.execute import HANDLER_BUGS
 from raftcache.cache.engine.records import Record, StringRecord, decode_page
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
@@ -104,6 +101,9 @@ from raftcache.cache.ops import (
     WriteUsers,
 )
 from raftcache.cache.types.collection import Collection, pack
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
+from raftcache.compat.redis.commands.replies import encode_reply
+from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10

@@ -17,10 +17,10 @@ from jepsen_like.checkers.collections.keyspace import without_expired
 from jepsen_like.clients.collections import plain_reply
 from jepsen_like.clients.resp import RespReader
 from jepsen_like.reference.calls import CallResult, keys_of_call
-from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.databases import name_of
 from raftcache.cache.engine import records
 from raftcache.cache.ops import Call
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 
 Plain = list[Any]
 """A value in the form of the independent model: ``[type, data]``."""

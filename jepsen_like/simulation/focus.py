@@ -77,15 +77,19 @@ _GROUPS: Final = {"groups": (2, 3, 4)}
 _REPLICATED: Final = {"replication": (0, 3)}
 _FAILOVER: Final = ("partition-leader", "crash-kill", "pause", "transfer-storm")
 _LINKS: Final = ("reset", "partition-one", "partition-one-way")
-_TRANSACTIONS: Final = ("cluster.txn", "cluster.replica.lock_table", "cluster.replica.evaluation")
-_SCRIPTS: Final = ("server.resp.scripting", "cluster.metadata.script_cache", *_TRANSACTIONS)
+_TRANSACTIONS: Final = (
+    "cluster.txn",
+    "cluster.replica.lock_table",
+    "compat.redis.evaluation.evaluator",
+)
+_SCRIPTS: Final = ("compat.redis.scripting", "compat.redis.scripting.script_cache", *_TRANSACTIONS)
 _MOVES: Final = ("cluster.control", "cluster.replica.manager", "raft.reconfiguration")
 
 TESTERS: Final[Mapping[str, Focus]] = {
     "redis": Focus(
         clients=lambda run: [RedisTester(n, run.cluster, run.target) for n in run.tester_numbers],
         strict=True,
-        code=("server.resp", "server.net", "cache.commands"),
+        code=("compat.redis.server", "server.net", "compat.redis.commands"),
         faults=(*_FAILOVER, "clients", "clock-jump"),
     ),
     "http": Focus(
@@ -99,7 +103,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
             MemcachedTester(n, run.cluster, run.target) for n in run.tester_numbers
         ],
         strict=True,
-        code=("server.memcached", "server.net"),
+        code=("compat.memcached", "server.net"),
         faults=(*_FAILOVER, "clients", "clock-jump"),
     ),
     "contention": Focus(
@@ -112,7 +116,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
     "scan": Focus(
         # One scan starts while the other's index is being built.
         clients=lambda run: [ScanClient(run.target, name) for name in "ab"],
-        code=("cluster.replica.scans", "cache.keyspace", "server.resp.commands.keyspace"),
+        code=("cluster.replica.scans", "cache.keyspace", "compat.redis.server.commands.keyspace"),
         faults=("transfer-storm", "crash-kill", "snapshot"),
     ),
     "ttl": Focus(
@@ -132,7 +136,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
         clients=lambda run: [
             SimQueueWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks)
         ],
-        code=("cluster.blocking", "cluster.routing.exactly_once"),
+        code=("compat.redis.blocking", "cluster.routing.exactly_once"),
         faults=(*_FAILOVER, *_LINKS),
     ),
     "pubsub": Focus(
@@ -141,7 +145,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
             NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
             ChangeWorkload(run.target, "notified"),
         ],
-        code=("cluster.pubsub",),
+        code=("compat.redis.pubsub",),
         faults=(*_LINKS, "pause", "snapshot", "leave", "crash-kill", "crash-loop"),
     ),
     "tracking": Focus(
@@ -149,7 +153,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
             SimTrackingWorkload(run.target, run.invariants.state_checker.timeline),
             ChangeWorkload(run.target, "tracked"),
         ],
-        code=("cluster.pubsub.changefeed", "server.resp.commands.tracking"),
+        code=("compat.redis.pubsub.changefeed", "compat.redis.server.commands.tracking"),
         faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
     ),
     "backups": Focus(
@@ -277,7 +281,7 @@ The first item of ``faults`` is the main fault, which is always injected.
 COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
     TYPES,
     Focus(
-        code=("cache.types", "cache.commands", "cache.engine"),
+        code=("cache.types", "compat.redis.commands", "cache.engine"),
         faults=("snapshot", "crash-all", "crash-kill"),
     ),
 )

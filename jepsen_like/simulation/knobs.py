@@ -23,7 +23,8 @@ from typing import Final
 
 from jepsen_like.simulation.marks import is_within
 from raftcache.cache.engine import staging
-from raftcache.cluster.replica import evaluation, replica
+from raftcache.cluster.replica import replica
+from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
@@ -38,17 +39,17 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "storage.paging": {"RESIDENT_BYTES": 0, "MIN_RECORD_BYTES": 0},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
-    "cache.engine.execute": {"IMMEDIATE_STEPS": 10},
+    "compat.redis.evaluation.execute": {"IMMEDIATE_STEPS": 10},
     "cache.engine.fiber": {"_CHECKPOINT_ITEMS": 2},
-    "cache.engine.overlay": {"MAX_LISTED_READS": 2},
+    "compat.redis.evaluation.overlay": {"MAX_LISTED_READS": 2},
     "cache.engine.reply_limit": {"EAGER_ELEMENTS": 2},
     "cache.engine.transaction": {"_PARTS_PER_CHECKPOINT": 1},
-    "cache.commands.bitmaps": {"_CHUNK_BYTES": 2},
-    "cache.commands.rdb.payload": {"_CHECKED_BYTES": 8},
+    "compat.redis.commands.bitmaps": {"_CHUNK_BYTES": 2},
+    "compat.redis.commands.rdb.payload": {"_CHECKED_BYTES": 8},
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
-    "cache.commands.replies": {"CHUNK_ELEMENTS": 24},
+    "compat.redis.commands.replies": {"CHUNK_ELEMENTS": 24},
     "cache.keyspace.scan": {"SLICE_KEYS": 5, "_SLACK": 0},
     "cache.engine.snapshot": {
         "FRAME_ENTRIES": 10,
@@ -70,17 +71,17 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "RELEASE_AFTER_INTERVALS": 2,
     },
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
-    "cluster.blocking.wait_queues": {
+    "compat.redis.blocking.wait_queues": {
         "MAX_SERVED_BYTES": 1,
         "MAX_SERVED_ELEMENTS": 1,
         "MAX_KEYS_PER_TICK": 1,
     },
     "cluster.packing": {"CHUNK_ITEMS": 2, "CHUNK_BYTES": 50, "_MAX_COPIED_BYTES": 4},
     "cluster.prefix_deletion": {"SCAN_KEYS": 5, "MAX_CHUNK_KEYS": 1},
-    "cluster.pubsub.channels": {"WINDOW_BYTES": 1},
+    "compat.redis.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
     "cluster.routing.forwarder": {"MAX_CHUNK_BYTES": 50, "FRAGMENT_BYTES": 20},
-    "cluster.replica.evaluation": {
+    "compat.redis.evaluation.evaluator": {
         "MAX_EVALUATION_OPERATIONS": 3,
         "MAX_HELD_BYTES": 10,
         "MAX_HOLD_S": 0.005,
@@ -96,8 +97,8 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
     "cluster.replica.near_leases": {"IDLE_LEASES": 2, "MAX_REVOKED_BYTES": 150, "MAX_WAIT_S": 0.02},
     "cluster.replica.scans": {"INDEX_IDLE_TIMEOUT_S": 0.01, "MAX_EXTRA_PAGE_KEYS": 2},
-    "cluster.metadata.script_cache": {"MAX_BYTES": 1_000},
-    "cluster.txn.overlay": {"READ_KEYS": 1},
+    "compat.redis.scripting.script_cache": {"MAX_BYTES": 1_000},
+    "compat.redis.evaluation.cross_group_overlay": {"READ_KEYS": 1},
     "cluster.txn.sequencer": {
         "EPOCH_BYTES": 100,
         "EPOCH_KEYS": 6,
@@ -122,21 +123,25 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "raft.thrifty": {"LARGE_BYTES": 100},
     "runtime.disk": {"TRUNCATE_STEP_BYTES": 500},
     "server.net.limits": {"ACCOUNTING_BYTES": 1},
-    "server.http.keyspace": {"STEP": 3},
-    "server.http.batch": {"CHUNK_OPERATIONS": 2},
-    "server.http.commands": {"_CHUNK_ELEMENTS": 2},
-    "server.http.protocol": {"CHUNK_BYTES": 10},
-    "server.resp.commands.keyspace.scan": {"PAGE_SIZE": 20, "CHUNK_KEYS": 2},
-    "server.resp.commands.tracking": {
+    "server.http.api.keyspace": {"STEP": 3},
+    "server.http.api.batch": {"CHUNK_OPERATIONS": 2},
+    "compat.redis.server.http_commands": {"_CHUNK_ELEMENTS": 2},
+    "server.http.transport.protocol": {"CHUNK_BYTES": 10},
+    "compat.redis.server.commands.keyspace.scan": {"PAGE_SIZE": 20, "CHUNK_KEYS": 2},
+    "compat.redis.server.commands.tracking": {
         "MAX_TRACKED_BYTES": 1_000,
         "MAX_OWN_CHANGES": 1,
         "MAX_OWN_VERSIONS": 2,
     },
-    "server.resp.commands.transactions": {"LARGE_BYTES": 500},
-    "server.resp.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
-    "server.resp.fastpath": {"DEFERRED_BYTES": 4},
-    "server.resp.parser": {"MAX_BATCH_COMMANDS": 2, "MAX_CHUNK_BYTES": 50, "_WINDOW_BYTES": 40},
-    "server.resp.scripting.executor": {"CALLS_PER_CHECKPOINT": 1},
+    "compat.redis.server.commands.transactions": {"LARGE_BYTES": 500},
+    "compat.redis.server.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
+    "compat.redis.server.fastpath": {"DEFERRED_BYTES": 4},
+    "compat.redis.server.parser": {
+        "MAX_BATCH_COMMANDS": 2,
+        "MAX_CHUNK_BYTES": 50,
+        "_WINDOW_BYTES": 40,
+    },
+    "compat.redis.scripting.executor": {"CALLS_PER_CHECKPOINT": 1},
     "server.net.output_buffer": {"CHUNK_BYTES": 20, "TICK_BYTES": 50, "ZERO_COPY_BYTES": 10},
     "storage.group_log": {"SNAPSHOT_INTERVAL_S": 0.5, "STORE_RETRY_S": 0.3},
     "storage.member_file": {"RETRY_S": 0.05},
@@ -149,18 +154,18 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
 operations. A lower limit would split those batches into several steps.
 """
 RARELY_REACHED_MODULES: Final = (
-    "cache.commands.replies",
+    "compat.redis.commands.replies",
     "cache.engine.staging",
     "cache.engine.state_machine",
     "cache.keyspace.scan",
     "cache.types.packed",
-    "cluster.metadata.script_cache",
+    "compat.redis.scripting.script_cache",
     "cluster.packing",
     "cluster.prefix_deletion",
-    "cluster.pubsub.channels",
+    "compat.redis.pubsub.channels",
     "cluster.watch.recorder",
     "cluster.watch.watchers",
-    "server.http.batch",
+    "server.http.api.batch",
     "storage.member_file",
 )
 """Modules in ``KNOBS`` whose code is exercised by only a few kinds of clients or faults.
@@ -216,22 +221,22 @@ NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "max_called_keys": (1,),
 }
 """Reduced values for the limits of the C extension (``native/base/tunables.h``)."""
-_SORTED_SET: Final = "cache.commands.sorted_sets.sorted_set"
+_SORTED_SET: Final = "compat.redis.commands.sorted_sets.sorted_set"
 SHARED_KNOBS: Final[tuple[tuple[str, str, str, tuple[int, ...]], ...]] = (
     ("cache.keyspace.table", "REMOVAL_BUCKETS", "removal_cells", (64, 4096, 4096, 4096)),
     (f"cache.types.member_map {_SORTED_SET}", "SMALL_BYTES", "small_bytes", (4,)),
     ("cache.types.member_map", "PAGE_MEMBERS", "", (1, 3)),
-    ("cache.commands.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
-    ("cache.commands.sets", "Set.max_small_members", "max_small_members", (1, 3)),
-    ("cache.commands.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
+    ("compat.redis.commands.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
+    ("compat.redis.commands.sets", "Set.max_small_members", "max_small_members", (1, 3)),
+    ("compat.redis.commands.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
     (_SORTED_SET, "SMALL_MEMBERS MAX_UNINDEXED_MEMBERS", "max_unindexed_members", (2,)),
-    ("cache.commands.lists", "SEARCH_CHUNK", "", (2,)),
-    ("cache.commands.streams.stream", "NODE_ENTRIES", "node_entries", (2,)),
-    ("cache.commands.streams.stream", "NODE_BYTES", "node_bytes", (100,)),
-    ("cache.commands.rdb.streams", "NODE_ENTRIES", "", (2,)),
-    ("cache.types.hyperloglog", "MAX_SPARSE_BYTES", "", (24,)),
-    ("cache.engine.overlay", "MIN_SHARED_BYTES", "min_shared_bytes", (3,)),
-    ("server.memcached.text", "CHUNK_KEYS", "max_get_keys", (2,)),
+    ("compat.redis.commands.lists", "SEARCH_CHUNK", "", (2,)),
+    ("compat.redis.commands.streams.stream", "NODE_ENTRIES", "node_entries", (2,)),
+    ("compat.redis.commands.streams.stream", "NODE_BYTES", "node_bytes", (100,)),
+    ("compat.redis.commands.rdb.streams", "NODE_ENTRIES", "", (2,)),
+    ("compat.redis.commands.encodings.hyperloglog", "MAX_SPARSE_BYTES", "", (24,)),
+    ("compat.redis.evaluation.overlay", "MIN_SHARED_BYTES", "min_shared_bytes", (3,)),
+    ("compat.memcached.text", "CHUNK_KEYS", "max_get_keys", (2,)),
 )
 """Thresholds that affect encodings or results, and so must be equal in both implementations.
 

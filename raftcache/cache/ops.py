@@ -421,7 +421,8 @@ class DeleteMany(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23)
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
-    """An invocation of a command declared in ``cache.commands``, with the client's arguments.
+    """An invocation of a command declared in ``compat.redis.commands``, with the client's
+    arguments.
 
     The result's ``value`` is the encoded reply, or the error message if the status is
     ``PRECONDITION_FAILED``.
@@ -456,7 +457,7 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
 
     The result's ``value`` is the encoded reply. Its ``number`` is 1 if ``crosses_groups`` did not
     predict this call correctly, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
-    denials (see ``server.resp.scripting.outcomes``).
+    denials (see ``compat.redis.scripting.outcomes``).
     """
 
     key: bytes
@@ -762,7 +763,8 @@ class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=44):
-    """The outcome of operations that one node has evaluated (see ``cache.engine.overlay``).
+    """The outcome of operations that one node has evaluated (see
+    ``compat.redis.evaluation.overlay``).
 
     Every replica checks that the state used by the operations is unchanged, and then installs the
     changes. The result is ``OK``, and its ``number`` is how far the group's version counter has

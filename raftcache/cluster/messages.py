@@ -11,9 +11,9 @@ import math
 
 import msgspec
 
-from raftcache.cache.commands.blocking import WaitCondition
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.ops import Configure, Idempotent, Query, Result
+from raftcache.compat.redis.commands.blocking import WaitCondition
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration

@@ -17,25 +17,25 @@ from typing import Literal, Protocol
 import msgspec
 
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.ops import Atomic, Eval, Get, Idempotent, Read, Result, Status, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
-from raftcache.cluster.blocking.blocked_clients import BlockedClients
 from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.messages import BatchKind, MoveStatus, RemoveReply, RemoveRequest
-from raftcache.cluster.metadata.script_cache import ScriptStore
-from raftcache.cluster.metadata.sentinel_names import ServiceNames
 from raftcache.cluster.metadata.users import UserStore
-from raftcache.cluster.pubsub.changefeed import ChangeFeeds
-from raftcache.cluster.pubsub.channels import Channels
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.watch.watchers import Watches
+from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
+from raftcache.compat.redis.pubsub.channels import Channels
+from raftcache.compat.redis.scripting.script_cache import ScriptStore
+from raftcache.compat.redis.sentinel_names import ServiceNames
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick

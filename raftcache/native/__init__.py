@@ -32,8 +32,10 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
   ``BITCOUNT`` and parts of the ``DUMP`` format; ``replies.h`` encodes command replies.
 - ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
 - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
-- ``lua_watchdog.h``: limits for Lua scripts in the node's process (``server.resp.scripting``).
-- ``lua_bridge.h``: ``redis.call``, ``cmsgpack.unpack`` and the reply encoding for those scripts.
+- ``compat/lua_watchdog.h``: limits for Lua scripts in the node's process
+  (``compat.redis.scripting``).
+- ``compat/lua_bridge.h``: ``redis.call``, ``cmsgpack.unpack`` and the reply encoding for those
+  scripts.
 """
 
 from __future__ import annotations

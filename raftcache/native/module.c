@@ -4,14 +4,14 @@
 
 #include "types/elements.h"
 #include "protocol/dispatch.h"
-#include "engine/overlay.h"
-#include "protocol/script_calls.h"
+#include "compat/overlay.h"
+#include "compat/script_calls.h"
 #include "engine/prefixes.h"
 #include "engine/table_type.h"
 #include "keyspace/glob.h"
-#include "types/bitops.h"
-#include "types/replies.h"
-#include "lua_bridge.h"
+#include "compat/bitops.h"
+#include "compat/replies.h"
+#include "compat/lua_bridge.h"
 #include "wal_writer.h"
 
 /* Checksum of the C sources at build time, defined by ``setup.py``. ``raftcache.native``

@@ -7,6 +7,8 @@ from functools import partial
 from typing import Any
 
 from raftcache.cluster.service import Service
+from raftcache.compat.memcached import MemcachedServer
+from raftcache.compat.redis.server import RespServer
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
 from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
@@ -15,12 +17,10 @@ from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
 from raftcache.server.acl.file import watch_users
 from raftcache.server.http import AllowedHosts, HttpServer
-from raftcache.server.memcached import MemcachedServer
 from raftcache.server.metrics import Metrics
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ClientMemoryBudget, ConnectionLimiter
 from raftcache.server.net.tls import TlsFiles, TlsManager
-from raftcache.server.resp import RespServer
 
 
 class FrontEnds:

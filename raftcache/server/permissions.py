@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.databases import database_of, name_of
+from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.server.permissions import required_permissions
 from raftcache.server.acl import Denial, RequiredPermissions
-from raftcache.server.resp.permissions import required_permissions
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection

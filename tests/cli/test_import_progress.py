@@ -7,8 +7,8 @@ import contextlib
 import pytest
 
 from raftcache.cli.migrate.session import _format_progress
-from raftcache.tools.migrate import servers
-from raftcache.tools.migrate.mirror import Mirror
+from raftcache.compat.redis.migrate import servers
+from raftcache.compat.redis.migrate.mirror import Mirror
 from tests.support.processes.servers import running
 
 

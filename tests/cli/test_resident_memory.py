@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.cli import process
+from raftcache.compat.redis.server.replies import OK
 from raftcache.config import Settings
-from raftcache.server.resp.replies import OK
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftcache import Client, OutcomeUnknown
-from raftcache.server.memcached import MemcachedServer
+from raftcache.compat.memcached import MemcachedServer
 from tests.support.cli.stub import StubFactory
 from tests.support.resp.server import Served, served
 

@@ -10,8 +10,8 @@ import redis
 
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cluster.slots import SlotMap
+from raftcache.compat.redis.server.replies import array, bulk, integer
 from raftcache.config.schema import DEFAULT_COLOCATE_PREFIXES
-from raftcache.server.resp.replies import array, bulk, integer
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import GROUPS, Client

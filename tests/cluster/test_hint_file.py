@@ -1,4 +1,6 @@
-"""Error handling of hint files. Script persistence itself is tested in ``tests/server/resp``."""
+"""Error handling of hint files. Script persistence itself is tested in
+``tests/compat/redis/server``.
+"""
 
 from __future__ import annotations
 

@@ -12,15 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.command_batch import Results
-from raftcache.cache.engine import overlay, staging
+from raftcache.cache.engine import staging
 from raftcache.cache.ops import Atomic, Delete, Execute, Idempotent, Packed, Result, SetMany, Status
 from raftcache.cluster import packing
-from raftcache.cluster.blocking import wait_queues
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator, slices
+from raftcache.compat.redis.blocking import wait_queues
+from raftcache.compat.redis.evaluation import overlay
+from raftcache.compat.redis.server import dispatch
+from raftcache.compat.redis.server.commands import transactions
 from raftcache.config.limits import Limits
-from raftcache.server.resp import dispatch
-from raftcache.server.resp.commands import transactions
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 

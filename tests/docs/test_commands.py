@@ -43,7 +43,7 @@ DEDICATED_TESTS = {
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",
     "docs/operate/docker.md": "tests/docker/test_files.py",
     "docs/operate/kubernetes.md": "tests/packages/test_kubernetes.py",
-    "docs/operate/migration.md": "tests/tools/migrate/test_docs_examples.py",
+    "docs/operate/migration.md": "tests/compat/redis/migrate/test_docs_examples.py",
     "docs/operate/rolling-upgrades.md": "tests/docs/test_operations.py",
     "docs/operate/scaling.md": "tests/docs/test_operations.py",
     "docs/operate/systemd.md": "tests/packages/test_service.py",

@@ -19,7 +19,10 @@ def test_generated_page_is_up_to_date(page: str) -> None:
 
 def test_error_reference_lists_every_resp_code() -> None:
     """RESP errors have no common declaration, so search the source for their texts."""
-    paths = (*ROOT.glob("raftcache/server/resp/**/*.py"), *ROOT.glob("raftcache/cache/**/*.py"))
+    paths = (
+        *ROOT.glob("raftcache/compat/redis/server/**/*.py"),
+        *ROOT.glob("raftcache/cache/**/*.py"),
+    )
     source = "".join(path.read_text() for path in paths)
     after_error = re.findall(r'[eE]rror\(\s*f?"([A-Z]{3,}) [a-z{]', source)
     before_sentence = re.findall(r'(?<!")"([A-Z]{3,}) [A-Z][a-z]+ ', source)

@@ -11,8 +11,8 @@ from jepsen_like.clients.http_client import HttpClient, VersionCache
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected, StorageFull
 from raftcache.cache.ops import Result, Status
+from raftcache.compat.redis.server.replies import RedisError, checked, error
 from raftcache.server.http.problems import http_status_of, problem_for_result
-from raftcache.server.resp.replies import RedisError, checked, error
 from tests.support.jepsen.stub_server import stub_server
 
 PARTS = (("set", "k", ("1",)), ("get", "k", ()), ("incr", "n", (2,)), ("del", "k", ()))

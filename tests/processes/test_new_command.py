@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 FAMILY = '''
 """Words."""
 
-from raftcache.cache.commands import Args, StringUpdate, Reply, CommandSpec
+from raftcache.compat.redis.commands import Args, StringUpdate, Reply, CommandSpec
 
 
 @CommandSpec("string", "reverse", 2, "write denyoom fast", bytes, summary="Reverses a string.")
@@ -29,7 +29,7 @@ def reverse(value: bytes | None, args: Args) -> Reply | StringUpdate:
 def test_new_command_needs_only_one_function(tmp_path: Path) -> None:
     package = tmp_path / "raftcache"
     shutil.copytree(Path(raftcache.__file__).parent, package)
-    (package / "cache" / "commands" / "words.py").write_text(FAMILY)
+    (package / "compat/redis/commands" / "words.py").write_text(FAMILY)
     environment = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}
     plan = ClusterSpec(
         nodes=3, groups=4, port=0, directory=tmp_path / "data", environment=environment

@@ -25,7 +25,7 @@ OLD, NEW = raftcache.__version__, "99.1.0"
 REPORTS_S = 1.0
 """Several times as long as the controller needs to raise the cluster version."""
 NEW_COMMAND = f"""
-from raftcache.cache.commands import CommandSpec, StringUpdate
+from raftcache.compat.redis.commands import CommandSpec, StringUpdate
 
 
 @CommandSpec(
@@ -55,7 +55,7 @@ def next_release(directory: Path) -> Path:
         text = (package / file).read_text()
         assert text.count(old) == 1
         (package / file).write_text(text.replace(old, new))
-    (package / "cache" / "commands" / "next_release.py").write_text(NEW_COMMAND)
+    (package / "compat/redis/commands" / "next_release.py").write_text(NEW_COMMAND)
     return directory
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from raftcache.compat.redis.migrate import rdb_file
 from raftcache.runtime.subprocess_worker import ProcessWorker, WorkerError
 from raftcache.testing.relay import RelayProcess
-from raftcache.tools.migrate import rdb_file
 from tests.support.paths import ROOT
 
 SECRETS = ("RAFTCACHE_PASSWORD", "RAFTCACHE_SECRET", "REDIS_PASSWORD", "AWS_SECRET_ACCESS_KEY")

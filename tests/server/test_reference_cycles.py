@@ -17,9 +17,9 @@ import pytest
 import uvloop
 from aiohttp import web
 
+from raftcache.compat.redis.server.commands.connection import CLIENTS_PER_TICK
+from raftcache.compat.redis.server.commands.keyspace.blocking import BlockedCommand
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.server.resp.commands.connection import CLIENTS_PER_TICK
-from raftcache.server.resp.commands.keyspace.blocking import BlockedCommand
 from tests.support.cluster.stage import Stage
 from tests.support.native.http import HttpClient, create_server
 from tests.support.raft.harness import RaftCluster

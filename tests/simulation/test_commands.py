@@ -29,14 +29,14 @@ from jepsen_like.simulation.env.scheduler import Scheduler, Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import SimRun
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.memcached import connection, meta, parser
+from raftcache.compat.memcached.text import MemcachedCommandSpec
+from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.server.plans import Plan
+from raftcache.compat.redis.server.replies import integer
+from raftcache.compat.redis.server.session import Session
 from raftcache.config import Member
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.memcached import connection, meta, parser
-from raftcache.server.memcached.text import MemcachedCommandSpec
-from raftcache.server.resp.plans import Plan
-from raftcache.server.resp.replies import integer
-from raftcache.server.resp.session import Session
 
 
 def run_tester(

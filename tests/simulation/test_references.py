@@ -25,7 +25,7 @@ from jepsen_like.simulation.invariants.census import GAUGES
 from jepsen_like.simulation.invariants.leaks import ALLOWED
 from jepsen_like.simulation.marks import ALWAYS_ENABLED, all_marks
 from jepsen_like.simulation.workloads.backups import BOOSTED_POINTS
-from raftcache.server.resp import replies
+from raftcache.compat.redis.server import replies
 
 RAFTCACHE = Path(raftcache.__path__[0])
 SIMULATION = Path(simulation.__path__[0])

@@ -1,9 +1,10 @@
 """Generator of random commands on collections (such as lists and hashes), based on each command's
 declaration in the command table.
 
-The simulator does not check the replies; ``tests/cache/same_as_valkey`` compares them with Valkey.
-It runs these commands against values of every type, across groups and inside transactions. The
-reference model checks their effect on each replica, and no command may fail with an internal error.
+The simulator does not check the replies; ``tests/compat/redis/same_as_valkey`` compares them with
+Valkey. It runs these commands against values of every type, across groups and inside transactions.
+The reference model checks their effect on each replica, and no command may fail with an internal
+error.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from typing import Final
 from jepsen_like.clients.collections import FIELD_TTL_COMMANDS, CommandGenerator
 from jepsen_like.clients.keys import COLLECTIONS, KeyKind
 from jepsen_like.simulation.commands.redis_model import COMMANDS
-from raftcache.cache.commands import COMMANDS_BY_NAME, Args
-from raftcache.cache.commands.spec import TABLE, CommandSpec
 from raftcache.cache.errors import RedisError
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args
+from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 
 ARGUMENTS: Final = (
     "0",

@@ -41,7 +41,7 @@ from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
 from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.invariants.commits import Change, CommitTracker
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.redis.commands.spec import TABLE
 
 CLIENT_COUNTS: Final = (2, 3, 3)
 ROUND_S: Final = (0.05, 0.15)

@@ -24,9 +24,9 @@ from jepsen_like.simulation.commands.memcached_model import (
     NOT_CREATED,
     UNSUPPORTED_FLAGS,
 )
-from raftcache.server.memcached.connection import COMMANDS
-from raftcache.server.memcached.parser import VERBS
-from raftcache.server.memcached.statistics import STATISTICS
+from raftcache.compat.memcached.connection import COMMANDS
+from raftcache.compat.memcached.parser import VERBS
+from raftcache.compat.memcached.statistics import STATISTICS
 
 META_FLAGS: Final = {
     b"mg": b"bcfkNOqRstTuv",

@@ -26,7 +26,7 @@ from jepsen_like.simulation.commands.redis_model import (
     SCRIPTS,
     sha_of,
 )
-from raftcache.cache.commands.spec import CommandSpec
+from raftcache.compat.redis.commands.spec import CommandSpec
 
 EXPIRY: Final = "EX seconds|PX ms|EXAT date|PXAT date-ms"
 SYNTAX: Final = {

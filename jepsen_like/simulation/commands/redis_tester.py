@@ -31,7 +31,7 @@ from jepsen_like.simulation.commands.keyspace_state import (
 from jepsen_like.simulation.commands.redis_generator import CommandGenerator
 from jepsen_like.simulation.commands.tester import PipelinedTester
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.redis.commands.spec import TABLE
 
 KEYS: Final = (b"a", b"b", b"c", b"d")
 FLUSHES: Final = (b"flushall", b"flushdb")

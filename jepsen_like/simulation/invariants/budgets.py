@@ -22,9 +22,9 @@ from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import LogCommand
 from raftcache.cluster.replica import replica, scans
+from raftcache.compat.redis.server import connection
 from raftcache.raft import group as raft_group
 from raftcache.server.net import output_buffer
-from raftcache.server.resp import connection
 
 DEADLINE_PROBABILITIES: Final = (0.0, 0.0, 0.02, 0.2)
 """Choices for the probability that the checker exhausts an event-loop iteration's time budget

@@ -12,12 +12,12 @@ from typing import Any
 from unittest.mock import patch
 
 from jepsen_like.simulation.cluster import SimNode
-from raftcache.cache.commands.blocking import available
 from raftcache.cache.keyspace.notifications import is_event_enabled
 from raftcache.cache.ops import Idempotent
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Interest
 from raftcache.cluster.replica.replica import Replica
+from raftcache.compat.redis.commands.blocking import available
 
 
 class DeliveryChecker:

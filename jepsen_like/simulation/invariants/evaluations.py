@@ -32,9 +32,7 @@ from jepsen_like.reference.model import (
     shifted,
 )
 from jepsen_like.reference.semantics import Event, events_by_key
-from raftcache.cache.commands.replies import PLACEHOLDER
 from raftcache.cache.engine import state_machine
-from raftcache.cache.engine.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import (
@@ -47,8 +45,10 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
-from raftcache.cluster.txn import evaluation as cross_group
-from raftcache.cluster.txn.overlay import UNCOMMITTED, ClusterOverlay
+from raftcache.compat.redis.commands.replies import PLACEHOLDER
+from raftcache.compat.redis.evaluation import cross_group
+from raftcache.compat.redis.evaluation.cross_group_overlay import UNCOMMITTED, ClusterOverlay
+from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint, evaluate_prepare
 
 
 class Evaluation(list[tuple[Any, Result]]):

@@ -40,18 +40,18 @@ from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.memory_pressure import RECENT_S
-from raftcache.cluster.metadata import script_cache, sentinel_names
 from raftcache.cluster.replica import near_leases, scans
 from raftcache.cluster.routing import exactly_once
 from raftcache.cluster.watch.watchers import ResyncReason
+from raftcache.compat.memcached import connection as memcached
+from raftcache.compat.redis import sentinel_names
+from raftcache.compat.redis.scripting import lua, runner, script_cache
+from raftcache.compat.redis.server.commands.admin import config, slowlog
 from raftcache.native import core
 from raftcache.raft import batching, log_trimming
 from raftcache.raft.transport import identity
 from raftcache.runtime import counters
 from raftcache.server.http import origins
-from raftcache.server.memcached import connection as memcached
-from raftcache.server.resp.commands.admin import config, slowlog
-from raftcache.server.resp.scripting import lua, runner
 from raftcache.storage import segments, wal
 
 SAMPLE_DELAYS_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)

@@ -25,7 +25,7 @@ from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.backups import BackupWorkload
 from raftcache.cache.engine.records import Record, StringRecord, encode_page
-from raftcache.server.http.backups import PAGE_TYPE
+from raftcache.server.http.api.backups import PAGE_TYPE
 
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
 """Minimum firing probabilities of the buggify points (rare code paths that the simulator takes at

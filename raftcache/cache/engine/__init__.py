@@ -6,7 +6,7 @@
 - ``cost``: estimates of the time to apply operations, used to limit the size of a log entry.
 - ``sessions``: cached results of earlier writes, for idempotent retries.
 - ``apply``: single-key operations.
-- ``execute``: runs the handlers of ``cache.commands``.
+- ``execute``: runs the handlers of ``compat.redis.commands``.
 - ``transaction``: atomic operations within one group.
 - ``overlay``: evaluates Redis commands and scripts once, at the leader.
 - ``effects``: validates and installs the outcome of that evaluation on every replica.

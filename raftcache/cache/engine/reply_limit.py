@@ -10,18 +10,18 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftcache.cache.commands import COMMANDS_BY_NAME
-from raftcache.cache.commands.replies import (
+from raftcache.cache.engine.registry import keys_used, spec_of
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.ops import LIMITS, Query, Result, Status
+from raftcache.cache.types.meter import charge
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
+from raftcache.compat.redis.commands.replies import (
     CHUNK_ELEMENTS,
     LongReplies,
     Reply,
     ReservedReply,
     encode_chunks,
 )
-from raftcache.cache.engine.registry import keys_used, spec_of
-from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.ops import LIMITS, Query, Result, Status
-from raftcache.cache.types.meter import charge
 
 MAX_ENTRY_REPLY_BYTES: Final = 128 * 1024 * 1024
 """Limit on the total size of large replies to the writes in one log entry.

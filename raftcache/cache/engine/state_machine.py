@@ -22,11 +22,13 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, decode_entry
-from raftcache.cache.commands.replies import LongReplies
-from raftcache.cache.engine import execute, records, snapshot, staging  # noqa: F401 (``records`` has an operation)
+from raftcache.cache.engine import (
+    records,  # noqa: F401
+    snapshot,
+    staging,
+)
 from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
 from raftcache.cache.engine.effects import install
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.participant import Participant
 from raftcache.cache.engine.registry import (
     OPERATIONS,
@@ -85,6 +87,9 @@ from raftcache.cache.ops import (
     WriteUsers,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
+from raftcache.compat.redis.commands.replies import LongReplies
+from raftcache.compat.redis.evaluation import execute
+from raftcache.compat.redis.evaluation.overlay import Overlay
 
 MAX_TIME_MS: Final = 2**62
 """Upper bound of the state machine time (the timestamp of the last applied log entry), so that

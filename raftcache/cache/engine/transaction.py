@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from raftcache.cache.commands.replies import LongReplies, ReplySink
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import checkpoint
@@ -35,6 +34,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.meter import Meter
 from raftcache.cache.types.runs import paced
+from raftcache.compat.redis.commands.replies import LongReplies, ReplySink
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
 """Maximum number of bytes that one transaction may copy in order to edit strings.

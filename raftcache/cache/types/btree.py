@@ -12,10 +12,10 @@ Methods count their CPU cost toward the running command's limit (see ``meter``).
 be exceeded, they raise ``LimitError`` before they copy or change anything.
 
 A *tracked* copy records its changes in a journal, as *splices*, so that other replicas can repeat
-them on the original (see ``cache.engine.overlay``). A splice is a sequence of LEB128 numbers: a
-rank, the number of elements to remove there, and 0 if nothing is inserted. Otherwise, the third
-number is the length of the new key plus 1, followed by the length of the value, the key and the
-value.
+them on the original (see ``compat.redis.evaluation.overlay``). A splice is a sequence of LEB128
+numbers: a rank, the number of elements to remove there, and 0 if nothing is inserted. Otherwise,
+the third number is the length of the new key plus 1, followed by the length of the value, the key
+and the value.
 
 ``native`` provides an equivalent in C that needs about 1/6 of the memory. Nodes use it if it is
 built.

@@ -18,23 +18,23 @@ import typer
 
 from raftcache.cli.migrate.command import EXIT_SOURCE_CHANGING, MigrationOptions
 from raftcache.cli.status import fetch_cluster_status
-from raftcache.tools import http_client
-from raftcache.tools.formatting import pluralize
-from raftcache.tools.migrate import rdb_file
-from raftcache.tools.migrate.mirror import (
+from raftcache.compat.redis.migrate import rdb_file
+from raftcache.compat.redis.migrate.mirror import (
     ComparisonResult,
     Key,
     MigrationAbortedError,
     Mirror,
     format_key,
 )
-from raftcache.tools.migrate.servers import (
+from raftcache.compat.redis.migrate.servers import (
     MigrationError,
     RedisAddress,
     RedisServer,
     ServerCredentials,
     UnreachableError,
 )
+from raftcache.tools import http_client
+from raftcache.tools.formatting import pluralize
 
 REDIS_PORT: Final = 6379
 ROUND_INTERVAL_S: Final = 0.05

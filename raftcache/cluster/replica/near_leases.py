@@ -26,12 +26,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.written_keys import ALL_KEYS, SINGLE_KEY, written_keys
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import AcquireLease, Configure, Effects, Result, Status
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
+from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each

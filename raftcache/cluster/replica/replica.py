@@ -21,11 +21,9 @@ from msgspec.structs import replace
 from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
-from raftcache.cache.commands.replies import resolve_placeholders
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import in_steps
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
@@ -49,14 +47,21 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker, entry_overhead, usage
-from raftcache.cluster.replica.evaluation import BUSY_S, Evaluator, has_large_effects, is_evaluated
-from raftcache.cluster.replica.large_replies import ReplyBuilder
 from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from raftcache.cluster.topology import Topology
+from raftcache.compat.redis.commands.replies import resolve_placeholders
+from raftcache.compat.redis.evaluation.evaluator import (
+    BUSY_S,
+    Evaluator,
+    has_large_effects,
+    is_evaluated,
+)
+from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
+from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.config.limits import WorkLimits
 from raftcache.raft.batching import LARGE_OPERATIONS, BatchLimits, InFlight
 from raftcache.raft.clock import GroupClock

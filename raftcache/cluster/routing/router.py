@@ -69,13 +69,13 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.packing import has_chunks
-from raftcache.cluster.replica.large_replies import MAX_BATCH_REPLY_FACTOR
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.routing.rejections import MemoryRejections
 from raftcache.cluster.topology import Topology
+from raftcache.compat.redis.evaluation.large_replies import MAX_BATCH_REPLY_FACTOR
 from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
 from raftcache.raft.proposals import ProposalOutcome

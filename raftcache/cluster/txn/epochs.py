@@ -37,8 +37,8 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions, TransactionVoters
-from raftcache.cluster.txn.evaluation import needs_all_groups
 from raftcache.cluster.txn.slices import split_by_group
+from raftcache.compat.redis.evaluation.cross_group import needs_all_groups
 from raftcache.runtime.buggify import buggify, mark
 
 _OK: Final = Status.OK

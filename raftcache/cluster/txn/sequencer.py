@@ -30,8 +30,8 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
-from raftcache.cluster.txn.evaluation import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
+from raftcache.compat.redis.evaluation.cross_group import CrossGroupEvaluator, needs_all_groups
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters

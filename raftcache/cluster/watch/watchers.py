@@ -24,7 +24,6 @@ from typing import Final, Literal, NamedTuple
 from raftcache.cache.databases import database_of
 from raftcache.cache.ops import Result
 from raftcache.cluster.messages import LogPosition
-from raftcache.cluster.pubsub.prefixes import PrefixIndex
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.watch.cursors import (
     context_of,
@@ -34,6 +33,7 @@ from raftcache.cluster.watch.cursors import (
     parse_cursor,
 )
 from raftcache.cluster.watch.history import Versions, decode_versions
+from raftcache.cluster.watch.prefixes import PrefixIndex
 from raftcache.cluster.watch.recorder import Recorder
 from raftcache.config import Settings
 from raftcache.runtime.buggify import buggify, mark

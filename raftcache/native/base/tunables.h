@@ -65,7 +65,7 @@
     /* Operations per tick (a few milliseconds, see ``runtime.tick``), after which only small pipelines run. */ \
     KNOB(max_tick_operations, 8 * MAX_OPERATIONS, 0, 0) \
     KNOB(small_pipeline_bytes, 4096, 0, 0) \
-    /* Thresholds of the encodings of collections, which must equal those in Python (``engine/commands.h``). */ \
+    /* Thresholds of the encodings of collections, which must equal those in Python (``compat/commands.h``). */ \
     KNOB(small_bytes, 64, 0, 0) \
     KNOB(max_small_fields, 512, 1, 0) \
     KNOB(max_small_members, 128, 1, 0) \
@@ -74,7 +74,7 @@
     KNOB(node_bytes, 4096, 1, 0) \
     /* As ``MIN_SHARED_BYTES`` in ``overlay.py``. */ \
     KNOB(min_shared_bytes, 128, 1, 0) \
-    /* Sizes above which Python executes a command (``engine/commands.h`` and ``protocol/``). */ \
+    /* Sizes above which Python executes a command (``compat/commands.h`` and ``protocol/``). */ \
     KNOB(max_range_elements, 128, 0, 0) \
     KNOB(max_range_bytes, 16384, 0, 0) \
     KNOB(max_searched_elements, 1024, 0, 0) \

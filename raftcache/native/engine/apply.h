@@ -1,5 +1,5 @@
 /* Execution of the natively supported commands of a batch against a table. ``cache.engine.apply``,
- * ``cache.engine.execute`` and ``cache.engine.state_machine`` define the behavior. */
+ * ``compat.redis.evaluation.execute`` and ``cache.engine.state_machine`` define the behavior. */
 
 #pragma once
 

@@ -1,10 +1,10 @@
-/* Access to the hashes, lists, sets, sorted sets and streams that ``engine/commands.h`` operates on. Each is an
+/* Access to the hashes, lists, sets, sorted sets and streams that ``compat/commands.h`` operates on. Each is an
  * instance of ``cache.types.collection.Collection`` whose attributes are B+ trees (``Elements``). Stored collections
  * are immutable, so a command modifies a copy. */
 
 #pragma once
 
-#include "commands.h"
+#include "../compat/commands.h"
 
 typedef struct {
     /* NULL until Python declares the type. */

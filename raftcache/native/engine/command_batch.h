@@ -12,13 +12,13 @@
  * - ``Atomic`` and ``SetMany``, if they consist of the operations above.
  * - ``Idempotent``, if it wraps one of the single-key writes above.
  * - ``ReadUnchanged`` of a single key.
- * - ``Query`` (a "call") of a collection command in ``engine/commands.h``.
+ * - ``Query`` (a "call") of a collection command in ``compat/commands.h``.
  *
  * Python applies all other operations, in batch order (see ``engine/apply.h``). */
 
 #pragma once
 
-#include "commands.h"
+#include "../compat/commands.h"
 #include "results.h"
 
 /* Opcodes of the operation types in ``cache.ops``. ``OTHER`` stands for any operation that only

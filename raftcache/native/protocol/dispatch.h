@@ -4,9 +4,9 @@
 #pragma once
 
 #include "http.h"
-#include "memcached.h"
+#include "../compat/memcached.h"
 #include "snapshot_read.h"
-#include "fallback.h"
+#include "../compat/fallback.h"
 
 /* Size of the array in which ``fastpath_finish`` counts commands and errors for the statistics.
  * It is large enough for every protocol. */

@@ -1,5 +1,5 @@
 /* Fast path for HTTP requests that get, set, delete or increment one key (RFC 9112), in the form that common clients
- * send. ``server.http.keys`` defines the behavior. Any request that another parser or ``server.http`` could interpret
+ * send. ``server.http.api.keys`` defines the behavior. Any request that another parser or ``server.http`` could interpret
  * differently falls back to Python. */
 
 #pragma once

@@ -10,7 +10,7 @@
 - ``throttle``: delays the replies to failed authentication attempts.
 - ``audit``: the audit log and ``ACL LOG``.
 
-``cluster.metadata.users`` replicates the users. ``server.resp.permissions`` determines the
+``cluster.metadata.users`` replicates the users. ``compat.redis.server.permissions`` determines the
 permissions that a Redis command requires.
 """
 

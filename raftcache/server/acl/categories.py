@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcache.cache.commands.spec import CATEGORIES as CATEGORIES
-from raftcache.cache.commands.spec import COMMAND_CATEGORIES as COMMAND_CATEGORIES
+from raftcache.compat.redis.commands.spec import CATEGORIES as CATEGORIES
+from raftcache.compat.redis.commands.spec import COMMAND_CATEGORIES as COMMAND_CATEGORIES
 
 ADMIN: Final = "admin dangerous slow"
 

@@ -6,20 +6,20 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from raftcache.server.http import (  # noqa: F401
-    admin,
-    backups,
-    batch,
-    commands,
-    discovery,
-    keys,
-    keyspace,
-    leases,
-    watch,
+from raftcache.compat.redis.server import http_commands as commands  # noqa: F401
+from raftcache.server.http.api import (
+    admin,  # noqa: F401
+    backups,  # noqa: F401
+    batch,  # noqa: F401
+    discovery,  # noqa: F401
+    keys,  # noqa: F401
+    keyspace,  # noqa: F401
+    leases,  # noqa: F401
+    watch,  # noqa: F401
 )
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.middlewares import MIDDLEWARES, ROUTES
-from raftcache.server.http.protocol import on_response_prepare
+from raftcache.server.http.transport.protocol import on_response_prepare
 
 
 def create_application(endpoints: Iterable[Endpoint] = ENDPOINTS) -> web.Application:

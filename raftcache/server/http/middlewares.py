@@ -10,13 +10,13 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from raftcache.server.http.connection import disconnect_problem
 from raftcache.server.http.endpoint import ENDPOINT, Endpoint
 from raftcache.server.http.login import authenticate, wait_for_user_table
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
-from raftcache.server.http.protocol import handler_of
 from raftcache.server.http.query import TimeoutQuery, parse_query, split_target
 from raftcache.server.http.request import authorize, connection_of, deadline_of, server_of, user_of
+from raftcache.server.http.transport.connection import disconnect_problem
+from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.net.connection import DisconnectReason
 
 ROUTES: Final = web.AppKey("routes", dict[web.AbstractRoute, Endpoint])

@@ -19,8 +19,8 @@ from typing import Final
 
 from multidict import CIMultiDictProxy
 
-from raftcache.server.http.framing import host_name, host_of
 from raftcache.server.http.problems import ProblemError, ProblemType
+from raftcache.server.http.transport.framing import host_name, host_of
 
 ANY_HOST: Final = "*"
 _PRIVATE_SUFFIXES: Final = (".localhost", ".internal", ".cluster.local")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import StreamReader, web
 
 from raftcache.cache.ops import INT64_MAX, Read, Result, Status, Write
+from raftcache.compat.redis.server.permissions import denial_message
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT
 from raftcache.server.http.endpoint import ENDPOINT
@@ -20,14 +21,13 @@ from raftcache.server.http.problems import (
     bad_request,
     problem_for_result,
 )
-from raftcache.server.http.protocol import handler_of
 from raftcache.server.http.query import TimeoutQuery, parse_key
+from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.permissions import check_permissions, permissions_for_keys
-from raftcache.server.resp.permissions import denial_message
 
 if TYPE_CHECKING:
-    from raftcache.server.http.connection import HttpConnection
     from raftcache.server.http.server import HttpServer
+    from raftcache.server.http.transport.connection import HttpConnection
 
 _RESPONSE_COST_S: Final = 0.0002
 """Estimated time to build and queue the response to a single operation."""

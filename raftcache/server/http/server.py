@@ -9,17 +9,17 @@ from typing import Final
 
 from aiohttp import web
 
+from raftcache.compat.redis.server import RespServer
 from raftcache.runtime.counters import FrontEndCounters, Traffic
 from raftcache.server.http.application import create_application
-from raftcache.server.http.connection import HttpConnection
-from raftcache.server.http.fastpath import HttpFastPath
 from raftcache.server.http.origins import AllowedHosts
-from raftcache.server.http.protocol import create_web_server
 from raftcache.server.http.responses import format_date
+from raftcache.server.http.transport.connection import HttpConnection
+from raftcache.server.http.transport.fastpath import HttpFastPath
+from raftcache.server.http.transport.protocol import create_web_server
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import SHED_DIVISOR
 from raftcache.server.net.listener import Server
-from raftcache.server.resp import RespServer
 
 IDLE_GRACE_S: Final = 1.0
 """Grace period for idle connections at shutdown.

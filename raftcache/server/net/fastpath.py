@@ -9,7 +9,7 @@ object per command. Every connection inherits from ``Client``, and each listener
 - No state of the connection changes how the commands behave.
 
 For some Redis commands, Python builds the operations, which then join the fast path's batch (see
-``native/protocol/fallback.h``). All other input goes to ``Client.receive``. The replies are
+``native/compat/fallback.h``). All other input goes to ``Client.receive``. The replies are
 identical on both paths.
 """
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine.snapshot import CHUNK_BYTES
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
@@ -25,6 +24,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.collection import pack, type_name, unpack
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.config.limits import WorkLimits
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.commands import Server

@@ -15,7 +15,6 @@ from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
 from jepsen_like.simulation.invariants.state_checker import apply_entry, has_valid_deadline
 from raftcache.cache import Machine
-from raftcache.cache.engine.overlay import evaluate_prepare
 from raftcache.cache.ops import (
     Atomic,
     Configure,
@@ -29,6 +28,7 @@ from raftcache.cache.ops import (
     Simple,
     Status,
 )
+from raftcache.compat.redis.evaluation.overlay import evaluate_prepare
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.strategies import (
     contents,

@@ -8,9 +8,6 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, encode_entry
-from raftcache.cache.commands import COMMANDS_BY_NAME, Args, operation_for
-from raftcache.cache.commands.hashes import Hash
-from raftcache.cache.commands.replies import encode_reply
 from raftcache.cache.engine import state_machine
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace import store
@@ -25,6 +22,9 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.meter import Meter, charge
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, operation_for
+from raftcache.compat.redis.commands.hashes import Hash
+from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.config.limits import Limits
 from tests.support.cache import overlay
 

@@ -1,6 +1,6 @@
 """Tests that glob patterns follow Redis's semantics and are never slow.
 
-``tests/server/resp`` compares them with a real server.
+``tests/compat/redis/server`` compares them with a real server.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ from typing import Any, Final
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
@@ -22,6 +21,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.config import Settings
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache import overlay

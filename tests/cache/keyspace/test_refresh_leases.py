@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.keyspace.table import REMOVAL_BUCKETS
 from raftcache.cache.ops import (
     Append,
@@ -26,6 +25,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
 )
 from raftcache.cache.types.hashing import hash_of
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cache import overlay
 
 

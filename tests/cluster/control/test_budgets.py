@@ -13,7 +13,7 @@ from raftcache.cluster.control.budgets import APPLY_TIMEOUT_S, ELECTION_TIMEOUT_
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
-from raftcache.server.resp.replies import OK
+from raftcache.compat.redis.server.replies import OK
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 from tests.support.resp.wire import strings

@@ -37,7 +37,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster import packing
 from raftcache.cluster.replica import near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
-from raftcache.server.resp.commands import transactions
+from raftcache.compat.redis.server.commands import transactions
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 

@@ -9,11 +9,11 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import wait
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.ops import Atomic, Eval, Get, Prepare, Result, Set, Status
 from raftcache.cache.types import runs
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import replica
+from raftcache.compat.redis.evaluation.overlay import Overlay
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client

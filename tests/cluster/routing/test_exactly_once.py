@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.ops import Atomic, Delete, Idempotent, Incr, Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.support.cluster.transactions import run_transaction
 

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.command_batch import total_value_bytes
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine import reply_limit, state_machine
 from raftcache.cache.ops import (
     Append,
@@ -28,7 +27,8 @@ from raftcache.cache.ops import (
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.routing.forwarder import MAX_CHUNK_BYTES
-from raftcache.server.memcached import operations
+from raftcache.compat.memcached import operations
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 

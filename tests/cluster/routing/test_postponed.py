@@ -10,7 +10,9 @@ import pytest
 from raftcache.cache.engine import state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Get, Incr, Result, Status
 from raftcache.cluster.batches import final_deadline
-from raftcache.cluster.replica import evaluation, large_replies, replica
+from raftcache.cluster.replica import replica
+from raftcache.compat.redis.evaluation import evaluator as evaluation
+from raftcache.compat.redis.evaluation import large_replies
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 

@@ -6,11 +6,11 @@ import pytest
 
 from raftcache.cache.ops import Delete, Idempotent, Set, Status
 from raftcache.cluster.batches import Batch
+from raftcache.compat.memcached import binary, operations
+from raftcache.compat.memcached.parser import Frame
 from raftcache.native import ENABLED
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.server.http.problems import problem_for_result
-from raftcache.server.memcached import binary, operations
-from raftcache.server.memcached.parser import Frame
 from tests.support.cluster.full_group import VALUE, fill, node_without_replica, small_stage
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.ops import Result, Simple, Status
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.engine.fiber import wait
-from raftcache.cache.engine.overlay import Overlay
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.ops import (
     Atomic,
@@ -22,6 +20,8 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import cause_of
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import SequencerCounters
 from tests.support.cluster.stage import Stage

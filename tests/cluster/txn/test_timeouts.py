@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.engine import execute
 from raftcache.cache.ops import Atomic, Get, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn import coordinator
-from raftcache.cluster.txn.overlay import KeyReader
-from raftcache.server.resp.plans import CHUNK_KEYS
+from raftcache.compat.redis.evaluation import execute
+from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
+from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftcache.server.resp.scripting.lua import Program
+from raftcache.compat.redis.scripting.lua import Program
 
 _SCRIPT = b"""
 local known, value = pcall(cjson.decode, ARGV[1])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 
-from raftcache.server.memcached.parser import (
+from raftcache.compat.memcached.parser import (
     FRAME,
     MemcachedCommand,
     MemcachedParser,

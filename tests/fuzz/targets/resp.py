@@ -8,8 +8,8 @@ from __future__ import annotations
 import random
 import sys
 
-from raftcache.server.resp.parser import Parser
-from raftcache.server.resp.replies import ProtocolError, RedisError
+from raftcache.compat.redis.server.parser import Parser
+from raftcache.compat.redis.server.replies import ProtocolError, RedisError
 
 MAX_VALUE_BYTES = 70_000
 MAX_COMMAND_BYTES = 100_000

@@ -10,7 +10,7 @@ from jepsen_like.simulation import cluster
 from raftcache.cache import Machine
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.metadata.users import MAX_BYTES
-from raftcache.server.resp.replies import UNAVAILABLE, error
+from raftcache.compat.redis.server.replies import UNAVAILABLE, error
 from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
 from tests.support.cluster.stage import Stage
 from tests.support.repetitions import nightly

@@ -13,20 +13,20 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.memcached.connection import COMMANDS
+from raftcache.compat.memcached.parser import VERBS
+from raftcache.compat.memcached.permissions import PermissionChecker as MemcachedChecker
+from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.server import permissions as resp_permissions
+from raftcache.compat.redis.server.internal_client import InternalClient
 from raftcache.native import ENABLED
 from raftcache.server.acl import RequiredPermissions
 from raftcache.server.acl.user import DEFAULT_USER, Selector
-from raftcache.server.http import batch
-from raftcache.server.http.connection import HttpConnection as HttpConnection
+from raftcache.server.http.api import batch
+from raftcache.server.http.api.operations import Operation
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.http.operations import Operation
-from raftcache.server.memcached.connection import COMMANDS
-from raftcache.server.memcached.parser import VERBS
-from raftcache.server.memcached.permissions import PermissionChecker as MemcachedChecker
+from raftcache.server.http.transport.connection import HttpConnection as HttpConnection
 from raftcache.server.net.connection import ClientConnection
-from raftcache.server.resp import permissions as resp_permissions
-from raftcache.server.resp.internal_client import InternalClient
 from tests.support.acl import calls
 from tests.support.acl.code_paths import CALLS, CODE_PATHS, FIELDS, Attempt, run_attempt
 from tests.support.acl.oracle import MODES, ONLY_A, ModelPermissions, violations

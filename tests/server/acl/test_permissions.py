@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
-from raftcache.cache.commands.spec import TABLE
 from raftcache.cache.keyspace.glob import as_regex, matches
+from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.native import ENABLED
 from tests.support.acl.http import body
 from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.server.acl import ANY, READ, WRITE
 from raftcache.server.acl.categories import CATEGORIES, COMMAND_CATEGORIES
 from tests.support.acl.simulated_client import OK, Client, set_user, split_args

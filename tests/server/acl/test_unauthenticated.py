@@ -12,11 +12,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT, SECRET
+from raftcache.compat.memcached.connection import COMMANDS
+from raftcache.compat.memcached.parser import FRAME
+from raftcache.compat.redis.server.dispatch import TABLE
 from raftcache.server.acl.throttle import FREE_ATTEMPTS, MAX_DELAY_S
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.memcached.connection import COMMANDS
-from raftcache.server.memcached.parser import FRAME
-from raftcache.server.resp.dispatch import TABLE
 from tests.support.resp.wire import command
 from tests.support.server.node import (
     MEMCACHED_PORT,

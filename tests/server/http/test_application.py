@@ -16,7 +16,7 @@ from aiohttp.streams import StreamReader
 from raftcache.cache.ops import Set
 from raftcache.server.http import HttpServer
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.http.protocol import (
+from raftcache.server.http.transport.protocol import (
     _ROUTED_SEGMENTS,
     SMALL_REQUEST_BYTES,
     SingleRequestHandler,

@@ -25,7 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
-from raftcache.server.http.batch import CHUNK_OPERATIONS
+from raftcache.server.http.api.batch import CHUNK_OPERATIONS
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, RecordedMetrics, RunningServer, http_server, listening
 from tests.support.http.wire import RawResponse

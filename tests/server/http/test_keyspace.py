@@ -9,10 +9,10 @@ from urllib.parse import quote
 
 import pytest
 
-from raftcache.cache.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.cache.ops import Clear, Delete, Get, Idempotent, Op, Result, Set, Status
 from raftcache.cluster import prefix_deletion
-from raftcache.server.http import keyspace
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.server.http.api import keyspace
 from tests.support.http.fake_service import topology
 from tests.support.http.server import SMALL, RunningServer
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.http.operations import parse
+from raftcache.server.http.api.operations import parse
 from raftcache.server.http.problems import ProblemError
 from raftcache.server.net.limits import ClientMemoryBudget, ConnectionLimiter
 from tests.support.http.fake_service import FakeService

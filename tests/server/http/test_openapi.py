@@ -18,7 +18,7 @@ import pytest
 from aiohttp import web
 
 from raftcache.config.limits import Limits
-from raftcache.server.http.admin import health
+from raftcache.server.http.api.admin import health
 from raftcache.server.http.openapi import build_document
 from raftcache.server.http.problems import ProblemType
 from tests.support.http.fake_service import FakeService

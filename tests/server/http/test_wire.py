@@ -9,7 +9,7 @@ import pytest
 from raftcache.cache.ops import Set, Status
 from raftcache.config.limits import Limits
 from raftcache.runtime import tick
-from raftcache.server.http.protocol import SingleRequestHandler
+from raftcache.server.http.transport.protocol import SingleRequestHandler
 from tests.support.http.echo import EchoServer
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, RunningServer, http_server, listening

@@ -14,7 +14,7 @@ import pytest
 
 import raftcache
 from jepsen_like.simulation import cluster
-from raftcache.cache.commands.spec import TABLE, CommandSpec
+from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.server.net import limits as net_limits
 from raftcache.server.net.limits import ACCOUNTING_BYTES, ClientMemoryBudget
 from tests.support.acl.simulated_client import OK, Client

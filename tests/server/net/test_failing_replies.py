@@ -15,17 +15,17 @@ from tests.support.server.connections import MEMCACHED_PORT, PortClient
 READS = {
     HTTP_PORT: (
         b"GET /v1/keys/%b?timeout=1s HTTP/1.1\r\nHost: a\r\n\r\n",
-        "raftcache.server.http.keys.flags_of",
+        "raftcache.server.http.api.keys.flags_of",
         b"500 Internal Server Error",
     ),
     RESP_PORT: (
         b"GET %b\r\n",
-        "raftcache.cache.commands.strings.value_or_null",
+        "raftcache.compat.redis.commands.strings.value_or_null",
         b"-ERR internal error",
     ),
     MEMCACHED_PORT: (
         b"get %b\n",
-        "raftcache.server.memcached.text.flags_of",
+        "raftcache.compat.memcached.text.flags_of",
         b"SERVER_ERROR internal error",
     ),
 }

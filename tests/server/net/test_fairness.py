@@ -12,11 +12,11 @@ from typing import Any, Final
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, PEER_PORT, RESP_PORT
+from raftcache.compat.memcached import connection as memcached
+from raftcache.compat.redis.server import connection as resp
 from raftcache.runtime.tick import TICK_BUDGET_S
 from raftcache.server.http import endpoint as http
-from raftcache.server.http import keys as http_keys
-from raftcache.server.memcached import connection as memcached
-from raftcache.server.resp import connection as resp
+from raftcache.server.http.api import keys as http_keys
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
 from tests.support.server.node import MEMCACHED_PORT

@@ -30,7 +30,7 @@ from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
 from raftcache.cluster.replica import replica
 from raftcache.cluster.routing.router import Router
-from raftcache.cluster.txn import evaluation
+from raftcache.compat.redis.evaluation import cross_group as evaluation
 from raftcache.native import ENABLED, core
 from raftcache.node import Node
 from raftcache.server.net.limits import ConnectionLimiter

@@ -18,9 +18,9 @@ from jepsen_like.workloads.pubsub import (
     TrackingWorkload,
 )
 from raftcache.cache.ops import Result, Status
-from raftcache.cluster.pubsub.changefeed import ChangeFeeds
-from raftcache.cluster.pubsub.channels import Channels
-from raftcache.server.resp.commands.tracking import TrackingTable
+from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
+from raftcache.compat.redis.pubsub.channels import Channels
+from raftcache.compat.redis.server.commands.tracking import TrackingTable
 
 
 def violations(kind: type[PushClient], counter: str, end_s: float = 5.0) -> set[str]:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
 import raftcache
-from raftcache.cache.commands.spec import TABLE
+from raftcache.compat.memcached.parser import FRAME, VERBS
+from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.server.http.endpoint import ENDPOINTS
-from raftcache.server.memcached.parser import FRAME, VERBS
 from tests.support.acl import calls
 from tests.support.acl.world import ADMIN_PASSWORD, AREAS, PASSWORD, Key, World, WorldConnection
 from tests.support.resp.wire import command

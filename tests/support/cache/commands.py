@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
-from raftcache.cache.commands.plans import OpsPlan
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import LogCommand, Op, Result, Status
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
+from raftcache.compat.redis.commands.plans import OpsPlan
 from tests.support.cache.overlay import apply
 
 EPOCH_MS = 1_800_000_000_000

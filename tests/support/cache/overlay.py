@@ -9,13 +9,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.commands.replies import resolve_placeholders
-from raftcache.cache.commands.spec import COMMANDS_BY_NAME, operation_for
-from raftcache.cache.engine.overlay import evaluate_prepare
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import LogCommand, Op, Prepare, Result, Status, encode_command
+from raftcache.compat.redis.commands.replies import resolve_placeholders
+from raftcache.compat.redis.commands.spec import COMMANDS_BY_NAME, operation_for
+from raftcache.compat.redis.evaluation.overlay import evaluate_prepare
 
 
 def call(name: str, *args: bytes) -> Any:

@@ -10,7 +10,6 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
-from raftcache.cache.commands import COMMANDS_BY_NAME
 from raftcache.cache.engine import state_machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.eviction import RULES
@@ -40,6 +39,7 @@ from raftcache.cache.ops import (
     SetMany,
     TakeRefreshLease,
 )
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 
 Strategy = st.SearchStrategy[Any]

@@ -10,8 +10,8 @@ from aiohttp import web
 
 from raftcache.config.limits import Limits
 from raftcache.server.http.problems import ProblemError
-from raftcache.server.http.protocol import handler_of, on_response_prepare
 from raftcache.server.http.request import connection_of
+from raftcache.server.http.transport.protocol import handler_of, on_response_prepare
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import RecordedMetrics, http_server
 from tests.support.server.transport import Transport

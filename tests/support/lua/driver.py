@@ -11,12 +11,12 @@ from typing import Any
 
 from raftcache.cache.engine.fiber import Fiber, wait
 from raftcache.cache.errors import RedisError
+from raftcache.compat.redis.scripting.runner import POLL, LuaRunner, Script
+from raftcache.compat.redis.scripting.time_limit import TimeLimit
+from raftcache.compat.redis.server.replies import array, bulk, error
 from raftcache.config.limits import Limits
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.subprocess_worker import ProcessWorker
-from raftcache.server.resp.replies import array, bulk, error
-from raftcache.server.resp.scripting.runner import POLL, LuaRunner, Script
-from raftcache.server.resp.scripting.time_limit import TimeLimit
 
 
 class Host:

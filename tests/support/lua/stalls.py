@@ -18,9 +18,9 @@ from collections import Counter
 from collections.abc import Iterable
 
 from raftcache.cache.errors import LimitError
+from raftcache.compat.redis.scripting import lua
 from raftcache.config.limits import Limits
 from raftcache.native import core
-from raftcache.server.resp.scripting import lua
 from tests.support.lua import grammar, hostile
 from tests.support.lua.driver import Host
 

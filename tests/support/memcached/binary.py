@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftcache.server.memcached.parser import FRAME
+from raftcache.compat.memcached.parser import FRAME
 from tests.support.memcached.server import Wire
 
 BinaryReply = tuple[int, bytes, bytes, bytes]

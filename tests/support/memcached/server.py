@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftcache.compat.memcached import MemcachedServer
 from raftcache.config.limits import Limits
 from raftcache.node import Node
-from raftcache.server.memcached import MemcachedServer
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.testing.ports import free_ports
 from tests.support.programs import program

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, cast
 
+from raftcache.compat.memcached import MemcachedServer
 from raftcache.config.limits import Limits
 from raftcache.runtime.counters import FrontEndCounters
-from raftcache.server.memcached import MemcachedServer
 from raftcache.server.net.context import ServerContext
 from tests.support.cluster.stage import Stage
 from tests.support.server.transport import Transport

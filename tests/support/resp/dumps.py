@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftcache.cache.commands.rdb import payload
+from raftcache.compat.redis.commands.rdb import payload
 
 
 def bomb(size: int, longest: int = 264) -> bytes:

@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftcache.compat.redis.server import RespServer
 from raftcache.config import Member, Settings
 from raftcache.config.limits import Limits
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
-from raftcache.server.resp import RespServer
 from raftcache.testing.ports import free_ports
 from tests.support.resp.wire import Wire
 

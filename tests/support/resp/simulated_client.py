@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
+from raftcache.compat.redis.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.net.context import ServerContext
-from raftcache.server.resp import RespServer
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command, end_of_reply
 from tests.support.server.transport import Transport

@@ -13,15 +13,15 @@ import msgspec
 
 from raftcache.cache.ops import Result, Status
 from raftcache.cli.migrate.session import EXIT_INTERRUPTED
+from raftcache.compat.memcached import operations as memcached
 from raftcache.runtime.fatal import EXIT_STATUS as EXIT_FATAL
-from raftcache.server.http.batch import BatchResult
+from raftcache.server.http.api.batch import BatchResult
 from raftcache.server.http.problems import (
     TYPE_PREFIX,
     ProblemType,
     http_status_of,
     problem_for_result,
 )
-from raftcache.server.memcached import operations as memcached
 from raftcache.tools import http_client
 from tests.support.docs.reference.markdown import join, table
 

@@ -49,10 +49,10 @@ _SECTIONS: Final = {
 _SCHEMA_MODULES: Final = (
     "cluster.service",
     "cluster.messages",
-    "server.http.backups",
-    "server.http.batch",
-    "server.http.commands",
-    "server.http.operations",
+    "server.http.api.backups",
+    "server.http.api.batch",
+    "compat.redis.server.http_commands",
+    "server.http.api.operations",
 )
 """Modules whose response types describe fields in attribute docstrings."""
 _EXAMPLES: Final = {

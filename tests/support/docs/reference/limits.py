@@ -40,51 +40,67 @@ _CONSTANTS: Final = {
         "config.limits:MAX_ATOMIC_OPERATIONS": "Operations in an atomic HTTP batch, and keys that"
         " one client can `WATCH`",
         "config.limits:MAX_TRANSACTION_KEYS": "Keys in a `MULTI`/`EXEC` transaction",
-        "server.resp.dispatch:MAX_QUEUED_SERVER_COMMANDS": "Server commands, such as `INFO`, in a"
-        " transaction",
+        "compat.redis.server.dispatch:MAX_QUEUED_SERVER_COMMANDS": (
+            "Server commands, such as `INFO`, in a transaction"
+        ),
         "cache.engine.participant:MAX_PREPARED": "Prepared cross-group transactions per group",
         "cache.engine.participant:MAX_PREPARED_BYTES": "Pending writes of prepared transactions per"
         " group, unless the group's memory budget is larger",
     },
     "HTTP": {
-        "server.http.framing:MAX_FIELDS": "Request headers",
-        "server.http.framing:MAX_FIELDS_BYTES": "Total size of the request headers, or of the"
-        " trailers",
+        "server.http.transport.framing:MAX_FIELDS": "Request headers",
+        "server.http.transport.framing:MAX_FIELDS_BYTES": (
+            "Total size of the request headers, or of the trailers"
+        ),
         "server.http.conditions:MAX_TAGS": "ETags in `If-Match` or `If-None-Match`",
-        "server.http.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
-        "server.http.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
-        "server.http.commands:MAX_COMMAS": "Commas in the body of `POST /v1/commands`",
+        "server.http.api.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
+        "server.http.api.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
+        "compat.redis.server.http_commands:MAX_COMMAS": "Commas in the body of `POST /v1/commands`",
     },
     "Redis protocol": {
-        "cache.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
-        "server.resp.parser:MAX_REQUEST_BYTES": "Size of a request above which the connection is"
-        " closed",
-        "server.resp.parser:MAX_LINE_BYTES": "Length of an inline command",
-        "server.resp.parser:MAX_UNAUTHENTICATED_ARGUMENTS": "Arguments before authentication",
-        "server.resp.parser:MAX_UNAUTHENTICATED_BYTES": "Size of an argument before authentication",
+        "compat.redis.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
+        "compat.redis.server.parser:MAX_REQUEST_BYTES": (
+            "Size of a request above which the connection is closed"
+        ),
+        "compat.redis.server.parser:MAX_LINE_BYTES": "Length of an inline command",
+        "compat.redis.server.parser:MAX_UNAUTHENTICATED_ARGUMENTS": (
+            "Arguments before authentication"
+        ),
+        "compat.redis.server.parser:MAX_UNAUTHENTICATED_BYTES": (
+            "Size of an argument before authentication"
+        ),
         "cache.keyspace.glob:MAX_PATTERN_BYTES": "Length of a glob pattern",
-        "server.resp.commands.keyspace.blocking:MAX_BLOCKING_KEYS": "Keys in a blocking command",
-        "cache.commands.sampling:MAX_REPEATED": "Elements that `SRANDMEMBER`, `HRANDFIELD` or"
-        " `ZRANDMEMBER` returns for a negative count",
-        "cache.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
-        "cache.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
-        "cache.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
+        "compat.redis.server.commands.keyspace.blocking:MAX_BLOCKING_KEYS": (
+            "Keys in a blocking command"
+        ),
+        "compat.redis.commands.sampling:MAX_REPEATED": (
+            "Elements that `SRANDMEMBER`, `HRANDFIELD` or"
+            " `ZRANDMEMBER` returns for a negative count"
+        ),
+        "compat.redis.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
+        "compat.redis.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
+        "compat.redis.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
         " delivers",
-        "cache.commands.streams.stream:MAX_NAME_BYTES": "Length of the name of a consumer or"
+        "compat.redis.commands.streams.stream:MAX_NAME_BYTES": "Length of the name of a consumer or"
         " consumer group",
-        "server.resp.commands.pubsub:MAX_SUBSCRIPTIONS": "Channels and patterns per client",
-        "server.resp.commands.pubsub:MAX_PATTERNS_PER_COMMAND": "Patterns in one `PSUBSCRIBE`",
-        "server.resp.commands.tracking:MAX_PREFIXES": "`CLIENT TRACKING` prefixes per client",
-        "server.resp.commands.admin.monitor:MAX_MONITORS": "`MONITOR` clients per node",
-        "cluster.metadata.script_cache:MAX_BYTES": "Total size of cached scripts. Beyond it, the"
-        " least recently used scripts are evicted.",
-        "server.resp.scripting.libraries:MAX_BYTES": "Total size of function libraries",
+        "compat.redis.server.commands.pubsub:MAX_SUBSCRIPTIONS": "Channels and patterns per client",
+        "compat.redis.server.commands.pubsub:MAX_PATTERNS_PER_COMMAND": (
+            "Patterns in one `PSUBSCRIBE`"
+        ),
+        "compat.redis.server.commands.tracking:MAX_PREFIXES": (
+            "`CLIENT TRACKING` prefixes per client"
+        ),
+        "compat.redis.server.commands.admin.monitor:MAX_MONITORS": "`MONITOR` clients per node",
+        "compat.redis.scripting.script_cache:MAX_BYTES": (
+            "Total size of cached scripts. Beyond it, the least recently used scripts are evicted."
+        ),
+        "compat.redis.scripting.libraries:MAX_BYTES": "Total size of function libraries",
     },
     "memcached protocol": {
-        "server.memcached.operations:MAX_KEY_BYTES": "Length of a key",
-        "server.memcached.parser:MAX_LINE_BYTES": "Length of a command line",
-        "server.memcached.parser:MAX_ARGS": "Arguments in a command line",
-        "server.memcached.parser:MAX_UNAUTHENTICATED_BYTES": "Length of a line or value before"
+        "compat.memcached.operations:MAX_KEY_BYTES": "Length of a key",
+        "compat.memcached.parser:MAX_LINE_BYTES": "Length of a command line",
+        "compat.memcached.parser:MAX_ARGS": "Arguments in a command line",
+        "compat.memcached.parser:MAX_UNAUTHENTICATED_BYTES": "Length of a line or value before"
         " authentication",
     },
     "Users": {

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from raftcache.cache.commands.spec import CommandSpec
+from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
+from raftcache.compat.redis.server.dispatch import TABLE
 from raftcache.server.acl.categories import CATEGORIES
-from raftcache.server.resp.commands.admin.unsupported import UNSUPPORTED_REASONS
-from raftcache.server.resp.dispatch import TABLE
 from tests.support.docs.reference.markdown import codes, join, table, wrap
 
 _INTRODUCTION: Final = (

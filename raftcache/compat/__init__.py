@@ -1,0 +1,3 @@
+"""Redis and memcached compatibility. The core never imports this package."""
+
+import raftcache.cache  # noqa: F401

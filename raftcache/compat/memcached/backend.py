@@ -1,0 +1,65 @@
+"""The adapter through which memcached commands access the node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from raftcache.cache.ops import Clear, Read, Result, Write, mark_indeterminate
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.service import submit_to_groups
+from raftcache.compat.memcached.counters import MemcachedCounters
+from raftcache.runtime.counters import FrontEndCounters
+from raftcache.server.net.context import ServerContext
+
+
+class MemcachedBackend:
+    """Node state shared by all memcached connections."""
+
+    def __init__(self, context: ServerContext, metrics: FrontEndCounters) -> None:
+        self.context, self.service, self.limits = context, context.service, context.limits
+        self.counters = MemcachedCounters(self.service.now(), metrics)
+        self._flush_timers: list[asyncio.TimerHandle] = []
+        """Timer for the delayed flush that ``schedule_flush`` has set up. Holds at most one
+        element.
+        """
+
+    def schedule_flush(self, delay_s: float | None) -> None:
+        """Delete all keys after ``delay_s`` seconds, replacing any scheduled flush.
+
+        If ``delay_s`` is None, the scheduled flush is canceled and no new flush is scheduled.
+        """
+        while self._flush_timers:
+            self._flush_timers.pop().cancel()
+        if delay_s is not None:
+            loop = asyncio.get_running_loop()
+            self._flush_timers.append(loop.call_later(delay_s, self._flush))
+
+    def _flush(self) -> None:
+        self.submit((Clear(),), self.service.now(), lambda results: None)
+
+    def submit(
+        self,
+        ops: Sequence[Read | Write],
+        received_at: float,
+        finish: FinishCallback,
+    ) -> None:
+        """Submit cache operations, and call ``finish`` with their results.
+
+        Args:
+            ops: The operations. A ``Clear`` operation must be submitted alone, and is sent to every
+                group.
+            received_at: Arrival time of the commands on the monotonic clock, from which the timeout
+                is measured.
+        """
+        deadline = received_at + self.limits.default_timeout
+        if not isinstance(ops[0], Clear):
+            self.service.submit(ops, deadline, finish)
+            return
+
+        def on_cleared(results: Sequence[Result]) -> None:
+            finish([max(mark_indeterminate(results), key=lambda result: result.status)])
+
+        submit_to_groups(
+            self.service, ops[0], range(self.service.topology.groups), deadline, on_cleared
+        )

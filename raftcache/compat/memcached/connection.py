@@ -1,0 +1,470 @@
+"""A memcached client connection: turns commands into operations, and results into replies.
+
+When the connection is idle, its buffered commands form one batch. The batch ends before the first
+command that must run alone or must wait for an earlier command. The operations of a batch are
+submitted together, and its replies are written in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import structlog
+
+from raftcache.cache.ops import Get, Result, Status
+from raftcache.cluster.batches import DEADLINE_TOLERANCE_S
+from raftcache.compat.memcached import binary, meta, text
+from raftcache.compat.memcached.backend import MemcachedBackend
+from raftcache.compat.memcached.operations import (
+    FORBIDDEN,
+    UNAVAILABLE,
+    MemcachedError,
+    Operations,
+    Probe,
+    Reply,
+    Steps,
+    key_of,
+)
+from raftcache.compat.memcached.parser import (
+    MAX_LINE_BYTES,
+    MAX_UNAUTHENTICATED_BYTES,
+    Frame,
+    MemcachedCommand,
+    MemcachedParser,
+    ProtocolError,
+)
+from raftcache.compat.memcached.permissions import PermissionChecker
+from raftcache.native import core
+from raftcache.server.acl import LoginFailure, User
+from raftcache.server.net import cross_protocol
+from raftcache.server.net.connection import ClientConnection, DisconnectReason
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.fastpath import MEMCACHED
+from raftcache.server.net.limits import EVICTION_MESSAGE
+from raftcache.server.net.listener import Server
+from raftcache.server.net.output_buffer import Rendered, join_chunks
+
+COMMANDS: Final = text.COMMANDS | meta.COMMANDS
+ADMIN_COMMANDS: Final = ([b"stats"], [b"version"])
+"""Commands that a client may still run when the node has reached ``max_clients``.
+
+Such a client holds one of the extra connection slots that are reserved for administration.
+"""
+MAX_BATCH_COMMANDS: Final = 1024
+MAX_BATCH_BYTES: Final = 1024 * 1024
+"""Size in bytes at which a batch accepts no more commands (see also ``MAX_BATCH_COMMANDS``)."""
+DISCONNECT_MESSAGES: Final = {
+    DisconnectReason.TOO_MANY_CLIENTS: b"ERROR Too many open connections\r\n",
+    DisconnectReason.MEMORY_LIMIT: f"SERVER_ERROR {EVICTION_MESSAGE}\r\n".encode(),
+    DisconnectReason.TLS_REQUIRED: f"CLIENT_ERROR {NEEDS_TLS}\r\n".encode(),
+}
+ARG_OVERHEAD_BYTES: Final = 56
+"""Memory overhead per command argument."""
+_KEYLESS_COMMANDS: Final = (*ADMIN_COMMANDS, [b"mn"], [b"verbosity"], [b"quit"])
+_UNAUTHENTICATED: Final = b"CLIENT_ERROR unauthenticated\r\n"
+_AUTH_FAILED: Final = b"CLIENT_ERROR authentication failure\r\n"
+_BUSY: Final = "SERVER_ERROR too many pending authentication attempts; try again"
+
+_log: Any = structlog.get_logger("raftcache.compat.memcached")
+
+
+def acl_commands(args: Sequence[bytes]) -> list[str]:
+    """Return the Redis commands that a user's ACL must allow in order to run the memcached command
+    ``args`` (text or binary).
+    """
+    spec = COMMANDS.get(args[0])
+    names = "" if spec is None else spec.acl_commands
+    return (names if isinstance(names, str) else names(args)).split()
+
+
+class Call:
+    """One memcached command in progress, with its pending cache operations and its reply.
+
+    Args:
+        client: The connection that sent the command. The command is checked against the permissions
+            of that connection's user. None skips the checks.
+    """
+
+    def __init__(
+        self,
+        backend: MemcachedBackend,
+        command: MemcachedCommand,
+        client: ClientConnection | None = None,
+    ) -> None:
+        args = command.args
+        self.name = args[0] if args and args[0] in COMMANDS else b"unknown"
+        self.size = len(command.value) + sum(map(len, args)) + ARG_OVERHEAD_BYTES * len(args)
+        self._counters, self._service = backend.counters, backend.context.service
+        self.exclusive = False
+        """Whether this command must run alone (see ``operations.EXCLUSIVE``).
+
+        No other command of the connection may be in flight at the same time.
+        """
+        self.ops: Operations = ()
+        """The operations to submit next."""
+        self.reply: Reply | None = None
+        self.code = 200
+        """Status code for metrics: 403 if denied, 400 for any other client error, 500 for a server
+        error.
+        """
+        self._noreply = False
+        self._frame = command.frame
+        self.cas = self.name == b"cas" or (command.frame is not None and command.frame.cas > 0)
+        """Whether the command is a compare-and-swap: a text ``cas``, or a binary request with a CAS
+        token.
+        """
+        if command.frame is not None:
+            self._steps, args = binary.run(backend, command), [*args, command.frame.key]
+        else:
+            spec = COMMANDS.get(self.name)
+            if spec is None or not spec.min_args <= len(args) <= (spec.max_args or len(args)):
+                self._fail("ERROR")
+                return
+            # ``noreply`` is the last argument, unless that argument is the key.
+            self._noreply = spec.max_args is not None and args[spec.min_args :][-1:] == [b"noreply"]
+            self._steps = spec.run(backend, command)
+        if client is not None:
+            self._steps = _with_permission_checks(
+                self._steps, PermissionChecker(client, acl_commands(args)), args
+            )
+        self.advance(None)
+
+    def advance(self, results: Sequence[Result] | None) -> None:
+        """Run the command until it needs more cache operations or finishes.
+
+        In the first case, the operations are stored in ``ops``. In the second, ``reply`` is set.
+
+        Args:
+            results: The results of the previous ``ops``, or None to start the command.
+        """
+        try:
+            self.ops = self._steps.send(results)  # type: ignore[arg-type]  # None starts it
+            while self.exclusive and not self.ops:
+                self.ops = self._steps.send(())
+            self.exclusive = not self.ops or self.exclusive
+        except StopIteration as end:
+            self.reply = () if self._noreply else end.value
+        except MemcachedError as error:
+            self._fail(str(error))
+        except Exception:
+            _log.exception("command failed")
+            self._fail("SERVER_ERROR internal error; see the node's log for details")
+
+    def on_results(self, results: Sequence[Result]) -> None:
+        """Count the hits and misses in ``results``, and resume the command that was waiting for
+        them.
+        """
+        self._counters.count_keys(self.name, self.cas, self.ops, results)
+        self.advance(results)
+
+    def overtakes(self, probed_keys: dict[bytes, bool]) -> bool:
+        """Return whether this command could overtake an earlier command on the same key.
+
+        Some commands first read a key and then, depending on the result, submit a second operation
+        (see ``operations.Probe``). If this command joined the same batch, it would run between that
+        read and the second operation.
+
+        Args:
+            probed_keys: The keys that such commands in the batch read. Each key maps to whether the
+                second operation may store a value.
+        """
+        for op in self.ops:
+            may_store = probed_keys.get(key_of(op))
+            if may_store or (may_store is not None and type(op) is not Get):
+                return True
+        return False
+
+    @property
+    def unfinished(self) -> bool:
+        """Always False, because a memcached reply is complete by the time it is queued.
+
+        This property is part of the ``output_buffer.LazyReply`` protocol.
+        """
+        return False
+
+    def render(self) -> Rendered:
+        """Return the encoded reply, ready to be written (see ``output_buffer.LazyReply``)."""
+        return join_chunks(self.reply or ())
+
+    @property
+    def weight(self) -> int:
+        """Size of the reply in bytes."""
+        return sum(map(len, self.reply or ()))
+
+    def _fail(self, error: str) -> None:
+        if error == UNAVAILABLE and (reason := self._service.no_cluster_reason()):
+            error = f"{error}: {reason}"
+        self.code = 500 if error.startswith("SERVER_ERROR") else 400
+        if error.startswith(FORBIDDEN):
+            self.code = 403
+        if self._frame is not None:
+            self.reply = binary.error_reply(self._frame, error)
+        else:
+            self.reply = () if self._noreply else (f"{error}\r\n".encode(),)
+
+
+def _with_permission_checks(
+    steps: Steps, permissions: PermissionChecker, args: list[bytes]
+) -> Steps:
+    """Wrap a command's generator with ACL checks.
+
+    Whenever the command yields cache operations, the user's permissions on their keys are checked
+    before the operations are submitted.
+    """
+    permissions.check_command(accesses_data=args[:1] not in _KEYLESS_COMMANDS)
+    try:
+        ops = next(steps)
+        while True:
+            permissions.check_keys(ops)
+            if permissions.withholds_lease(ops):
+                ops = steps.send((Result(Status.PRECONDITION_FAILED),))
+            else:
+                ops = steps.send((yield ops))
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+
+
+class MemcachedConnection(ClientConnection):
+    """A memcached client connection."""
+
+    fastpath_commands = tuple(
+        "".join(acl_commands([name.encode()])) for name, _ in core.MEMCACHED_COMMANDS
+    )
+
+    def __init__(self, server: Server[MemcachedConnection], backend: MemcachedBackend) -> None:
+        super().__init__(server)
+        self.protocol, self._backend, self._counters = MEMCACHED, backend, backend.counters
+        self._parser = MemcachedParser(MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_BYTES)
+        self._deferred: MemcachedCommand | None = None
+        """A parsed command that cannot start yet.
+
+        It waits until the current batch has finished, or until this node's user table is up to
+        date.
+        """
+        self._calls: list[Call] = []
+        """The commands currently being executed for this client, which were submitted as one
+        batch.
+        """
+        self._next: Call | None = None
+        """A command that could not join the current batch and will start the next batch."""
+        self._started = 0.0
+        """Time at which the current batch started, on the monotonic clock."""
+
+    def feed(self, data: bytes) -> None:
+        self._parser.feed(data)
+
+    @property
+    def backlog(self) -> int:
+        return len(self._parser) + (self._next is not None) + (self._deferred is not None)
+
+    @property
+    def mid_request(self) -> bool:
+        return self._parser.mid_request
+
+    @property
+    def input_bytes(self) -> int:
+        held = len(self._parser) + (0 if self._deferred is None else len(self._deferred.value))
+        return held + sum(call.size for call in (*self._calls, self._next) if call)
+
+    def discard_input(self) -> None:
+        self._parser, self._next, self._deferred = MemcachedParser(0, 0), None, None
+
+    def disconnect_message(self, reason: DisconnectReason) -> bytes:
+        return DISCONNECT_MESSAGES[reason]
+
+    def begin(self) -> None:
+        """Start the next batch from the buffered commands."""
+        self._started = self.now()
+        if self.authenticated:
+            self._parser.max_line_bytes = MAX_LINE_BYTES
+            self._parser.max_value_bytes = self._backend.limits.max_value_bytes
+        try:
+            self._plan()
+        except ProtocolError as error:
+            if not self._calls:
+                self._backend.context.clients.log_protocol_error(
+                    "memcached", str(error), self.host, self._started
+                )
+                self.close_with(f"CLIENT_ERROR {error}\r\n".encode())
+        if self._calls:
+            self.busy = True
+            self.arrival.begin(self._started)
+            self._submit()
+
+    def _login(self, command: MemcachedCommand) -> None:
+        """Handle a login attempt: a SASL request, or any command from an unauthenticated client.
+
+        In the text protocol, a client authenticates with a ``set`` whose value is the user name and
+        password. Until then, all other commands get an error reply.
+        """
+        frame, self.busy = command.frame, True
+        if frame is not None:
+            credentials = binary.credentials(command, frame)
+        elif command.args[:1] == [b"set"] and not command.error:
+            user, _, password = command.value.partition(b" ")
+            credentials = user, password
+        else:
+            credentials = None
+        if credentials is not None:
+            self.access.log_in(
+                *credentials, self, partial(self._finish_login, frame, credentials[0])
+            )
+        else:
+            self._send_reply(binary.auth_reply(frame, False) if frame else (_UNAUTHENTICATED,))
+
+    def _finish_login(self, frame: Frame | None, name: bytes, outcome: User | LoginFailure) -> None:
+        if isinstance(outcome, User):
+            self.log_in(outcome)
+            self._backend.context.audit.login(self, name)
+            self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
+        elif outcome is LoginFailure.INVALID_CREDENTIALS:
+            wait_s = self.record_auth_failure(name)
+            self._send_reply(binary.auth_reply(frame, False) if frame else (_AUTH_FAILED,), wait_s)
+        else:
+            error = _BUSY if outcome is LoginFailure.BUSY else UNAVAILABLE
+            self._send_reply(
+                binary.error_reply(frame, error) if frame else (f"{error}\r\n".encode(),)
+            )
+
+    def _send_reply(self, reply: Reply, wait_s: float = 0.0) -> None:
+        self.arrival.reset()
+        asyncio.get_running_loop().call_later(wait_s, self.reply, (b"".join(reply),))
+
+    def _defer_for_acls(self, accesses_data: bool) -> bool:
+        """Make the connection wait until this node's user table is up to date.
+
+        Returns:
+            True if the connection is now waiting, in which case the next command must not start.
+        """
+        timeout_s = self._backend.limits.default_timeout
+
+        def on_ready() -> None:
+            if self.disconnected:  # it may have retried elsewhere, so expire its commands
+                self.arrival.since -= timeout_s
+            self.busy = False
+            self.resume_processing()
+
+        deadline = self.arrival.begin(self._started) + timeout_s
+        self.busy = self.access.wait_until_current(accesses_data, deadline, on_ready)
+        return self.busy
+
+    def _next_command(self) -> MemcachedCommand | None:
+        """Return the next command, or None if it is incomplete or the connection is closing."""
+        command = self._parser.next()
+        if command is None:
+            return None
+        args = command.args
+        # A web page can make a browser send HTTP to this port; never execute the body.
+        is_http = len(args) == 3 and args[2].startswith(b"HTTP/")
+        is_http = (is_http and args[0] not in COMMANDS) or cross_protocol.is_http(args)
+        if args[:1] == [b"quit"] or is_http:
+            self.stop_input()
+            return command if command.frame is not None else None
+        return command
+
+    def _plan(self) -> None:
+        """Collect the buffered commands that will be submitted together as the next batch."""
+        size = 0
+        probed_keys: dict[bytes, bool] = {}
+        while not self._calls or (
+            len(self._calls) < MAX_BATCH_COMMANDS
+            and size < MAX_BATCH_BYTES
+            and not self._tick.exhausted
+        ):
+            call, self._next = self._next, None
+            if call is None:
+                command, self._deferred = self._deferred or self._next_command(), None
+                if command is None or not self._may_begin(command):
+                    return
+                allowed = not self.reserved or command.args[:1] in ADMIN_COMMANDS
+                if not allowed and not self.claim_regular_slot():
+                    self.reject_over_limit()
+                    return
+                self.has_sent_request = True
+                unchecked = self.user and self.user.unrestricted and self.access.current
+                call = Call(self._backend, command, None if unchecked else self)
+            if (call.exclusive and self._calls) or (probed_keys and call.overtakes(probed_keys)):
+                self._next = call
+                return
+            self._calls.append(call)
+            size += call.size
+            if call.exclusive:
+                call.advance(())
+                return
+            if type(call.ops) is Probe:
+                probed_keys[key_of(call.ops[0])] = call.ops.may_store
+
+    def _may_begin(self, command: MemcachedCommand) -> bool:
+        """Return whether ``command`` can be added to the current batch.
+
+        On False, the caller must not process the command further: it was either handled as a login
+        attempt or stored in ``_deferred`` to run later.
+        """
+        access = self.access
+        is_login = not self.authenticated or binary.is_sasl(command.frame)
+        if access.current and not is_login:
+            return True
+        accesses_data = not is_login and command.args[:1] not in _KEYLESS_COMMANDS
+        if self._calls or (not access.current and self._defer_for_acls(accesses_data)):
+            self._deferred = command
+            return False
+        if is_login:
+            self._login(command)
+        return not is_login
+
+    def _submit(self) -> None:
+        """Submit the batch's next operations, or queue the replies if all commands have
+        finished.
+        """
+        if self.transport is None:
+            return
+        waiting = [call for call in self._calls if call.reply is None]
+        if waiting:
+            ops = [op for call in waiting for op in call.ops]
+            self.pending_finish = partial(self._on_results, waiting)
+            self._backend.submit(ops, self.arrival.since, self.pending_finish)
+            return
+        now, calls = self.now(), self._calls
+        if now < self.arrival.since + self._backend.limits.default_timeout - DEADLINE_TOLERANCE_S:
+            self.arrival.reset()
+        for (name, code), count in Counter((call.name, call.code) for call in calls).items():
+            self._counters.observe(name.decode(), code, now - self._started, count)
+            if name == b"flush_all" and code not in (400, 403) and self.user is not None:
+                self._backend.context.audit.change(self, self.user.name, "flushall")
+        self._calls = []
+        self.reply(calls)
+
+    def _on_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
+        """Process ``results`` now, or defer them if this event-loop iteration has run too long.
+
+        Results for many clients arrive together, so other clients may already have used up the
+        iteration's time budget.
+        """
+        self.pending_finish = None
+        if self._tick.exhausted:
+            self._tick.defer(partial(self._process_results, waiting, results))
+        else:
+            self._process_results(waiting, results)
+
+    def _process_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
+        """Pass each command in ``waiting`` the results of its operations, and continue the batch.
+
+        On an exception, the connection is aborted so that the client does not wait forever.
+        """
+        try:
+            offset = 0
+            for call in waiting:
+                start, offset = offset, offset + len(call.ops)
+                call.on_results(results[start:offset])
+        except Exception:
+            _log.exception("failed to build memcached replies")
+            self.abort()
+        if all(call.reply is not None for call in waiting):
+            self._submit()
+        else:
+            self._tick.defer(self._submit)  # yield to other clients

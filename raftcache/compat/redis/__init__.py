@@ -1,0 +1,1 @@
+"""Everything that interprets a Redis command."""

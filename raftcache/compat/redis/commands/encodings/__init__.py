@@ -1,0 +1,1 @@
+"""Redis's encodings of bit fields, floats, coordinates and HyperLogLogs."""

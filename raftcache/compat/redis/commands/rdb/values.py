@@ -1,0 +1,210 @@
+"""The RDB encodings of collections.
+
+Every encoding that Redis has written since 4.0 can be read. A value is written in the oldest
+encoding that can represent it.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, repeat
+from math import isnan
+from typing import Final
+
+from raftcache.cache.errors import RedisError
+from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.btree import walk_keys
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.runs import append_in_runs, paced, runs
+from raftcache.compat.redis.commands.hashes import Hash
+from raftcache.compat.redis.commands.lists import List
+from raftcache.compat.redis.commands.rdb import streams
+from raftcache.compat.redis.commands.rdb.packed import read_intset, read_listpack, read_ziplist
+from raftcache.compat.redis.commands.rdb.payload import (
+    BAD_FORMAT,
+    PayloadReader,
+    footer,
+    length,
+    require,
+    string,
+)
+from raftcache.compat.redis.commands.sets import Set
+from raftcache.compat.redis.commands.sorted_sets import SortedSet
+from raftcache.compat.redis.commands.streams.stream import Stream
+
+LIST, SET, HASH, SORTED_SET, EXPIRING_HASH = 1, 2, 4, 5, 22
+"""The RDB types that raftcache writes."""
+VALKEY_VERSION: Final = 80
+"""The RDB version of Valkey 9. Valkey and Redis assign different meanings to type numbers from 22
+(``EXPIRING_HASH``) up.
+"""
+_DOUBLE: Final = struct.Struct("<d")
+_TIME: Final = struct.Struct("<q")
+_PLAIN_NODE: Final = 1
+"""Type of a quicklist node that holds a single large element."""
+
+
+def dump_collection(value: Collection) -> bytes:
+    """Return the ``DUMP`` payload of a collection."""
+    rdb_type, version, body = _encode(value)
+    head = bytes([rdb_type])
+    return head + body + footer(version, head, body)
+
+
+def _encode(value: Collection) -> tuple[int, int, bytes]:
+    """Return the RDB type, the oldest RDB version that has it, and the encoded value."""
+
+    def with_count(elements: Iterable[bytes]) -> bytes:
+        return length(len(value)) + b"".join(map(b"".join, runs(elements)))
+
+    match value:
+        case List():
+            return LIST, 6, with_count(map(string, walk_keys(value.items)))
+        case Set():
+            return SET, 6, with_count(map(string, value))
+        case SortedSet():
+            scored = value.scored(reverse=True)  # the order that Redis loads fastest
+            return SORTED_SET, 8, with_count(string(m) + _DOUBLE.pack(score) for m, score in scored)
+        case Hash() if not value.deadlines:
+            return HASH, 6, with_count(map(string, chain.from_iterable(value.items())))
+        case Hash():
+            fields = (
+                string(field) + string(text) + _TIME.pack(value.deadline(field) or -1)
+                for field, text in value.items()
+            )
+            return EXPIRING_HASH, VALKEY_VERSION, with_count(fields)
+    assert isinstance(value, Stream)
+    return streams.WITH_COUNTS, streams.VERSION, streams.encode_stream(value)
+
+
+def read_collection(reader: PayloadReader) -> Collection:
+    """Read a collection from a payload.
+
+    Raises:
+        RedisError: The payload is corrupt or too large, or its type is not supported.
+    """
+    vendor_readers = _VALKEY_READERS if reader.version >= VALKEY_VERSION else _REDIS_READERS
+    read = _READERS.get(reader.format) or vendor_readers.get(reader.format)
+    if read is None:
+        raise RedisError(f"{BAD_FORMAT}: RDB type {reader.format} is not supported")
+    try:
+        value = read(reader)
+    except (LookupError, ValueError, OverflowError, struct.error):
+        raise RedisError(BAD_FORMAT) from None
+    reader.charge(0)
+    require(value.exists)
+    return value
+
+
+def _read_count(reader: PayloadReader, strings: int = 1) -> Iterable[int]:
+    return paced(reader.count(strings))
+
+
+def _read_strings(reader: PayloadReader, per_item: int = 1) -> list[bytes]:
+    return [reader.string() for _ in paced(range(per_item * len(reader.count(per_item))))]
+
+
+def _make_list(elements: list[bytes]) -> List:
+    collection = List()
+    append_in_runs(collection.items, elements, repeat(b""))
+    return collection
+
+
+def _read_quicklist_node(reader: PayloadReader) -> list[bytes]:
+    return [reader.string()] if reader.length() == _PLAIN_NODE else read_listpack(reader)
+
+
+def _make_set(members: list[bytes]) -> Set:
+    collection = Set.of(paced(members))
+    require(len(collection) == len(members))
+    return collection
+
+
+def _to_dict(strings: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Convert alternating names and values to a dictionary, rejecting duplicate names."""
+    pairs = dict(zip(paced(strings[::2]), strings[1::2], strict=True))
+    require(2 * len(pairs) == len(strings))
+    return pairs
+
+
+def _make_sorted_set(scored: Sequence[tuple[bytes, float]]) -> SortedSet:
+    require(len(dict(paced(scored))) == len(scored))
+    require(not any(isnan(score) for _, score in paced(scored)))
+    return SortedSet.of(scored)
+
+
+def _read_binary_scores(reader: PayloadReader) -> SortedSet:
+    scored = [(reader.string(), _DOUBLE.unpack(reader.take(8))[0]) for _ in _read_count(reader)]
+    return _make_sorted_set(scored)
+
+
+def _parse_text_scores(strings: Sequence[bytes]) -> SortedSet:
+    return _make_sorted_set(
+        [(member, float(text[:128])) for member, text in paced(_to_dict(strings).items())]
+    )
+
+
+def _make_hash(strings: Sequence[bytes]) -> Hash:
+    collection = Hash()
+    collection.fill(_to_dict(strings))
+    return collection
+
+
+def _make_expiring_hash(fields: Sequence[tuple[bytes, bytes, int]]) -> Hash:
+    """Build a hash from tuples of field, value and expiration time, which is 0 without a TTL."""
+    collection = _make_hash([text for field in paced(fields) for text in field[:2]])
+    for field, _, deadline in fields:
+        require(0 <= deadline <= INT64_MAX)
+        collection.set_deadline(field, deadline)
+    return collection
+
+
+def _read_valkey_hash(reader: PayloadReader) -> Hash:
+    fields = [(reader.string(), reader.string(), reader.time()) for _ in _read_count(reader, 3)]
+    return _make_expiring_hash(
+        [(name, text, 0 if at_ms == -1 else at_ms or 1) for name, text, at_ms in paced(fields)]
+    )
+
+
+def _read_redis_hash(reader: PayloadReader) -> Hash:
+    base_ms = reader.time() - 1
+    fields = [(reader.length(), reader.string(), reader.string()) for _ in _read_count(reader, 3)]
+    return _make_expiring_hash(
+        [(name, text, delta and base_ms + delta) for delta, name, text in paced(fields)]
+    )
+
+
+def _read_redis_listpack_hash(reader: PayloadReader) -> Hash:
+    reader.time()  # skip the earliest expiration time
+    strings = read_listpack(reader)
+    deadlines = (int(text[:32]) for text in strings[2::3])
+    return _make_expiring_hash(list(zip(strings[::3], strings[1::3], deadlines, strict=True)))
+
+
+_READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
+    LIST: lambda reader: _make_list(_read_strings(reader)),
+    SET: lambda reader: _make_set(_read_strings(reader)),
+    HASH: lambda reader: _make_hash(_read_strings(reader, 2)),
+    SORTED_SET: _read_binary_scores,
+    11: lambda reader: _make_set(read_intset(reader)),
+    12: lambda reader: _parse_text_scores(read_ziplist(reader)),
+    13: lambda reader: _make_hash(read_ziplist(reader)),
+    14: lambda reader: _make_list(
+        [each for _ in _read_count(reader) for each in read_ziplist(reader)]
+    ),
+    16: lambda reader: _make_hash(read_listpack(reader)),
+    17: lambda reader: _parse_text_scores(read_listpack(reader)),
+    18: lambda reader: _make_list(
+        [each for _ in _read_count(reader) for each in _read_quicklist_node(reader)]
+    ),
+    20: lambda reader: _make_set(read_listpack(reader)),
+    **dict.fromkeys((streams.OLDEST, streams.WITH_COUNTS, streams.WITH_ACTIVITY), streams.read),
+}
+"""The reader for each of Redis's ``RDB_TYPE_*`` constants."""
+_VALKEY_READERS: Final = {EXPIRING_HASH: _read_valkey_hash}
+_REDIS_READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
+    24: _read_redis_hash,
+    25: _read_redis_listpack_hash,
+    **dict.fromkeys((streams.WITH_PRODUCERS, streams.WITH_RELEASED), streams.read),
+}

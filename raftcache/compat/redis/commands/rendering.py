@@ -1,0 +1,138 @@
+"""Conversion of operation results to RESP replies and Redis errors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftcache.cache.errors import LimitError, RedisError, TooLargeError
+from raftcache.cache.memory_errors import describe_memory_error
+from raftcache.cache.ops import LIMITS, VALUE_TOO_LONG, Result, Status
+from raftcache.compat.redis.commands.context import WRONG_TYPE
+
+OK: Final = b"+OK\r\n"
+NULL: Final = (b"$-1\r\n", b"_\r\n")
+"""The null bulk string, indexed by ``Caller.resp3``."""
+ZERO: Final = b":0\r\n"
+ONE: Final = b":1\r\n"
+
+Rendered = bytes | tuple[bytes, ...]
+"""An encoded reply. If it contains large values, it is a tuple of chunks with those values at the
+odd indexes, so that they can be written without copying.
+"""
+ZERO_COPY_BYTES: Final = 64 * 1024
+"""Size above which a value is sent without copying."""
+
+
+def simple(text: str) -> bytes:
+    """Encode a simple string."""
+    return b"+%s\r\n" % text.encode()
+
+
+def integer(number: int) -> bytes:
+    """Encode an integer."""
+    return b":%d\r\n" % number
+
+
+def bulk(value: bytes) -> bytes:
+    """Encode a bulk string."""
+    return b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def value_or_null(value: bytes | None, resp3: bool) -> Rendered:
+    """Encode a bulk string or null as a complete reply, without copying a large value."""
+    if value is None:
+        return NULL[resp3]
+    if len(value) > ZERO_COPY_BYTES:
+        return b"$%d\r\n" % len(value), value, b"\r\n"
+    return b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def join_chunks(reply: Rendered) -> bytes:
+    """Join the chunks of a reply into a single byte string."""
+    return reply if isinstance(reply, bytes) else b"".join(reply)
+
+
+def array(parts: Iterable[bytes]) -> bytes:
+    """Encode an array of encoded replies."""
+    parts = list(parts)
+    return b"*%d\r\n" % len(parts) + b"".join(parts)
+
+
+def array_of(parts: Iterable[Rendered]) -> Rendered:
+    """Encode an array from already encoded replies.
+
+    Large values in ``parts`` remain separate buffers in the result (see ``Rendered``), so they are
+    not copied.
+    """
+    parts = list(parts)
+    chunks: list[bytes] = []
+    buffered = [b"*%d\r\n" % len(parts)]
+    for part in parts:
+        if isinstance(part, bytes):
+            buffered.append(part)
+            continue
+        for index, chunk in enumerate(part):
+            if index % 2:
+                chunks += b"".join(buffered), chunk
+                buffered = []
+            else:
+                buffered.append(chunk)
+    chunks.append(b"".join(buffered))
+    return tuple(chunks) if len(chunks) > 1 else chunks[0]
+
+
+# -- error results
+
+TOO_LONG: Final = (VALUE_TOO_LONG.value or b"").decode()
+OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
+"""Redis's exact out-of-memory error, which clients match. raftcache appends an explanation."""
+
+UNAVAILABLE: Final = "CLUSTERDOWN No leader accepted the command; it was not applied"
+
+VALUES_TOO_LARGE: Final = (
+    "ERR the total size of the values exceeds max_response_bytes; request fewer keys"
+)
+ERRORS: Final = {
+    Status.UNAVAILABLE: UNAVAILABLE,
+    Status.UNKNOWN: "UNCERTAIN The outcome is unknown: the command may have been applied or may"
+    " still be applied",
+    Status.STORAGE_FULL: "MISCONF The replicas of the key's group are out of disk space; the"
+    " command was not applied",
+    Status.NOT_AN_INTEGER: "ERR value is not an integer or out of range",
+    Status.OVERFLOW: "ERR increment or decrement would overflow",
+    Status.TOO_LARGE: OUT_OF_MEMORY,
+    Status.OUT_OF_MEMORY: OUT_OF_MEMORY,
+    Status.WRONG_TYPE: WRONG_TYPE,
+    Status.INVALID: "ERR internal error: the operation was rejected as invalid",
+    Status.ABORTED: "ERR aborted",
+    Status.RESPONSE_TOO_LARGE: VALUES_TOO_LARGE,
+    Status.LIMIT_EXCEEDED: "ERR the command exceeds a limit; nothing was changed",
+}
+
+
+def checked_any_type(result: Result) -> Result:
+    """Return the ``result`` of a ``Get``, or raise ``RedisError`` for any error except
+    ``WRONG_TYPE``.
+    """
+    return result if result.status is Status.WRONG_TYPE else checked(result)
+
+
+def checked(result: Result, **texts: str) -> Result:
+    """Return ``result``, or raise ``RedisError`` if its status is an error.
+
+    Args:
+        **texts: Error texts that replace the defaults, by status name. If a text ends with
+            ``OUT_OF_MEMORY``, the group, the cause and the remedy are appended.
+    """
+    status = result.status
+    if status in ERRORS:
+        text = texts.get(status.name, ERRORS[status])
+        if status is Status.LIMIT_EXCEEDED and result.value:
+            text = result.value.decode()
+        elif text.endswith(OUT_OF_MEMORY):
+            text = f"{text} {describe_memory_error(result)}"
+        if status is Status.TOO_LARGE:
+            raise TooLargeError(text)
+        raise LimitError(text) if status in LIMITS else RedisError(text)
+    return result

@@ -1,0 +1,433 @@
+"""The stream type and the storage layout of its entries, consumers and pending entries.
+
+A stream consists of the containers (*parts*) in the table below, each ordered by key. Numbers are
+big-endian. ``[name]`` is a length-prefixed name, which keeps the keys of one group or consumer
+contiguous.
+
+============= ============================ ========================================================
+part          key                          value
+============= ============================ ========================================================
+``header``    empty                        last ID, highest deleted ID, number of entries added
+``entries``   ID                           alternating fields and values, as a MessagePack array
+``groups``    group                        last delivered ID, number of entries read
+``consumers`` [group] consumer             seen time and active time, as Unix times
+``pending``   [group] ID                   delivery time, delivery count, consumer
+``owned``     [group] [consumer] ID        empty (a per-consumer index of ``pending``)
+============= ============================ ========================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from struct import Struct
+from typing import Final, NamedTuple
+
+from msgspec import msgpack
+
+from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.ops import INT64_MAX
+from raftcache.cache.types.btree import Elements, walk, walk_keys
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import paced
+from raftcache.compat.redis.commands import Args
+from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
+from raftcache.compat.redis.commands.streams.ids import MAX_ID, format_id, pack_id, unpack_id
+
+MAX_NAME_BYTES: Final = 1024
+"""Maximum length in bytes of the name of a consumer group or consumer.
+
+The length is limited because every pending entry stores both names.
+"""
+NODE_ENTRIES: Final = 100
+NODE_BYTES: Final = 4096
+"""Maximum number of entries (``NODE_ENTRIES``) and of bytes (``NODE_BYTES``) in one node of Redis's
+stream representation.
+
+These are needed to imitate approximate trimming (``~``), which removes only whole nodes.
+"""
+DELIVERY_STEPS: Final = 16
+"""Cost of delivering or claiming an entry, in work steps of about 1 us each."""
+UNKNOWN: Final = -1
+"""Sentinel for a missing number.
+
+It is used for a consumer group's ``entries-read`` counter when that cannot be determined, and for
+the active time of a consumer that has never received an entry.
+"""
+
+_HEADER: Final = Struct(">16s16sQ")
+_GROUP: Final = Struct(">16sq")
+_TWO_NUMBERS: Final = Struct(">qq")
+_FIELDS: Final = msgpack.Decoder(list[bytes])
+
+
+class StreamHeader(NamedTuple):
+    """The IDs and counters of a stream that are retained when its entries are deleted."""
+
+    last_id: int = 0
+    max_deleted_id: int = 0
+    """The highest explicitly deleted ID. Trimming does not update it."""
+    added: int = 0
+
+
+class Consumer(NamedTuple):
+    """A consumer in a consumer group."""
+
+    name: bytes
+    seen_ms: int
+    """Unix time of the last attempt to read or claim."""
+    active_ms: int = UNKNOWN
+    """Unix time of the last successful read or claim."""
+
+
+class PendingEntry(NamedTuple):
+    """An entry that was delivered but not yet acknowledged."""
+
+    id: int
+    consumer: bytes
+    delivered_ms: int
+    deliveries: int
+
+
+class Stream(Collection, name="stream", number=5, queue=True):
+    """A stream: entries ordered by ID, and consumer groups. Unlike other collections, it can exist
+    while empty.
+    """
+
+    __slots__ = ("header", "entries", "groups", "consumers", "pending", "owned")  # noqa: RUF023
+    header: Elements
+    entries: Elements
+    groups: Elements
+    consumers: Elements
+    pending: Elements
+    owned: Elements
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    @property
+    def exists(self) -> bool:
+        return len(self.header) > 0
+
+    def encoding(self) -> str:
+        return "stream"
+
+    def read_header(self) -> StreamHeader:
+        """Return the header, which is all zeros if the stream does not exist."""
+        stored = self.header.get(b"")
+        if stored is None:
+            return StreamHeader()
+        last, deleted, added = _HEADER.unpack(stored)
+        return StreamHeader(unpack_id(last), unpack_id(deleted), added)
+
+    def write_header(self, header: StreamHeader) -> None:
+        """Replace the header, creating the stream if it does not exist."""
+        last, deleted, added = header
+        self.header.assign(
+            b"", _HEADER.pack(pack_id(last), pack_id(deleted), min(added, INT64_MAX))
+        )
+
+    @property
+    def last_id(self) -> int:
+        """The last generated ID, which a new entry's ID must exceed."""
+        return self.read_header().last_id
+
+    @property
+    def first_id(self) -> int:
+        """The ID of the first entry, or 0 if the stream is empty."""
+        return self.id_at(0) if len(self) else 0
+
+    @property
+    def node_entries(self) -> int:
+        """Estimated number of this stream's entries that fit in one Redis stream node."""
+        return max(1, min(NODE_ENTRIES, NODE_BYTES * len(self) // max(1, self.entries.size)))
+
+    def id_at(self, rank: int) -> int:
+        """Return the ID of the entry at ``rank``."""
+        return unpack_id(self.entries.keys(rank, rank + 1)[0])
+
+    def add(self, entry_id: int, fields: Sequence[bytes]) -> None:
+        """Append an entry and update the header. ``entry_id`` must be greater than ``last_id``."""
+        _, deleted, added = self.read_header()
+        self.append(entry_id, fields)
+        self.write_header(StreamHeader(entry_id, deleted, added + 1))
+
+    def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
+        """Append an entry without updating the stream's last ID or its count of added entries
+        (``StreamHeader``).
+        """
+        self.entries.insert(len(self), pack_id(entry_id), msgpack.encode(fields))
+
+    def all_entries(self) -> Iterator[tuple[int, list[bytes]]]:
+        """Iterate over the entries, each as an ID and a list of alternating fields and values."""
+        return ((unpack_id(key), _FIELDS.decode(stored)) for key, stored in walk(self.entries))
+
+    def has(self, entry_id: int) -> bool:
+        """Return whether an entry with this ID exists."""
+        return self.entries.has(pack_id(entry_id))
+
+    def entry(self, entry_id: int) -> Reply:
+        """Return the reply for an entry. A deleted entry has a null array instead of fields."""
+        key = pack_id(entry_id)
+        stored = self.entries.get(key)
+        return [format_id(entry_id), NULL_ARRAY] if stored is None else entry_reply(key, stored)
+
+    def span(self, start: int = 0, end: int = MAX_ID) -> range:
+        """Return the 0-based positions of the entries with IDs from ``start`` to ``end``,
+        inclusive.
+        """
+        return _span(self.entries, b"", start, end)
+
+    def range_reply(self, span: range, reverse: bool = False) -> Reply:
+        """Return the reply for the entries at the 0-based positions in ``span``."""
+        if not span:
+            return []
+        entries = walk(self.entries, span.start, span.stop, reverse)
+        return Array(len(span), (entry_reply(*entry) for entry in entries))
+
+    def group(self, name: bytes) -> ConsumerGroup | None:
+        """Return the consumer group called ``name``, or None if it does not exist."""
+        return None if self.groups.get(name) is None else ConsumerGroup(self, name)
+
+    def all_groups(self) -> Iterator[ConsumerGroup]:
+        """Iterate over the consumer groups in name order."""
+        return (ConsumerGroup(self, name) for name, _ in walk(self.groups))
+
+    def added_up_to(self, entry_id: int) -> int:
+        """Return how many entries with IDs up to ``entry_id`` were ever added, including deleted
+        ones.
+
+        As in Redis, this can be determined only for IDs at either end of the stream. For other IDs,
+        the result is ``UNKNOWN``.
+        """
+        last, deleted, added = self.read_header()
+        if not added or (not len(self) and entry_id <= last):
+            return added
+        if 0 < entry_id < deleted or entry_id > last:
+            return UNKNOWN
+        if entry_id == last:
+            return added
+        first = self.first_id
+        if deleted < first and entry_id <= first:
+            return added - len(self) + (entry_id == first)
+        return UNKNOWN
+
+    def has_gaps_from(self, entry_id: int) -> bool:
+        """Return whether an entry with an ID of at least ``entry_id`` was deleted."""
+        return len(self) > 0 and self.read_header().max_deleted_id >= max(entry_id, 1)
+
+
+class ConsumerGroup:
+    """A consumer group, implemented as a view of its stream's data."""
+
+    __slots__ = ("_prefix", "name", "stream")
+
+    def __init__(self, stream: Stream, name: bytes) -> None:
+        self.stream, self.name = stream, name
+        self._prefix = _with_length(name)
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The consumer group's read position, as a pair.
+
+        The first item is the ID of the last delivered entry. The second is Redis's ``entries-read``
+        counter, or ``UNKNOWN``.
+        """
+        last, entries_read = _GROUP.unpack(self.stream.groups.get(self.name) or b"")
+        return unpack_id(last), entries_read
+
+    @property
+    def last_id(self) -> int:
+        """The ID of the last entry delivered to this consumer group."""
+        return self.position[0]
+
+    def set_position(self, last_id: int, entries_read: int) -> None:
+        """Set the last delivered ID and ``entries-read``, creating the consumer group if needed."""
+        self.stream.groups.put(
+            self.name, _GROUP.pack(pack_id(last_id), min(entries_read, INT64_MAX))
+        )
+
+    def advance(self, ids: Sequence[int]) -> None:
+        """Advance the consumer group's read position past the newly delivered entries ``ids``."""
+        stream, (last, entries_read) = self.stream, self.position
+        header = stream.read_header()
+        gapless_from = max(stream.first_id, header.max_deleted_id + 1)
+        for entry_id in paced(ids):
+            if entries_read != UNKNOWN and last >= gapless_from:
+                entries_read += 1
+            elif header.added:
+                entries_read = stream.added_up_to(entry_id)
+            last = entry_id
+        self.set_position(last, entries_read)
+
+    def lag(self) -> int | None:
+        """Return the number of entries not yet delivered, or None if it cannot be determined."""
+        stream, (last, entries_read) = self.stream, self.position
+        added = stream.read_header().added
+        if not added:
+            return 0
+        if entries_read == UNKNOWN or stream.has_gaps_from(last):
+            entries_read = stream.added_up_to(last)
+        return None if entries_read == UNKNOWN else added - entries_read
+
+    def destroy(self) -> None:
+        """Delete the group with its consumers and pending entries."""
+        stream = self.stream
+        stream.groups.remove(self.name)
+        for part in (stream.consumers, stream.pending, stream.owned):
+            span = _with_prefix(part, self._prefix)
+            part.delete(span.start, span.stop)
+
+    # -- consumers
+
+    def consumer(self, name: bytes) -> Consumer | None:
+        """Return the consumer called ``name``, or None if it does not exist."""
+        stored = self.stream.consumers.get(self._prefix + name)
+        return None if stored is None else Consumer(name, *_TWO_NUMBERS.unpack(stored))
+
+    def consumer_count(self) -> int:
+        """Return the number of consumers in the consumer group."""
+        return len(_with_prefix(self.stream.consumers, self._prefix))
+
+    def consumers(self) -> Iterator[Consumer]:
+        """Iterate over the consumers in name order."""
+        span = _with_prefix(self.stream.consumers, self._prefix)
+        for key, stored in walk(self.stream.consumers, span.start, span.stop):
+            yield Consumer(key[len(self._prefix) :], *_TWO_NUMBERS.unpack(stored))
+
+    def put_consumer(self, consumer: Consumer) -> None:
+        """Add or replace a consumer."""
+        self.stream.consumers.put(self._prefix + consumer.name, _TWO_NUMBERS.pack(*consumer[1:]))
+
+    def touch_consumer(
+        self, name: bytes, args: Args, key: bytes | None = None, active: bool = False
+    ) -> None:
+        """Record a consumer's attempt to read or claim entries, creating the consumer if needed.
+
+        Args:
+            key: The key for the keyspace notification. Defaults to the command's first key.
+            active: Whether the consumer received any entries.
+        """
+        consumer = self.consumer(name)
+        if consumer is None:
+            check_name(name, "consumer")
+            args.notify("xgroup-createconsumer", key)
+        before = UNKNOWN if consumer is None else consumer.active_ms
+        self.put_consumer(Consumer(name, args.now_ms, args.now_ms if active else before))
+
+    def remove_consumer(self, name: bytes) -> None:
+        """Delete a consumer and its pending entries."""
+        stream, span = self.stream, self.span(name)
+        for key in walk_keys(stream.owned, span.start, span.stop):
+            stream.pending.remove(self._prefix + pack_id(unpack_id(key)))
+        stream.owned.delete(span.start, span.stop)
+        stream.consumers.remove(self._prefix + name)
+
+    # -- pending entries
+
+    def span(self, consumer: bytes | None = None, start: int = 0, end: int = MAX_ID) -> range:
+        """Return the 0-based positions of the pending entries with IDs from ``start`` to ``end``,
+        inclusive.
+
+        If ``consumer`` is given, only its entries are included.
+        """
+        if consumer is None:
+            return _span(self.stream.pending, self._prefix, start, end)
+        return _span(self.stream.owned, self._prefix + _with_length(consumer), start, end)
+
+    def pending_in(self, span: range, consumer: bytes | None = None) -> Iterator[PendingEntry]:
+        """Yield the pending entries at the positions in ``span``, which must lie within a range
+        that ``self.span`` returned for the same ``consumer``.
+        """
+        stream = self.stream
+        part = stream.pending if consumer is None else stream.owned
+        for key, stored in walk(part, span.start, span.stop) if span else ():
+            entry_id = unpack_id(key)
+            yield _pending(entry_id, stored or stream.pending.get(self._key(entry_id)) or b"")
+
+    def pending(self, entry_id: int) -> PendingEntry | None:
+        """Return the pending entry with this ID, or None if the ID is not pending in this consumer
+        group.
+        """
+        stored = self.stream.pending.get(self._key(entry_id))
+        return None if stored is None else _pending(entry_id, stored)
+
+    def put_pending(self, pending: PendingEntry) -> None:
+        """Add or replace a pending entry, taking it from its previous consumer if it had one."""
+        charge(DELIVERY_STEPS, 0)
+        entry_id, consumer, delivered_ms, deliveries = pending
+        stored = _TWO_NUMBERS.pack(delivered_ms, min(deliveries, INT64_MAX)) + consumer
+        old = self.stream.pending.put(self._key(entry_id), stored)
+        if old is not None:
+            self.stream.owned.remove(self._owned_key(entry_id, old[_TWO_NUMBERS.size :]))
+        self.stream.owned.put(self._owned_key(entry_id, consumer))
+
+    def remove_pending(self, entry_id: int) -> bool:
+        """Remove a pending entry and return whether it existed."""
+        old = self.stream.pending.remove(self._key(entry_id))
+        if old is not None:
+            self.stream.owned.remove(self._owned_key(entry_id, old[_TWO_NUMBERS.size :]))
+        return old is not None
+
+    def _key(self, entry_id: int) -> bytes:
+        return self._prefix + pack_id(entry_id)
+
+    def _owned_key(self, entry_id: int, consumer: bytes) -> bytes:
+        return self._prefix + _with_length(consumer) + pack_id(entry_id)
+
+
+def entry_reply(key: bytes, stored: bytes) -> tuple[bytes, list[bytes]]:
+    """Decode an item of ``Stream.entries`` into its reply: the entry ID, and the list of fields and
+    values.
+    """
+    fields = _FIELDS.decode(stored)
+    charge(len(fields), 0)
+    return format_id(unpack_id(key)), fields
+
+
+def check_name(name: bytes, kind: str) -> None:
+    """Raise ``LimitError`` if the name of a new group or consumer is too long."""
+    if len(name) > MAX_NAME_BYTES:
+        raise LimitError(
+            f"ERR {kind} name is too long: {len(name)} bytes, the limit is {MAX_NAME_BYTES}"
+        )
+
+
+def quoted(name: bytes) -> str:
+    """Quote a name for use in an error message."""
+    return f"'{name[:MAX_NAME_BYTES].decode(errors='replace')}'"
+
+
+def existing_group(stream: Stream, key: bytes, name: bytes, suffix: str = "") -> ConsumerGroup:
+    """Return the group called ``name``, or raise a ``NOGROUP`` error that ends with ``suffix``."""
+    group = stream.group(name)
+    if group is None:
+        raise RedisError(
+            f"NOGROUP No such key {quoted(key)} or consumer group {quoted(name)}{suffix}"
+        )
+    return group
+
+
+def _pending(entry_id: int, stored: bytes) -> PendingEntry:
+    return PendingEntry(entry_id, stored[_TWO_NUMBERS.size :], *_TWO_NUMBERS.unpack_from(stored))
+
+
+def _with_length(name: bytes) -> bytes:
+    return len(name).to_bytes(4, "big") + name
+
+
+def _span(part: Elements, prefix: bytes, start: int, end: int) -> range:
+    """Return the ranks of the keys in ``part`` whose stream IDs are between ``start`` and ``end``,
+    inclusive.
+
+    Each of these keys consists of ``prefix`` followed by a packed stream ID.
+    """
+    if start > end:
+        return range(0)
+    return range(part.rank(prefix + pack_id(start)), part.rank(prefix + pack_id(end) + b"\0"))
+
+
+def _with_prefix(part: Elements, prefix: bytes) -> range:
+    """Return the range of ranks of the keys in ``part`` that start with ``prefix``."""
+    stem = prefix.rstrip(b"\xff")
+    return range(part.rank(prefix), part.rank(stem[:-1] + bytes([stem[-1] + 1])))

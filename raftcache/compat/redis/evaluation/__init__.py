@@ -1,0 +1,1 @@
+"""Evaluation of commands and scripts at the leader, which logs their effects."""

@@ -1,0 +1,525 @@
+"""Evaluation of operations whose effect in one group depends on keys in another.
+
+Examples are a script, ``RENAME`` and ``SUNIONSTORE`` on keys of several groups. The sequencer
+evaluates them in order on a ``ClusterOverlay``, and commits the effects by two-phase commit. Each
+group validates the keys that were used when it votes. No result, not even an error, is delivered
+unless every group has validated them.
+
+The first attempt takes no locks (Kung and Robinson, TODS 1981). If it conflicts with another write,
+the next attempt first locks the keys with a read-only transaction. The vote on the effects releases
+those locks (``Prepare.unlocks``), so no write can come between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, Protocol
+
+import structlog
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.engine.fiber import Fiber, checkpoint, checkpointed, wait
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import keys_used
+from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import Table
+from raftcache.cache.ops import (
+    LIMITS,
+    Atomic,
+    Call,
+    Effects,
+    Eval,
+    Export,
+    Idempotent,
+    Inspect,
+    Move,
+    Packed,
+    Prepare,
+    Result,
+    SetMany,
+    Status,
+)
+from raftcache.cluster import packing
+from raftcache.cluster.batches import FinishCallback, extended, size_of
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn import coordinator
+from raftcache.cluster.txn.coordinator import (
+    INDETERMINATE,
+    TXN_BYTES,
+    Coordinator,
+    Round,
+    Transactions,
+    TransactionVoters,
+    extra_time_s,
+    outcome_of,
+    votes_of,
+)
+from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
+from raftcache.compat.redis.evaluation.cross_group_overlay import (
+    ClusterOverlay,
+    KeyReader,
+    ReadFailedError,
+    sleep,
+)
+from raftcache.compat.redis.evaluation.execute import reads_other_keys
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.runtime.buggify import buggify, mark
+
+SHARED_S: Final = 0.02
+"""Time limit for evaluating several cross-group operations for one commit. It is checked between
+operations.
+
+The remaining operations are committed separately.
+"""
+HOLD_FACTOR: Final = 2
+"""Extra time for which a retried cross-group evaluation may keep its keys locked, as a multiple of
+the previous attempt's duration.
+
+It is added to ``coordinator.RECOVER_MS``.
+"""
+
+RENEWALS_PER_TIMEOUT: Final = 8
+"""Number of times that a long cross-group evaluation restarts its timeout within one
+``default_timeout``.
+"""
+
+Renew = Callable[[float], float]
+"""A function that extends the timeout of running operations and returns the new deadline.
+
+If the clients allow it, the timeout restarts and grows by the given number of seconds.
+"""
+
+_UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+_UNKNOWN: Final = Result(Status.UNKNOWN)
+_TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
+"""The vote statuses that indicate a temporary problem, after which the operations are retried."""
+
+_log: Any = structlog.get_logger("raftcache.cluster")
+
+
+def needs_all_groups(op: Any, slots: SlotMap) -> bool:
+    """Return whether ``op`` must be evaluated on a view of all groups, instead of being split by
+    group.
+
+    This is the case if ``op`` has a script, or a command whose keys span groups or are only known
+    at run time.
+    """
+    op = op.op if type(op) is Idempotent else op
+    # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
+    independent = type(op) is Atomic and op.independent
+    ops = op.ops if type(op) is Atomic else (op,)
+    return not SINGLE_KEY.issuperset(map(type, ops)) and any(
+        type(each) in (Eval, Packed)
+        or (isinstance(each, Call) and reads_other_keys(each))
+        or (
+            (
+                isinstance(each, Move | Call)
+                or (type(each) is SetMany and each.only_new and independent)
+            )
+            and len({*slots.groups_of(keys_used(each))}) > 1
+        )
+        for each in ops
+        if type(each) not in SINGLE_KEY
+    )
+
+
+class EvaluationHost(Protocol):
+    """The node interface that a cross-group evaluation requires."""
+
+    run_script: Callable[[Eval, Overlay], Result]
+
+    def wall(self) -> float:
+        """Return the Unix time in seconds."""
+        ...
+
+
+class CrossGroupEvaluator:
+    """The evaluator of commands and scripts whose keys span groups. Each node has one.
+
+    Args:
+        replicas: The local replicas, by group.
+        near_prefixes: The ``near_cache_prefixes`` setting.
+    """
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        replicas: Mapping[int, Replica],
+        host: EvaluationHost,
+        near_prefixes: tuple[bytes, ...] = (),
+    ) -> None:
+        self.transactions, self.replicas = transactions, replicas
+        self._host, self.near_prefixes = host, near_prefixes
+        self._fibers: dict[Fiber, None] = {}
+
+    def begin(
+        self,
+        ops: Sequence[Any],
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None],
+        renew: Renew = lambda extra_s: 0.0,
+    ) -> None:
+        """Evaluate and commit one or more operations from the start of ``ops``, in order.
+
+        Each operation is atomic.
+
+        Args:
+            ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
+            finish: Receives the results of at least one operation. Their key versions are 0. The
+                remaining operations were not applied. If the first of several operations writes a
+                key in ``near_prefixes``, its result is ``LOCKED`` and it must be evaluated alone.
+            on_end: Called after ``finish``, once the groups have released their locks or have
+                failed to confirm that.
+        """
+
+        def run() -> None:
+            evaluation = _Evaluation(self, ops, deadline, renew)
+            try:
+                results = [
+                    packing.pack_result(result) if type(op) is Packed else _without_versions(result)
+                    for op, result in zip(ops, evaluation.run(), strict=False)
+                ]
+            except Exception:
+                _log.exception("cross-group evaluation failed")
+                results = [Result(Status.INVALID)]
+            finally:
+                del self._fibers[fiber]
+            # Leave the fiber, because the callbacks may run code that must not be suspended.
+            self.transactions.runtime.call_soon(evaluation.end, results, finish, on_end)
+
+        fiber = Fiber(self.transactions.runtime.tick, run)
+        self._fibers[fiber] = None
+        fiber.start()
+
+    def close(self) -> None:
+        """Abandon the evaluations in progress. The groups' leaders recover their transactions."""
+        for fiber in [*self._fibers]:
+            fiber.cancel()
+
+    def overlay(self, reader: KeyReader) -> ClusterOverlay:
+        """Return a new overlay of all groups at the current time, which reads keys through
+        ``reader``.
+        """
+        settings = Cache(Table)
+        settings.limits = self.transactions.router.limits.work
+        caches = [replica.machine.cache for replica in self.replicas.values()]
+        settings.notifies = not caches or any(cache.notifies for cache in caches)
+        overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000))
+        overlay.run_script = self._host.run_script
+        return overlay
+
+
+class _Evaluation:
+    """One cross-group evaluation, with its retries. All methods except ``end`` run in a fiber."""
+
+    def __init__(
+        self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
+    ) -> None:
+        self._renew = renew
+        self._owner, self._transactions = owner, owner.transactions
+        self._runtime, self._deadline = owner.transactions.runtime, deadline
+        first = ops[0]
+        self._idempotent = first if type(first) is Idempotent else None
+        self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
+        self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
+        """The near cache prefixes, if several operations are evaluated together.
+
+        They must not write keys with these prefixes, because all of them would then wait for the
+        near cache leases to end.
+        """
+        self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
+        """The keys that the operations declare, and any others that earlier attempts have used."""
+        self._lock: _LockingRead | None = None
+        self._evaluation_s = 0.0
+        """Duration of the previous attempt's evaluation, in seconds."""
+        self._pending = 1
+        """Number of outstanding steps before ``on_end`` is called.
+
+        Delivering the results is one step, and so is each commit or abort decision in flight.
+        """
+        self._on_end: Callable[[], None] = lambda: None
+
+    def run(self) -> Sequence[Result]:
+        """Evaluate and commit operations from the start of the list, and return their results.
+
+        Conflicts are retried until the deadline.
+        """
+        self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
+        locking = buggify("cross-group evaluation locks its keys at once")
+        while self._runtime.now() < self._deadline:
+            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
+            if locking and self._keys:
+                self._read_locked(reader)
+            results = self._attempt(reader)
+            if results is not None:
+                return results
+            mark("cross-group command retried after a conflict")
+            self._unlock()
+            if locking:
+                sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
+            locking = True
+        return [_UNAVAILABLE]
+
+    def _unpack(self, op: Packed) -> Atomic:
+        """Decode a large transaction, and add its keys to ``_keys``."""
+        with self._renewing():
+            atomic = packing.unpack(op)
+            self._keys.update(dict.fromkeys(all_keys(op.empty)))
+            for each in checkpointed(atomic.ops):
+                for key in checkpointed(keys_used(each)):
+                    self._keys[key] = None
+        return atomic
+
+    def end(
+        self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
+    ) -> None:
+        """Release any key locks, and pass ``results`` to the caller."""
+        self._on_end = on_end
+        self._unlock()
+        for op in self._ops:
+            if type(op) is Atomic:
+                self._runtime.tick.release(op.ops)
+        try:
+            finish(results)
+        finally:
+            self._count_down()
+
+    def _count_down(self) -> None:
+        self._pending -= 1
+        if not self._pending:
+            self._on_end()
+
+    @contextmanager
+    def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
+        """Restart the timeout periodically while the block runs, unless a read by ``reader`` is
+        stalled.
+        """
+        interval_s = self._transactions.router.limits.default_timeout / RENEWALS_PER_TIMEOUT
+        self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
+        try:
+            yield
+        finally:
+            self._renewal.cancel()
+            del self._renewal
+
+    def _on_renewal(self, interval_s: float, reader: KeyReader | None) -> None:
+        self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
+        if reader is None or reader.stalled_s() < interval_s / 2:
+            mark("long cross-group evaluation restarts its timeout")
+            self._extend(0.0)
+
+    def _extend(self, extra_s: float) -> None:
+        self._deadline = extended(self._deadline, self._renew(extra_s))
+
+    # -- locks
+
+    def _read_locked(self, reader: KeyReader) -> None:
+        """Lock the keys in ``_keys`` and pass their values to ``reader``.
+
+        If that fails, continue without locks.
+        """
+        ops = tuple(
+            Inspect(key) if reader.has_replica(key) else Export(key)
+            for key in checkpointed(self._keys)
+        )
+        # A read in a transaction does not report since when a key has been missing, so the groups
+        # must verify that no watched key was created and removed again (see ``watch_token``).
+        watched = (each for op in self._ops if type(op) is Atomic for each in op.watched)
+        read = Atomic(ops, watched=tuple(each for each in watched if each[1] < 0))
+
+        def begin(finish: FinishCallback) -> None:
+            self._lock = _LockingRead(self._transactions, read, self._deadline, finish)
+            self._lock.hold_ms = int(1000 * HOLD_FACTOR * self._evaluation_s)
+            self._lock.begin()
+
+        (result,) = wait(begin)
+        if result.status is not Status.OK:
+            self._unlock()
+        else:
+            mark("cross-group evaluation retried with locked keys")
+            for op, part in zip(ops, result.parts, strict=True):
+                if not reader.add(op, part) or reader.found[op.key][0].version != part.version:
+                    self._unlock()  # the value must be read again, which would wait for the lock
+                checkpoint()
+
+    def _unlock(self) -> None:
+        lock, self._lock = self._lock, None
+        if lock is not None and lock.held is not None:
+            self._pending += 1
+            self._transactions.decide(*lock.held, commit=True, then=self._count_down)
+
+    # -- one attempt
+
+    def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
+        """Evaluate and commit the operations once. Return their results, or None to retry."""
+        home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
+        with self._renewing(reader):
+            reader.prefetch(self._keys)
+            try:
+                overlay, results = self._evaluate(reader)
+            except ReadFailedError as error:
+                return [error.result]
+            parts = overlay.parts(home)
+        if not home and not any(part.changes or part.missed for _, part in parts):
+            locked = set() if self._lock is None else self._lock.keys
+            if locked.issuperset(self._keys):
+                return results
+            if self._lock is None and len(self._keys) <= SLICE_KEYS:
+                return results if self._validate(parts) else None
+        return self._commit(parts, results, home)
+
+    def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
+        """Evaluate leading operations on a new overlay, and remove the remaining ones from the
+        list.
+
+        Raises:
+            ReadFailedError: The first operation needs a key that cannot be read.
+        """
+        overlay, results, size = self._owner.overlay(reader), list[Result](), 0
+        overlay.unlock, started = self._unlock, self._runtime.now()
+        changed = overlay.changed = list[bytes]() if self._near_prefixes else None
+        for op in self._ops:
+            try:
+                result = overlay.evaluate(op)
+                while changed:
+                    if changed.pop().startswith(self._near_prefixes):
+                        mark("write to a near cache key is evaluated separately")
+                        raise ReadFailedError(Result(Status.LOCKED))
+                results.append(result)
+            except ReadFailedError:
+                if not results:
+                    raise
+                self._ops = self._ops[: len(results)]  # the failed operation has used keys
+                return self._evaluate(reader)
+            size += total_value_bytes(results[-1:])
+            checkpoint()
+            if size + overlay.size >= SLICE_BYTES or self._runtime.now() > started + SHARED_S:
+                break
+        self._ops = self._ops[: len(results)]
+        self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
+        self._evaluation_s = self._runtime.now() - started
+        return overlay, results
+
+    def _idempotent_key(self) -> bytes:
+        """Return the key whose group stores the idempotency session."""
+        op = self._ops[0]
+        return op.key or b""
+
+    def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:
+        """Return whether the keys that the evaluation has read are unchanged. Nothing is logged."""
+        read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
+        # The read must end by the deadline of the clients, which is not renewed in this phase.
+        begin = partial(self._transactions.begin, read, float(self._deadline), on_end=lambda: None)
+        results: Sequence[Result] = wait(begin)
+        return results[0].status is Status.OK
+
+    def _commit(
+        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], home: list[int]
+    ) -> Sequence[Result] | None:
+        """Commit ``parts`` by two-phase commit, and return the results or None after a conflict.
+
+        Args:
+            home: The group that stores the idempotency session, if there is one.
+        """
+        # The group of the session may report the evaluation's own failure instead of voting yes.
+        # That vote must come last, because the failure is valid only if all others are yes.
+        parts = sorted(parts, key=lambda each: each[0] in home)
+        transactions, groups = self._transactions, [group for group, _ in parts]
+        size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
+        if extra_s := extra_time_s(groups, size, len(self._keys)):
+            self._extend(extra_s)
+        if self._runtime.now() >= self._deadline:  # a read may have outlasted the clients
+            return [_UNAVAILABLE]
+        txn = self._runtime.random.randbytes(TXN_BYTES)
+        voters = transactions.voters(groups, extra_s)
+        unlocks: dict[int, list[bytes]] = {}
+        if self._lock is not None and self._lock.held is not None:
+            for group, vote_id, _ in votes_of(*self._lock.held):
+                unlocks.setdefault(group, []).append(vote_id)
+        requests = [
+            (group, Prepare(vote_id, voters, until_ms, part, unlocks=(*unlocks.pop(group, ()),)))
+            for (_, part), (group, vote_id, until_ms) in zip(
+                parts, votes_of(txn, voters), strict=True
+            )
+        ]
+        if (op := self._idempotent) is not None:
+            index = groups.index(home[0]) if results[0].status is Status.OK else -1
+            evaluated = _without_versions(results[0]), fingerprint(op.op)
+            prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
+            requests[index] = home[0], prepare
+        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
+        deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
+        transactions.coordinated.add(txn)
+        votes: Sequence[Result] = wait(
+            lambda finish: Round(transactions.router, requests, deadline + extra_s, finish).begin()
+        )
+        if len(votes) == len(voters):
+            transactions.note_votes(voters, votes)
+        if buggify("vote reply lost"):
+            votes = [*votes[:-1], _UNKNOWN]
+        self._pending += 1
+        if (commit := outcome_of(voters, votes)) is None:
+            transactions.recover(txn, voters, self._count_down)
+            return [_UNKNOWN] * len(results)
+        transactions.decide(txn, voters, commit=commit, then=self._count_down)
+        return results if commit else self._rejection(votes)
+
+    def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
+        """Return the results of an aborted transaction, or None if it should be retried."""
+        statuses = {vote.status for vote in votes}
+        for vote in votes:
+            if vote.status is Status.CREATED:  # an earlier attempt of the session has committed
+                return [replace(vote, status=Status.OK)]
+        reason = next((vote for vote in votes if vote.status not in _TRANSIENT), None)
+        # The reason may be a result of the evaluation, which is valid only if every group agrees.
+        if reason is None or (statuses & _TRANSIENT) - {Status.OK}:
+            return None
+        op = self._ops[0]
+        if len(self._ops) > 1:  # find the operation that caused the rejection
+            self._ops, self._keys = (op,), dict.fromkeys(all_keys(op))
+            return None
+        per_part = reason.status is Status.OUT_OF_MEMORY or reason.status in LIMITS
+        if type(op) is Atomic and per_part and not reason.parts:
+            return [replace(reason, parts=(reason,) * len(op.ops))]
+        return [reason]
+
+
+class _LockingRead(Coordinator):
+    """A read-only transaction that withholds its commit decision, so that its keys stay locked.
+
+    The locks end with that decision, or when a leader recovers the transaction after
+    ``RECOVER_MS`` plus ``hold_ms``.
+    """
+
+    held: tuple[bytes, TransactionVoters] | None = None
+    """The ID of the read-only transaction and its participating groups, once it has locked its
+    keys.
+    """
+
+    @property
+    def keys(self) -> set[bytes]:
+        """The keys that the transaction reads."""
+        return {op.key for op in self._atomic.ops}
+
+    def _execute(self) -> None:
+        self._prepare(sequential=True)
+
+    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        if commit:
+            self._owner.coordinated.discard(txn)
+            self.held = txn, voters
+        else:
+            self._owner.decide(txn, voters, commit=False)
+
+
+def _without_versions(result: Result) -> Result:
+    """Return ``result`` without key versions and fencing tokens, which are provisional in a
+    cross-group evaluation.
+    """
+    return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))

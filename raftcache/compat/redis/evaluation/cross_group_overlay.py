@@ -1,0 +1,316 @@
+"""A view of the keys of all groups, on which cross-group commands and scripts are evaluated.
+
+A key comes from the local replica if this node leads its group. Any other key is read linearizably.
+A collection is then still taken from the local replica, if there is one, so that its elements are
+not transferred.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.engine.apply import read_entry
+from raftcache.cache.engine.fiber import checkpoint, checkpointed, wait
+from raftcache.cache.engine.sessions import Sessions
+from raftcache.cache.keyspace.store import Cache
+from raftcache.cache.keyspace.table import Entry, Table
+from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
+from raftcache.cache.types.collection import Value, unpack
+from raftcache.cache.types.meter import Meter
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.txn.coordinator import Transactions
+from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.runtime.buggify import buggify
+
+UNCOMMITTED: Final = 2**55
+"""Base of the provisional key versions in a cross-group evaluation.
+
+No stored key reaches this version. Each group replaces the provisional versions with its own.
+"""
+READ_KEYS: Final = 1024
+"""Maximum number of keys that one request prefetches for a cross-group evaluation."""
+CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
+"""Delays between checks of whether the local replica has caught up to the key version that the
+leader reported.
+
+After the last check, the value is fetched from the leader instead.
+"""
+
+_FOUND: Final = (Status.OK, Status.WRONG_TYPE)
+
+
+class ReadFailedError(Exception):
+    """A key could not be read. ``result`` is the result of the operation that needed the key."""
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(result.status)
+        self.result = result
+
+
+class KeyReader:
+    """A reader that fetches and caches keys of any group for one evaluation.
+
+    Its methods must be called in a fiber.
+
+    Args:
+        replicas: The local replicas, by group.
+        deadline: Returns the monotonic time at which reads fail. An ``ExtensibleDeadline`` is
+            extended while a large value is serialized and transferred.
+    """
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        replicas: Mapping[int, Replica],
+        deadline: Callable[[], float],
+    ) -> None:
+        self._runtime, self._router = transactions.runtime, transactions.router
+        self._replicas, self._deadline = replicas, deadline
+        self.group_of = transactions.slots.group_of
+        self.found: dict[bytes, tuple[Result, Value | None]] = {}
+        """For each key, the result of a ``Get`` and the value.
+
+        The value is None if the key is missing.
+        """
+        self._in_flight: tuple[FinishCallback, float, float] | None = None
+        """The callback, monotonic start time and original deadline of the read in flight."""
+
+    def stalled_s(self) -> float:
+        """Return the seconds since the read in flight last made progress, or 0 if there is none."""
+        if self._in_flight is None:
+            return 0.0
+        finish, progress_at, deadline = self._in_flight
+        if (current := self._router.deadline_of(finish)) > deadline:
+            progress_at = current - self._router.limits.default_timeout
+        return self._runtime.now() - progress_at
+
+    def has_replica(self, key: bytes) -> bool:
+        """Return whether this node has an up-to-date replica of the group of ``key``."""
+        replica = self._replicas.get(self.group_of(key))
+        return replica is not None and (replica.raft.is_leader or replica.raft.nearly_caught_up)
+
+    def prefetch(self, keys: Collection[bytes]) -> None:
+        """Read in parallel the ``keys`` that are not available locally. Failures are ignored."""
+        remote = [
+            key
+            for key in checkpointed(keys)
+            if key not in self.found and self._read_local(key) is None
+        ]
+        for start in range(0, len(remote), READ_KEYS):
+            ops = [self._operation(key) for key in remote[start : start + READ_KEYS]]
+            for op, result in zip(ops, self._submit(ops), strict=True):
+                self.add(op, result)
+                checkpoint()
+
+    def get(self, key: bytes) -> tuple[Result, Value | None]:
+        """Return the ``Get`` result and the value of ``key``, reading the key if it is not cached.
+
+        Raises:
+            ReadFailedError: The key's group is unavailable, or the value is too large to transfer.
+        """
+        if key in self.found:
+            return self.found[key]
+        if (local := self._read_local(key)) is not None:
+            self.found[key] = local
+        else:
+            for op in dict.fromkeys((self._operation(key), Export(key))):
+                (result,) = self._submit((op,))
+                if self.add(op, result) or result.status not in _FOUND:
+                    break
+            if key not in self.found:
+                known = result.status is not Status.UNKNOWN
+                raise ReadFailedError(result if known else Result(Status.UNAVAILABLE))
+        if buggify("cross-group evaluation pauses after a read"):
+            sleep(self._runtime, self._runtime.random.uniform(0.0, 0.05))
+        return self.found[key]
+
+    def add(self, op: Any, result: Result) -> bool:
+        """Cache the result of a ``Get``, ``Inspect`` or ``Export``, and return whether the key's
+        value is now known.
+        """
+        key, is_string = op.key, result.status is Status.OK
+        if result.status is Status.NOT_FOUND:
+            self.found[key] = result, None
+        elif result.status not in _FOUND:
+            return False
+        elif is_string and result.value is not None:
+            self.found[key] = result, result.value
+        elif type(op) is Export:
+            if result.value is not None:
+                collection = Meter(checkpoint).run(unpack, result.value)
+                self.found[key] = replace(result, value=None), collection
+        elif (local := self._await_version(key, result.version)) is not None:
+            self.found[key] = local
+        return key in self.found
+
+    def _operation(self, key: bytes) -> Get | Export:
+        return Get(key) if self.has_replica(key) else Export(key)
+
+    def _submit(self, ops: Sequence[Get | Export]) -> Sequence[Result]:
+        deadline = self._deadline()
+
+        def begin(finish: FinishCallback) -> None:
+            self._in_flight = finish, self._runtime.now(), deadline
+            self._router.submit(ops, deadline, finish)
+
+        try:
+            results: Sequence[Result] = wait(begin)
+        finally:
+            self._in_flight = None
+        return results
+
+    def _read_local(self, key: bytes) -> tuple[Result, Value | None] | None:
+        """Read ``key`` if this node leads its group and no transaction has locked it."""
+        replica = self._replicas.get(self.group_of(key))
+        if replica is None or not replica.raft.leader_ready:
+            return None
+        return None if key in replica.machine.participant.locks else _copy(replica, key)
+
+    def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:
+        """Wait briefly for the local replica to have ``version`` of ``key`` or a later one, and
+        read the key.
+        """
+        for delay_s in CATCH_UP_DELAYS_S:
+            if delay_s:
+                sleep(self._runtime, delay_s)
+            replica = self._replicas.get(self.group_of(key))
+            if replica is None:
+                break
+            local = _copy(replica, key)
+            if local is not None and (local[0].version or local[0].number) >= version:
+                return local  # for a missing key, ``number`` is at least its last version
+        return None
+
+
+def sleep(runtime: Any, seconds: float) -> None:
+    """Suspend the current fiber for ``seconds``."""
+    wait(lambda finish: runtime.call_later(seconds, finish, None))
+
+
+def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
+    """Read ``key`` from ``replica``.
+
+    Return None if the key has expired but its removal is not committed, or if the replica has
+    partly applied a log entry.
+    """
+    if replica.applying:
+        return None
+    cache = replica.machine.cache
+    entry, now_ms = cache.table.get(key), max(replica.clock.now_ms(), cache.time_ms)
+    if entry is None:
+        return Result(Status.NOT_FOUND, number=cache.table.missing_since(key)), None
+    return None if 0 < entry.deadline <= now_ms else (read_entry(cache, entry, now_ms), entry.value)
+
+
+class ClusterOverlay(Overlay):
+    """The keys of all groups, with uncommitted changes. It must be used in a fiber.
+
+    Each group expires keys by its own clock. The entries here expire by Unix time instead, so
+    absolute expiration times need no conversion and stay exact. Memory limits and idempotency
+    sessions are left to the groups, which check them when they vote.
+
+    Args:
+        settings: An empty cache with the node's limits.
+        now_ms: The current Unix time.
+    """
+
+    all_groups = True
+
+    def __init__(self, reader: KeyReader, settings: Cache, now_ms: int) -> None:
+        super().__init__(settings, Sessions(Table), (), now_ms, 0, UNCOMMITTED, lambda key: True)
+        self.deferred = None
+        self._reader = reader
+        self._dates: set[int] = set()
+        """The Unix expiration times of the stored keys that the commands have accessed."""
+
+    @property
+    def used_keys(self) -> Collection[bytes]:
+        """The keys that were read or written."""
+        return self._stored.keys()
+
+    def _fetch(self, key: bytes) -> Entry | None:
+        read, value = self._reader.get(key)
+        if value is None:
+            return None
+        deadline = self.cache.time_ms + max(read.ttl_ms, 1) if read.number else 0
+        self._dates.add(read.number)
+        flags = read.flags if type(value) is bytes else 0
+        return Entry(value, read.version, deadline, flags, read.number, read.token)
+
+    def _missing_since(self, key: bytes) -> int:
+        return self._version if key in self._pending else self._reader.get(key)[0].number
+
+    def _can_refer(self, key: bytes, source: bytes) -> bool:
+        return source == key or self._reader.group_of(key) == self._reader.group_of(source)
+
+    def _change_of(self, key: bytes, pending: Any) -> Change:
+        change, new, old = super()._change_of(key, pending), pending.entry, self._stored[key]
+        if new is None or not new.deadline:
+            return change
+        if old is not None and (old.deadline, old.date) == (new.deadline, new.date):
+            return replace(change, ttl_ms=KEEP_TTL)
+        # An expiration that was inherited, as by a rename, keeps its remaining TTL, because groups
+        # may convert the same Unix time differently.
+        return change if not new.date or new.date in self._dates else replace(change, ttl_ms=0)
+
+    def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
+        """Split the effects by group, and return them as (group, effects) pairs in group order.
+
+        Large effects are split into several parts per group, each of which gets its own vote. Each
+        group in ``groups`` gets a part even if none of its keys was used.
+        """
+        whole, group_of = self.effects(list_reads=True), self._reader.group_of
+        parts: dict[int, list[_Part]] = {group: [_Part()] for group in groups}
+        part_of: dict[bytes, _Part] = {}
+
+        def assign(key: bytes, size: int, first: bool = False) -> _Part:
+            if key not in part_of:
+                own = parts.setdefault(group_of(key), [_Part()])
+                if not first and (own[-1].keys >= SLICE_KEYS or own[-1].size >= SLICE_BYTES):
+                    own.append(_Part())
+                    checkpoint()
+                part_of[key] = own[0 if first else -1]
+            part = part_of[key]
+            part.keys, part.size = part.keys + 1, part.size + len(key) + size
+            return part
+
+        for change in checkpointed(whole.changes):  # a part validates the sources of its changes
+            if change.source is not None and change.source != change.key:
+                assign(change.key, 0, first=True)
+                assign(change.source, 0, first=True)
+        for change in whole.changes:
+            size = sum(map(len, (change.value, *change.splices, *(x for _, x in change.edits))))
+            assign(change.key, size).fields["changes"].append(change)
+        for read in checkpointed(whole.reads):
+            assign(read[0], 0).fields["reads"].append(read)
+        for key in checkpointed(whole.missed):
+            assign(key, 0).fields["missed"].append(key)
+        for event in checkpointed(whole.events):
+            assign(event[1], 0).fields["events"].append(event)
+        for lease in whole.leases:
+            assign(lease[0], 0).fields["leases"].append(lease)
+        result: list[tuple[int, Effects]] = []
+        for group in sorted(parts):
+            for part in parts[group]:
+                checkpoint()
+                steps = whole.steps if "changes" in part.fields else 0
+                fields: Any = {name: tuple(items) for name, items in part.fields.items()}
+                if not result:
+                    fields |= {"hits": whole.hits, "misses": whole.misses}
+                fields["needs_memory"] = whole.needs_memory
+                result.append((group, Effects(UNCOMMITTED, steps, None, whole.unix_ms, **fields)))
+        return result
+
+
+class _Part:
+    """A builder for one group's share of the changes made by cross-group commands."""
+
+    def __init__(self) -> None:
+        self.fields: dict[str, list[Any]] = defaultdict(list)
+        self.keys = self.size = 0

@@ -1,0 +1,956 @@
+"""Evaluation of Redis commands and scripts at the leader, which logs only their effects.
+
+The leader lets the log entries in flight finish, and evaluates the waiting operations on an
+``Overlay`` of its state. The next log entry starts with the resulting ``Effects``. The results are
+released only after that entry has been applied and the effects have passed validation. If they do
+not pass, nothing has changed, and the operations are evaluated again.
+
+An evaluation runs in a fiber. While the fiber is suspended, the group proposes nothing, because any
+log entry could invalidate the evaluation. Reads, heartbeats and other groups continue. Large
+effects are logged in several entries before the evaluation ends (see ``cache.engine.staging``).
+
+The unit of scheduling is the *pipeline*, the operations of one client in a batch. Pipelines are
+served round-robin, in short time slices, until the log entry is full. A pipeline that needs a
+locked key waits for the lock, and the others continue. The unfinished part of a batch stays at the
+leader until some of its results are due. The router then receives those results, and resubmits the
+rest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from raftcache.cache import Machine
+from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
+from raftcache.cache.engine import staging
+from raftcache.cache.engine.cost import WorkEstimator
+from raftcache.cache.engine.effects import rebase
+from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.engine.participant import Lockable
+from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.errors import CrossGroupError, KeyLockedError
+from raftcache.cache.ops import (
+    POSTPONED,
+    Atomic,
+    Effects,
+    Op,
+    Packed,
+    Prepare,
+    Result,
+    Stage,
+    Status,
+)
+from raftcache.cluster import packing
+from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, size_of, sub_batch
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica import lock_table
+from raftcache.cluster.replica.demand import DemandTracker, entry_overhead
+from raftcache.cluster.replica.near_leases import NearLeases
+from raftcache.compat.redis.commands.replies import resolve_placeholders
+from raftcache.compat.redis.evaluation.large_replies import MAX_BATCH_REPLY_FACTOR
+from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint, evaluate_prepare
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.callbacks import for_each, reraise
+from raftcache.runtime.counters import GroupMetrics
+from raftcache.runtime.effects import Runtime
+from raftcache.runtime.tick import Tick
+
+BUSY_S: Final = 0.25
+"""Time after which the leader counts as busy with a large command, if it is still evaluating the
+command or applying its log entry.
+
+Request timeouts are extended while the leader is busy.
+"""
+MAX_EVALUATION_S: Final = 0.02
+MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
+MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
+MAX_EVALUATION_OPERATIONS: Final = 2048
+"""Number of operations after which the leader stops evaluating commands for one log entry.
+
+It also stops after ``MAX_EVALUATION_S`` seconds, after ``MAX_EVALUATION_BYTES`` of effects, and
+after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying one byte. The limits
+are checked between time slices, and an operation that has started always completes.
+"""
+SLICES_PER_EVALUATION: Final = 16
+"""Number of time slices in the evaluation of the commands for one log entry.
+
+Clients take turns, so that one client's pipeline cannot use up a whole log entry.
+"""
+MAX_HOLD_S: Final = 0.1
+"""Maximum time for which the leader keeps the results of an unfinished pipeline.
+
+Returning them shows the client's node that the request is making progress, which restarts its
+timeout.
+"""
+MAX_HELD_BYTES: Final = 1024 * 1024
+"""Maximum size of the results that the leader keeps for an unfinished batch."""
+
+_LOCKED: Final = Result(Status.LOCKED)
+_CROSS_GROUP: Final = Result(Status.CROSS_GROUP)
+_INVALID: Final = Result(Status.INVALID)
+_APPLIED: Final = ProposalOutcome.APPLIED
+_NOT_APPLIED: Final = ProposalOutcome.NOT_APPLIED
+
+
+class Leader(Protocol):
+    """The replica interface that an ``Evaluator`` requires."""
+
+    id: int
+    machine: Machine
+    metrics: GroupMetrics
+    locks: lock_table.LockTable
+    leases: NearLeases
+    demand: DemandTracker
+
+    def overlay(self) -> Overlay:
+        """Return a new overlay of the applied state, at the current time."""
+        ...
+
+    @property
+    def busy(self) -> bool:
+        """Whether the replica has been working on one large command for longer than ``BUSY_S``."""
+        ...
+
+    def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
+        """Propose a log entry that holds one chunk of a large command's effects.
+
+        ``finish`` is called with whether the group has stored the chunk.
+        """
+        ...
+
+    def build_replies(
+        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
+    ) -> None:
+        """Encode large replies incrementally, and call ``finish`` with one result for each."""
+        ...
+
+
+class Serving(Protocol):
+    """An object that serves the clients of blocking commands such as ``BLPOP`` while the leader
+    evaluates the commands of one log entry.
+    """
+
+    def __len__(self) -> int:
+        """Return the number of clients served so far."""
+        ...
+
+    def admit(self, op: object) -> None:
+        """Raise ``KeyLockedError`` if ``op`` needs elements reserved for a blocked client."""
+        ...
+
+    def serve(self) -> None:
+        """Evaluate the commands of the blocked clients whose keys now have data for them."""
+        ...
+
+    def end(self, outcome: ProposalOutcome) -> None:
+        """Handle the outcome of the log entry that contains the served clients' commands."""
+        ...
+
+
+class Waiters(Protocol):
+    """The clients that are blocked on a group's keys (see ``compat.redis.blocking.wait_queues``)."""
+
+    def attach(self, overlay: Overlay) -> Serving:
+        """Return the object that serves blocked clients during the evaluation on ``overlay``."""
+        ...
+
+    def is_reserved(self, key: Lockable | None) -> bool:
+        """Return whether the stored value of ``key`` is reserved for blocked clients."""
+        ...
+
+    def awaits(self, ops: CommandBatch) -> bool:
+        """Return whether ``ops`` use a key that a blocked client waits for, and can be evaluated at
+        the leader.
+        """
+        ...
+
+
+class _Submission:
+    """One attempt to execute a batch of commands at the leader, and its results so far."""
+
+    __slots__ = (
+        "batch",
+        "due",
+        "ended",
+        "held_bytes",
+        "ops",
+        "pending",
+        "pipelines",
+        "progress",
+        "results",
+        "since",
+        "unfinished",
+    )
+
+    def __init__(self, batch: Batch, now: float) -> None:
+        self.batch, self.ops = batch, [*batch.ops]
+        self.results = [POSTPONED] * len(self.ops)
+        self.pipelines: list[_Pipeline] = []
+        self.unfinished = len(batch.pipelines)
+        """Number of client pipelines in the batch that still have operations to apply."""
+        self.pending = 0
+        """Number of pipelines whose latest results are not final, because their log entry is in
+        flight or their replies are being encoded.
+        """
+        self.progress = False
+        """Whether at least one operation of the batch has a final result."""
+        self.since = now
+        """Monotonic time of the batch's first final result, or of its arrival if it has no result
+        yet.
+        """
+        self.held_bytes = 0
+        self.due = False
+        """Whether the results so far must be returned to the router once no pipeline is
+        ``pending``.
+        """
+        self.ended = False
+
+
+class _Pipeline:
+    """The operations of one client, as a range of indexes into a batch."""
+
+    __slots__ = ("applied", "crosses", "evaluated", "lock", "long_replies", "stop", "submission")
+
+    def __init__(self, submission: _Submission, start: int, stop: int) -> None:
+        self.submission, self.stop = submission, stop
+        self.applied = self.evaluated = start
+        """Indexes of the pipeline's first operation that has not been applied (``applied``), and of
+        the first that has not been evaluated (``evaluated``).
+        """
+        self.lock: Lockable | None = None
+        """The locked key or idempotency session for which the next operation is waiting, if any."""
+        self.crosses = False
+        """Whether the next operation to evaluate needs a key of another group."""
+        self.long_replies: Sequence[Iterator[bytes]] = ()
+        """The large replies of evaluated operations that have yet to be encoded."""
+
+
+class _Evaluation:
+    """One round of command evaluation at the leader, whose effects become one log entry."""
+
+    __slots__ = (
+        "bytes",
+        "effects",
+        "fiber",
+        "needs_memory",
+        "operations",
+        "pipelines",
+        "prepared",
+        "serving",
+        "stage_proposed",
+        "staged",
+        "started",
+    )
+
+    fiber: Fiber
+
+    def __init__(self, started: float) -> None:
+        self.started = started
+        self.operations = self.bytes = 0
+        self.staged = False
+        """Whether chunks of the effects have been proposed in advance, as ``Stage`` log entries."""
+        self.needs_memory = False
+        """Whether the operations must be evaluated again once the memory budget has grown."""
+        self.stage_proposed: float | None = None
+        """Monotonic time at which the ``Stage`` log entry in flight was proposed, or None."""
+        self.pipelines: dict[_Pipeline, None] = {}
+        self.effects: Effects | None = None
+        """The changes that result from the evaluated commands.
+
+        None if there are no operations or an error occurred.
+        """
+        self.prepared: dict[Batch, list[Op]] = {}
+        """For each batch of two-phase commit ``Prepare`` operations, the evaluated operations to
+        log.
+        """
+        self.serving: Serving | None = None
+
+    def end_serving(self, outcome: ProposalOutcome) -> None:
+        """Report the outcome of the log entry to the blocked clients that it serves, if any."""
+        if self.serving is not None:
+            self.serving.end(outcome)
+
+
+class Evaluator:
+    """The queue of batches that a group's leader has to evaluate.
+
+    The replica calls ``start`` when no log entry is in flight, and proposes the batches that
+    ``finish`` returns once the evaluation is no longer ``suspended``.
+
+    Args:
+        schedule: Called when the replica may have something to propose.
+    """
+
+    def __init__(self, runtime: Runtime, leader: Leader, schedule: Callable[[], None]) -> None:
+        self._runtime, self._leader, self._schedule = runtime, leader, schedule
+        self._submissions: dict[_Submission, None] = {}
+        self._runnable: deque[_Pipeline] = deque()
+        self.blocked: list[_Pipeline] = []
+        """The client pipelines that are waiting for a locked key."""
+        self.prepares: deque[Batch] = deque()
+        """Batches of two-phase commit ``Prepare`` operations that must be evaluated or logged in
+        chunks.
+
+        They are never evaluated together with ordinary commands, whose effects could invalidate
+        theirs. Evaluations of the two kinds alternate.
+        """
+        self._prepares_next = False
+        self._first_budgets: dict[bool, int] = {}
+        """The memory budget at the first evaluation of the operations that are waiting for memory.
+
+        The dictionary key is True for ``Prepare`` operations, and False for ordinary commands.
+        """
+        self._evaluation: _Evaluation | None = None
+        self._isolated = 0
+        """Number of upcoming evaluations that are limited to one command each.
+
+        This identifies the responsible command after the combined effects of several commands could
+        not be logged.
+        """
+        self.waiters: Waiters | None = None
+        """The clients that are blocked on the group's keys, or None if there are none."""
+        self.active = False
+        """Whether there is work: operations to evaluate, or effects that have yet to be proposed.
+        """
+
+    @property
+    def started(self) -> bool:
+        """Whether an evaluation has been started, and ``finish`` has not been called for it yet."""
+        return self._evaluation is not None
+
+    @property
+    def busy(self) -> bool:
+        """Whether the current command evaluation has run for longer than ``BUSY_S`` and is still
+        making progress.
+
+        Waiting for other nodes is not progress, because the leader may be partitioned.
+        """
+        evaluation, now = self._evaluation, self._runtime.now()
+        if evaluation is None or not evaluation.fiber.suspended or evaluation.fiber.idle:
+            return False
+        progress_at = now if evaluation.stage_proposed is None else evaluation.stage_proposed
+        return now - progress_at <= BUSY_S < progress_at - evaluation.started
+
+    @property
+    def suspended(self) -> bool:
+        """Whether an evaluation is paused before completion.
+
+        The ``schedule`` callback is called when it completes.
+        """
+        return self._evaluation is not None and self._evaluation.fiber.suspended
+
+    @property
+    def operations(self) -> int:
+        """Approximate number of operations that are waiting to be evaluated."""
+        return sum(len(each.ops) for each in self._submissions) + len(self.prepares)
+
+    def submit(self, batch: Batch) -> None:
+        """Queue a batch of commands that the leader must evaluate (``BatchKind.EVALUATE``)."""
+        if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
+            self.prepares.append(batch)
+        else:
+            submission, start = _Submission(batch, self._runtime.now()), 0
+            for length in batch.pipelines:
+                submission.pipelines.append(_Pipeline(submission, start, start + length))
+                start += length
+            self._submissions[submission] = None
+            self._runnable += submission.pipelines
+        self._update()
+
+    def stage(self, batch: Batch) -> None:
+        """Queue a batch of ``Prepare`` operations whose effects are too large for one log entry."""
+        self.prepares.append(batch)
+        self._update()
+
+    def _update(self) -> None:
+        self.active = bool(self._runnable or self.prepares or self._evaluation)
+        self._schedule()
+
+    # -- evaluation
+
+    def start(self) -> None:
+        """Evaluate the operations for one log entry, or until the evaluation is suspended."""
+        evaluation = self._evaluation = _Evaluation(self._runtime.now())
+        prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
+        self._prepares_next = not prepares
+        run = self._evaluate_prepares if prepares else self._evaluate_pipelines
+        evaluation.fiber = Fiber(self._runtime.tick, partial(self._run, run, evaluation))
+        evaluation.fiber.start()
+
+    def _run(self, run: Callable[[_Evaluation], None], evaluation: _Evaluation) -> None:
+        try:
+            run(evaluation)
+        except Exception as error:  # ``finish`` fails the operations that have no effects
+            self._runtime.call_soon(reraise, error)
+        self._leader.metrics.evaluation_seconds.observe(self._runtime.now() - evaluation.started)
+        self._schedule()
+
+    def _is_full(self, evaluation: _Evaluation, work: int) -> bool:
+        return evaluation.operations > 0 and (
+            evaluation.operations >= MAX_EVALUATION_OPERATIONS
+            or evaluation.bytes >= MAX_EVALUATION_BYTES
+            or work >= MAX_EVALUATION_WORK
+            or self._runtime.now() - evaluation.started >= MAX_EVALUATION_S
+            or self._isolated > 0
+            or evaluation.staged
+        )
+
+    def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
+        overlay = self._leader.overlay()
+        # Operations that arrive from now on must not take effect at the overlay's earlier time.
+        queue, self._runnable = self._runnable, deque()
+        try:
+            if self.waiters is not None:
+                evaluation.serving = self.waiters.attach(overlay)
+                evaluation.serving.serve()
+            while queue and not self._is_full(evaluation, overlay.work):
+                pipeline = queue.popleft()
+                submission = pipeline.submission
+                if submission.due or submission.batch.is_abandoned(evaluation.started):
+                    submission.due = True  # ``on_timer`` ends the batch, if nothing else does
+                    continue
+                if pipeline not in evaluation.pipelines:
+                    evaluation.pipelines[pipeline] = None
+                    submission.pending += 1
+                if self._run_slice(evaluation, pipeline, overlay):
+                    queue.append(pipeline)
+                if buggify("evaluation suspended"):
+                    self._sleep(self._runtime.random.random() * MAX_HOLD_S / 4)
+                elif queue:
+                    checkpoint()
+        finally:
+            unserved = [each for each in queue if each not in evaluation.pipelines]
+            self._runnable.extendleft(reversed(unserved))
+        if evaluation.operations or evaluation.serving:
+            ops = (
+                op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
+            )
+            if self._admit(overlay, ops, prepare=False):
+                evaluation.effects = self._stage(evaluation, overlay.effects())
+            else:
+                evaluation.needs_memory = True
+
+    def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
+        """Return whether the effects of ``ops`` may be logged without waiting for more memory."""
+        demand, min_budget = self._leader.demand, overlay.min_budget
+        budget = overlay.cache.table.budget
+        first_budget = self._first_budgets.pop(prepare, budget)
+        if min_budget:  # a large command stops when it reaches the budget, but needs more
+            sizes = (sum(map(len, op.chunks)) for op in ops if type(op) is Packed)
+            min_budget = max(min_budget, max(sizes, default=0))
+            # The need of a script is unknown. Double the increase to avoid many evaluations.
+            doubled = min(min_budget + budget - first_budget, demand.limit)
+            min_budget = max(min_budget, doubled)
+        if demand.admit(overlay.growth(demand.credit), min_budget=min_budget):
+            return True
+        if min_budget:
+            self._first_budgets[prepare] = first_budget
+        return False
+
+    def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
+        """Log large ``effects`` in advance, as several ``Stage`` entries, and return the final
+        part.
+
+        Small effects are returned unchanged. The returned effects must start the next log entry. If
+        the group has not stored every stage, they fail validation.
+        """
+        if not staging.is_large(effects):
+            return effects
+        mark("effects of a large command logged in chunks")
+        evaluation.staged = True
+        for stage in staging.split(effects, self._runtime.random.getrandbits(63)):
+            evaluation.stage_proposed = self._runtime.now()
+            if evaluation.stage_proposed - evaluation.started > BUSY_S:
+                mark("long-running command proposes a chunk of its effects")
+            stored = wait(partial(self._leader.propose_stage, stage))
+            evaluation.stage_proposed = None
+            if not stored:
+                return staging.remainder(effects, replace(stage, index=-1))
+        return staging.remainder(effects, stage)
+
+    def _sleep(self, seconds: float) -> None:
+        """Suspend the current fiber."""
+        wait(lambda finish: self._runtime.call_later(seconds, finish, None))
+
+    def _run_slice(self, evaluation: _Evaluation, pipeline: _Pipeline, overlay: Overlay) -> bool:
+        """Evaluate the next operations of ``pipeline`` for one time slice.
+
+        A command such as ``MGET`` consists of several simple operations (the types in ``LIGHT``).
+        To keep it atomic, consecutive operations of those types always go into the same log entry.
+
+        Returns:
+            Whether this evaluation can take further operations of the pipeline.
+        """
+        submission, serving, now = pipeline.submission, evaluation.serving, self._runtime.now
+        assert overlay.deferred is not None
+        ops, results, deferred = submission.ops, submission.results, overlay.deferred.deferred
+        size = submission.batch.size // len(ops) + 1
+        index = start = pipeline.evaluated
+        count = (
+            min(MAX_EVALUATION_OPERATIONS, MAX_EVALUATION_BYTES // size) // SLICES_PER_EVALUATION
+        )
+        last = start + (0 if self._isolated else count)
+        meter = overlay.cache.meter
+        max_work = meter.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
+        deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
+        light: tuple[int, Savepoint] | None = None
+        evaluate = self._leader.leases.evaluator(overlay)
+        locked_at = -1
+        if start + 1 < pipeline.stop and buggify("key in a pipeline presumed locked"):
+            last_or_any = pipeline.stop - 1, self._runtime.random.randrange(start, pipeline.stop)
+            locked_at = self._runtime.random.choice(last_or_any)
+        try:
+            while index < pipeline.stop:
+                op = ops[index]
+                if type(op) in LIGHT:
+                    light = light or (index, overlay.savepoint())
+                elif index > start and (
+                    index >= last
+                    or now() >= deadline
+                    or meter.work >= max_work
+                    or len(deferred) >= MAX_BATCH_REPLY_FACTOR
+                ):
+                    break
+                else:
+                    light = None
+                try:
+                    if index == locked_at:
+                        raise KeyLockedError(b"")
+                    if serving is not None:
+                        serving.admit(op)
+                    if type(op) is Packed:
+                        results[index] = _evaluate_packed(evaluate, op, self._runtime.tick)
+                    else:
+                        results[index] = evaluate(op)
+                except (KeyLockedError, CrossGroupError):
+                    raise
+                except Exception as error:  # a bug; the overlay has rolled the operation back
+                    self._runtime.call_soon(reraise, error)
+                    results[index] = _INVALID
+                index += 1
+                if serving is not None and light is None:
+                    serving.serve()
+        except KeyLockedError as error:
+            pipeline.lock = error.key
+            if light is not None:
+                index = light[0]
+                overlay.roll_back(light[1])
+        except CrossGroupError:
+            pipeline.crosses = True
+        pipeline.evaluated = index
+        evaluation.operations += index - start
+        evaluation.bytes = overlay.size
+        if overlay.deferred.elements:
+            pipeline.long_replies = overlay.deferred.take()
+        stopped = pipeline.lock is not None or pipeline.crosses or pipeline.long_replies
+        return index < pipeline.stop and not stopped
+
+    def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
+        leader, work = self._leader, 0
+        while self.prepares and not self._is_full(evaluation, work):
+            batch: Batch | None = self.prepares.popleft()
+            if batch is not None and batch.kind is not BatchKind.WRITE:
+                batch = leader.locks.without_locked(batch)
+            if batch is not None:
+                prepared = evaluation.prepared[batch] = []
+                evaluation.operations += len(batch.ops)
+                evaluation.bytes += batch.size
+                for op in batch.ops:
+                    logged: Any = op
+                    if batch.kind is BatchKind.WRITE:
+                        admitted = leader.demand.admit(_growth_of(op), size_of(op))
+                    else:
+                        overlay = leader.overlay()
+                        logged = self._evaluate_prepare(overlay, logged)
+                        work += overlay.work
+                        admitted = self._admit(overlay, (), prepare=True)
+                    if not admitted:
+                        self._postpone_rest(evaluation, batch)
+                        return
+                    if staging.has_large_part(logged):
+                        if prepared or len(evaluation.prepared) > 1:
+                            self._postpone_rest(evaluation, batch)  # it must start a log entry
+                            return
+                        logged = replace(logged, part=self._stage(evaluation, logged.part))
+                    prepared.append(logged)
+                    checkpoint()
+
+    def _postpone_rest(self, evaluation: _Evaluation, batch: Batch) -> None:
+        """Postpone the ``Prepare`` operations of ``batch`` that have not been evaluated yet."""
+        prepared = evaluation.prepared.pop(batch)
+        evaluation.operations -= len(batch.ops) - len(prepared)
+        if prepared:
+            evaluation.prepared[sub_batch(batch, range(len(prepared)), POSTPONED)] = prepared
+        else:
+            self.prepares.appendleft(batch)
+
+    def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
+        """Evaluate the commands in a two-phase commit ``Prepare``, and return the operation to log.
+
+        If the evaluation fails, that operation is a no vote.
+
+        The vote is logged even then, because the group may already have voted on this transaction.
+        """
+        now_ms = overlay.cache.time_ms
+        try:
+            return evaluate_prepare(overlay, op)
+        except KeyLockedError:
+            result = Result(Status.ABORTED, number=now_ms)
+        except CrossGroupError:
+            result = _CROSS_GROUP
+        except Exception as error:
+            self._runtime.call_soon(reraise, error)
+            result = _INVALID
+        assert isinstance(op.part, Atomic)
+        digest = b"" if op.session is None else fingerprint(op.part)
+        return replace(op, part=Effects(0, 0, None, 0), evaluated=(result, digest))
+
+    # -- proposal
+
+    def finish(self) -> tuple[list[Batch], int]:
+        """End the evaluation that ``start`` began.
+
+        Returns:
+            The batches with which the next log entry must start, and the number of client
+            operations whose effects they contain.
+        """
+        evaluation, self._evaluation = self._evaluation, None
+        assert evaluation is not None
+        self._isolated = max(0, self._isolated - 1)
+        self._leader.metrics.evaluated += evaluation.operations
+        finish = self._finish_prepares if evaluation.prepared else self._finish_pipelines
+        try:
+            batches = finish(evaluation, self._runtime.now())
+        finally:
+            self._update()
+        return batches, evaluation.operations if batches else 0
+
+    def _finish_prepares(self, evaluation: _Evaluation, now: float) -> list[Batch]:
+        batches = []
+        for batch, prepared in evaluation.prepared.items():
+            if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
+                batch.end_attempt(_NOT_APPLIED)
+                continue
+            batch.in_flight_write = True
+            logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
+            logged.ops, logged.size = CommandBatch(prepared), batch.size
+            batches.append(logged)
+        return batches
+
+    def _finish_pipelines(self, evaluation: _Evaluation, now: float) -> list[Batch]:
+        pipelines = [*evaluation.pipelines]
+        submissions = {each.submission: None for each in pipelines if each.evaluated > each.applied}
+        if not submissions and not (evaluation.serving and evaluation.effects):
+            self._accept(pipelines)
+        elif any(each.batch.is_abandoned(now) for each in submissions):
+            mark("command evaluation discarded after a timeout")
+            self._discard(pipelines)
+        elif evaluation.needs_memory:
+            self._discard(pipelines)
+        elif evaluation.effects is None:
+            self._isolate(pipelines, _INVALID)
+        else:
+            for submission in submissions:
+                submission.batch.in_flight_write = True
+            if buggify("effects made to fail validation"):
+                evaluation.effects = replace(evaluation.effects, staged=(0, 0))
+            ended: AttemptEnded = partial(
+                self._on_entry_ended,
+                pipelines,
+                evaluation.effects.version,
+                bool(evaluation.serving),
+            )
+            if evaluation.serving:
+                ended = partial(_end_serving, evaluation.serving, ended)
+            logged = Batch(self._leader.id, BatchKind.WRITE, ended)
+            logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
+            return [logged]
+        evaluation.end_serving(_NOT_APPLIED)
+        return []
+
+    # -- results
+
+    def _on_entry_ended(
+        self,
+        pipelines: list[_Pipeline],
+        version: int,
+        served: bool,
+        _batch: Batch,
+        outcome: ProposalOutcome,
+        results: Results,
+    ) -> None:
+        """Handle the outcome of the log entry with the effects of ``pipelines``.
+
+        Args:
+            version: The group's version counter at the start of the evaluation.
+            served: Whether the effects include the commands of blocked clients.
+        """
+        if outcome is _APPLIED and results[0].status is Status.OK:
+            if results[0].number:
+                _shift_versions(pipelines, version, results[0].number)
+            self._accept(pipelines)
+            if self.blocked:
+                self.release()
+        elif outcome is _APPLIED and results[0].status is Status.INVALID:
+            self._isolate(pipelines, _INVALID)
+        elif outcome is _APPLIED:
+            mark("command effects failed validation when applied")
+            self._leader.metrics.failed_validations += 1
+            self._discard(pipelines)
+        elif outcome is ProposalOutcome.TOO_LARGE and served:
+            self._discard(pipelines)  # the next evaluation leaves those commands to their clients
+        elif outcome is ProposalOutcome.TOO_LARGE:
+            self._isolate(pipelines, ENCODED_TOO_LARGE)
+        else:
+            self._discard(pipelines, outcome)
+
+    def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
+        """Finalize the results of ``pipelines`` after the log entry with their effects has been
+        applied.
+        """
+        ready = [each for each in pipelines if not each.long_replies]
+        for pipeline in [each for each in pipelines if each.long_replies]:
+            replies, pipeline.long_replies = pipeline.long_replies, ()
+            pipeline.submission.batch.working = True
+            self._leader.build_replies(replies, partial(self._on_replies_built, pipeline))
+        now = self._runtime.now()
+        for pipeline in ready:
+            submission, start, stop = pipeline.submission, pipeline.applied, pipeline.evaluated
+            if pipeline.crosses:
+                submission.results[stop : pipeline.stop] = [_CROSS_GROUP] * (pipeline.stop - stop)
+                stop = pipeline.evaluated = pipeline.stop
+            pipeline.applied = stop
+            # The client's node needs a reply before a near cache lease expires.
+            leased = pipeline.lock is not None and self._leader.leases.blocks(pipeline.lock)
+            if (stop > start or leased) and not submission.progress:
+                submission.progress, submission.since = True, now
+            if stop == pipeline.stop:
+                submission.unfinished -= 1
+                submission.due = True
+                continue
+            submission.held_bytes += total_value_bytes(submission.results[start:stop])
+            submission.due |= submission.held_bytes > MAX_HELD_BYTES
+            (self._runnable if pipeline.lock is None else self.blocked).append(pipeline)
+        self._settle(ready, now)
+
+    def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
+        pipeline.submission.batch.working = False
+        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results[span] = [resolve_placeholders(each, replies) for each in results[span]]
+        self._accept((pipeline,))
+
+    def _discard(
+        self, pipelines: Sequence[_Pipeline], outcome: ProposalOutcome | None = None
+    ) -> None:
+        """Drop the results of the evaluated operations of ``pipelines``.
+
+        Args:
+            outcome: The outcome with which their batches end. If it is None, the operations are
+                evaluated again.
+        """
+        for pipeline in pipelines:
+            pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
+            pipeline.lock, pipeline.crosses = None, False
+            pipeline.submission.due |= outcome is not None
+        self._runnable.extendleft(reversed(pipelines))
+        self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
+
+    def _isolate(self, pipelines: Sequence[_Pipeline], failure: Result) -> None:
+        """Handle an evaluation whose effects cannot be logged, by finding the command that is
+        responsible.
+
+        If there is only one command, its result is ``failure``. Otherwise, each command is
+        evaluated again for a log entry of its own.
+        """
+        used = [each for each in pipelines if each.evaluated > each.applied]
+        ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
+        if len(used) != 1 or any(type(op) not in LIGHT for op in ops[1:]):
+            self._isolated = len(ops)
+            self._discard(pipelines)
+            return
+        (pipeline,) = used
+        pipeline.submission.results[pipeline.applied : pipeline.evaluated] = [failure] * len(ops)
+        pipeline.long_replies = ()
+        self._accept(pipelines)
+
+    def _settle(
+        self, pipelines: Sequence[_Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
+    ) -> None:
+        """Record that ``pipelines`` no longer await results, and complete the batches that are
+        ready.
+        """
+        for pipeline in pipelines:
+            pipeline.submission.pending -= 1
+        submissions = {each.submission: None for each in pipelines}
+        try:
+            for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
+        finally:
+            self._update()
+
+    def _end_if_due(self, submission: _Submission, now: float, outcome: ProposalOutcome) -> None:
+        """Return a batch's results so far to the router, if they are final and due.
+
+        They are due once a client's pipeline is complete, the batch is abandoned or has waited too
+        long, or the results are too large.
+
+        Args:
+            outcome: The outcome to report if no operation was applied. ``UNKNOWN`` is reported
+                immediately in any case.
+        """
+        batch, results = submission.batch, submission.results
+        if submission.ended:
+            return
+        submission.due = (
+            submission.due
+            or batch.is_abandoned(now)
+            or now - submission.since
+            >= (MAX_HOLD_S if submission.progress else lock_table.MAX_WAIT_S)
+        )
+        if outcome is not ProposalOutcome.UNKNOWN:
+            if submission.pending:
+                return
+            batch.in_flight_write = submission.progress
+            if not submission.due:
+                return
+            outcome = _APPLIED if submission.progress else outcome
+        for pipeline in submission.pipelines if submission.unfinished else ():
+            skipped = POSTPONED if pipeline.lock is None else _LOCKED
+            results[pipeline.applied : pipeline.stop] = [skipped] * (
+                pipeline.stop - pipeline.applied
+            )
+        submission.ended, submission.pipelines = True, []  # avoid a reference cycle
+        del self._submissions[submission]
+        if outcome is _APPLIED:
+            batch.end_attempt(outcome, Results(results))
+        else:
+            batch.end_attempt(outcome)
+
+    # -- events
+
+    def blocked_by(self, holders: set[bytes]) -> list[Batch]:
+        """Return the batches that wait for a key locked by one of the transactions ``holders``."""
+        locks = self._leader.machine.participant.locks
+        return [
+            each.submission.batch
+            for each in self.blocked
+            if each.lock is not None and locks.get(each.lock) in holders
+        ]
+
+    def release(self) -> None:
+        """Resume the client pipelines that were waiting for keys that are now unlocked."""
+        locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []
+        for pipeline in blocked:
+            if pipeline.submission.due:
+                continue
+            if (
+                pipeline.lock in locks
+                or (self.waiters and self.waiters.is_reserved(pipeline.lock))
+                or self._leader.leases.blocks(pipeline.lock)
+            ):
+                self.blocked.append(pipeline)
+            else:
+                pipeline.lock = None
+                self._runnable.append(pipeline)
+        self._update()
+
+    def on_timer(self) -> None:
+        """End the batches that have waited too long. Called every half heartbeat."""
+        if not (self._submissions or self._evaluation or self.blocked):
+            return
+        now, evaluation = self._runtime.now(), self._evaluation
+        if evaluation is not None and any(
+            each.submission.batch.is_abandoned(now) for each in evaluation.pipelines
+        ):
+            self.cancel()
+        for submission in self._submissions if self._leader.busy else ():
+            if not submission.progress:
+                submission.since = now  # resubmitting the batch would gain nothing
+        for_each([*self._submissions], lambda each: self._end_if_due(each, now, _NOT_APPLIED))
+        if self._runnable:  # ended batches would accumulate behind a large command
+            self._runnable = deque(each for each in self._runnable if not each.submission.ended)
+        if self.blocked:
+            self.release()
+
+    def cancel(self, outcome: ProposalOutcome | None = None) -> None:
+        """Discard the current command evaluation, unless its effects have already been proposed.
+
+        Args:
+            outcome: The outcome with which its batches end. If it is None, they are retried.
+        """
+        evaluation, self._evaluation = self._evaluation, None
+        if evaluation is not None:
+            evaluation.fiber.cancel()
+            evaluation.end_serving(_NOT_APPLIED)
+            self._discard([*evaluation.pipelines], outcome)
+            for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
+
+    def reject(self, outcome: ProposalOutcome) -> None:
+        """End all waiting batches, because this replica cannot propose their effects.
+
+        A batch that is partly applied ends with its results so far. A batch with effects in flight
+        ends when their outcome is known.
+        """
+        self.cancel(outcome)
+        now, prepares, submissions = self._runtime.now(), self.prepares, [*self._submissions]
+        self._runnable, self.blocked, self.prepares, self.active = deque(), [], deque(), False
+        for submission in submissions:
+            submission.due = True
+        for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
+        for_each(prepares, lambda batch: batch.end_attempt(outcome))
+
+
+def is_evaluated(op: object) -> bool:
+    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
+    return type(op.part if type(op) is Prepare else op) is Effects
+
+
+def _end_serving(
+    serving: Serving, ended: AttemptEnded, batch: Batch, outcome: ProposalOutcome, results: Results
+) -> None:
+    """Report the outcome of a log entry to the blocked clients it serves, and call ``ended``."""
+    invalid = outcome is _APPLIED and results[0].status is not Status.OK
+    try:
+        serving.end(_NOT_APPLIED if invalid else outcome)
+    finally:
+        ended(batch, outcome, results)
+
+
+def _growth_of(op: Op) -> int:
+    """Estimate the bytes by which committing ``op``, a ``Prepare``, increases memory usage."""
+    return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op))
+
+
+def has_large_effects(batch: Batch) -> bool:
+    """Return whether ``batch`` has a ``Prepare`` whose effects are too large for one log entry."""
+    return bool(batch.ops.heavy) and any(map(staging.has_large_part, batch.ops))
+
+
+def _evaluate_packed(evaluate: Callable[[Atomic], Result], op: Packed, tick: Tick) -> Result:
+    atomic = packing.unpack(op)
+    try:
+        result = evaluate(atomic)
+    finally:
+        tick.release(atomic.ops)
+    del atomic
+    checkpoint()
+    try:
+        return packing.pack_result(result)
+    finally:
+        tick.release(result.parts)
+
+
+def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Results) -> None:
+    batch.end_attempt(outcome, results)
+
+
+def _shift_versions(pipelines: Sequence[_Pipeline], version: int, offset: int) -> None:
+    """Add ``offset`` to the key versions above ``version`` in the results of ``pipelines``."""
+    for pipeline in pipelines:
+        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results[span] = [rebase(each, version, offset) for each in results[span]]

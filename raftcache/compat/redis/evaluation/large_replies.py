@@ -1,0 +1,146 @@
+"""Incremental encoding of long replies (see ``compat.redis.commands.replies.LongReplies``).
+
+The work is spread over many event-loop ticks so that other clients are served in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from io import BytesIO
+from itertools import chain
+from typing import Final
+
+from raftcache.cache.errors import RedisError
+from raftcache.cache.ops import Result, Status
+from raftcache.compat.redis.commands.replies import CollectionReply, ReservedReply
+from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS, result_of_error
+from raftcache.runtime.tick import Tick
+
+MAX_BATCH_REPLY_FACTOR: Final = 4
+"""Maximum total size of the replies of one batch or log entry, as a multiple of
+``max_response_bytes``.
+"""
+ENCODING_FACTOR: Final = 3
+"""Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
+EVALUATION_BYTES: Final = 64 * 1024
+"""Estimated temporary memory that a read allocates in 1 ms of evaluation."""
+SMALL_BYTES: Final = 256 * 1024
+"""Encoded size up to which the replies of one batch of operations are exempt from
+``ReplyBuilder``'s memory limit.
+
+Large replies are encoded incrementally. Beyond this size, encoding may pause while the node's
+partially encoded replies together exceed that limit.
+"""
+
+
+class ReplyBuilder:
+    """Incremental encoder of the large replies of all replicas on a node.
+
+    While the unfinished replies together exceed ``limit`` bytes, encoding pauses. The limit does
+    not apply to the oldest unfinished batch of requests, or to any batch whose replies so far total
+    at most ``SMALL_BYTES``.
+    """
+
+    def __init__(self, tick: Tick, limit: int) -> None:
+        self._tick, self._limit = tick, limit
+        self._sizes: dict[Iterator[int], int] = {}
+        """Number of bytes encoded so far by each unfinished call to ``write``, oldest first.
+
+        Each call encodes the replies to one batch of requests or one log entry. The key is the
+        call's ``_steps`` generator.
+        """
+        self._paused: list[Callable[[], None]] = []
+        self.held_bytes = 0
+        """Total bytes encoded so far for all batches and log entries whose replies are still being
+        encoded.
+        """
+
+    def write(
+        self,
+        replies: Sequence[Iterator[bytes]],
+        max_bytes: int,
+        finish: Callable[[Sequence[Result]], None],
+    ) -> None:
+        """Encode ``replies`` incrementally, and call ``finish`` with one result for each.
+
+        A reply larger than ``max_bytes`` is replaced with an error. A ``CollectionReply`` may
+        exceed that limit, up to ``ENCODING_FACTOR`` times the stored size of the collections that
+        it reads. A ``ReservedReply`` has no limit, because its transaction has already committed
+        and its size was accounted for before the commit.
+        """
+        results: list[Result] = []
+        steps = _steps(replies, max_bytes, results)
+        self._sizes[steps] = 0
+        self._resume(steps, partial(finish, results))
+
+    def _resume(self, steps: Iterator[int], finish: Callable[[], None]) -> None:
+        unfinished = False
+        try:
+            for size in steps:
+                self._sizes[steps] += size
+                self.held_bytes += size
+                if self._must_pause(steps):
+                    self._paused.append(partial(self._resume, steps, finish))
+                elif self._tick.exhausted:
+                    self._tick.defer(partial(self._resume, steps, finish), long=True)
+                else:
+                    continue
+                unfinished = True
+                return
+        finally:
+            if not unfinished:
+                self._release(steps)
+        finish()
+
+    def _must_pause(self, steps: Iterator[int]) -> bool:
+        large = self.held_bytes > self._limit and self._sizes[steps] > SMALL_BYTES
+        return large and steps is not next(iter(self._sizes))
+
+    def _release(self, steps: Iterator[int]) -> None:
+        oldest = steps is next(iter(self._sizes))
+        self.held_bytes -= self._sizes.pop(steps)
+        if oldest or self.held_bytes <= self._limit:
+            paused, self._paused = self._paused, []
+            for resume in paused:
+                self._tick.defer(resume, long=True)
+
+
+def _split(chunk: bytes) -> Sequence[bytes | memoryview]:
+    """Split ``chunk`` into parts of at most ``SMALL_BYTES``, without copying it."""
+    if len(chunk) <= SMALL_BYTES:
+        return (chunk,)
+    view = memoryview(chunk)
+    return [view[start : start + SMALL_BYTES] for start in range(0, len(view), SMALL_BYTES)]
+
+
+def _steps(
+    replies: Sequence[Iterator[bytes]], max_bytes: int, results: list[Result]
+) -> Iterator[int]:
+    """Encode ``replies`` chunk by chunk, and append one ``Result`` per reply to ``results``.
+
+    Yields:
+        The size of each chunk in bytes, which gives the caller a chance to pause.
+    """
+    remaining = MAX_BATCH_REPLY_FACTOR * max_bytes
+    for chunks in replies:
+        buffer, limit = BytesIO(), min(max_bytes, remaining)
+        if type(chunks) is CollectionReply and remaining > 0:
+            limit = max(limit, ENCODING_FACTOR * chunks.stored_bytes)
+        try:
+            for chunk in chain.from_iterable(map(_split, chunks)):
+                buffer.write(chunk)
+                if buffer.tell() > limit and type(chunks) is not ReservedReply:
+                    message = b"ERR reply exceeds max_response_bytes (%d); request a smaller range"
+                    results.append(Result(Status.LIMIT_EXCEEDED, value=message % max_bytes))
+                    break
+                yield len(chunk) or EVALUATION_BYTES
+            else:
+                remaining -= buffer.tell()
+                results.append(Result(Status.OK, value=buffer.getvalue()))
+        except (
+            RedisError,
+            *HANDLER_BUGS,
+        ) as error:  # raised by a read whose evaluation was deferred
+            results.append(result_of_error(error))
+        yield 0

@@ -1,0 +1,1003 @@
+"""Evaluation of Redis commands and scripts on an uncommitted view of a group.
+
+The leader evaluates operations once, in order, on an ``Overlay``. The log entry contains only the
+resulting ``Effects``: the versions of the keys that were used, and the final state of those that
+changed (see ``effects``). A thousand increments of one counter thus become one write, and commands
+need not be deterministic.
+
+An overlay never modifies the cache. Its results must not be sent to a client until its effects have
+been installed, even if the operations only read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import chain, islice
+from typing import Any, Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.databases import PREFIXES
+from raftcache.cache.engine.apply import Effect, Evaluated, events_of
+from raftcache.cache.engine.fiber import checkpoint, checkpointed
+from raftcache.cache.engine.participant import Lockable, session_lock
+from raftcache.cache.engine.registry import OPERATIONS, OperationSpec, needs_memory, operation
+from raftcache.cache.engine.reply_limit import (
+    ENTRY_REPLIES_TOO_LARGE,
+    charge_entry,
+    entry_has_capacity,
+)
+from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
+from raftcache.cache.engine.transaction import Transaction, evaluate, limit_result
+from raftcache.cache.errors import CrossGroupError, KeyLockedError, LimitError
+from raftcache.cache.keyspace.store import RENAME_SLACK_DIVISOR, Cache
+from raftcache.cache.keyspace.table import (
+    MAX_KEY_BYTES,
+    Chunks,
+    Edit,
+    Entry,
+    Table,
+    new_entry,
+    overwrite,
+    size_of,
+)
+from raftcache.cache.ops import (
+    Atomic,
+    Change,
+    Delete,
+    Effects,
+    Eval,
+    Execute,
+    ExecuteMany,
+    Expire,
+    Get,
+    Idempotent,
+    Incr,
+    Inspect,
+    Move,
+    Prepare,
+    Query,
+    Result,
+    SessionUse,
+    Set,
+    Status,
+)
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.meter import STEP_WORK, Meter, charge
+from raftcache.cache.types.runs import paced
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
+from raftcache.compat.redis.commands.replies import LongReplies
+from raftcache.native import core
+
+MAX_LISTED_READS: Final = 4096
+"""Maximum number of unmodified keys that an ``Effects`` operation lists for validation.
+
+Beyond this number, validation requires that the whole group is unchanged (see ``Effects.entries``).
+"""
+MIN_SHARED_BYTES: Final = 128
+"""Minimum length at which a string is logged by reference instead of being copied. This applies
+when a command changes only the key's name or expiration time.
+"""
+MAX_STORED_BYTES: Final = 8 * 1024 * 1024
+"""Maximum size of a reply that is stored for idempotent retries.
+
+The limit is raised to twice the maximum value size if that is larger. It exists because the reply
+is part of a single log entry. If an operation has a larger reply, such as a ``BLMPOP`` of a million
+elements, a retry is not applied again but returns an error.
+"""
+_EDIT_BYTES: Final = 64
+"""Overhead in bytes that is counted for each partial overwrite of a string."""
+_CHANGE_BYTES: Final = 32
+"""Approximate encoded size of a key's metadata in an ``Effects``."""
+
+_UNSEEN: Final[Any] = object()
+_NOT_STORED: Final = Result(
+    Status.PRECONDITION_FAILED,
+    value=b"UNCERTAIN The command was applied, but its reply was lost and was too large to store",
+)
+_OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
+
+_Edits = tuple[Any, Chunks, int]
+"""A linked list of partial string overwrites: (earlier overwrites or None, latest overwrite, total
+size in bytes).
+"""
+
+
+class _Pending(msgspec.Struct, frozen=True, gc=False):
+    """The uncommitted state of a changed key."""
+
+    entry: Entry | None
+    """The key's new entry, before the partial overwrites in ``edits``. None for a deletion."""
+    cost: int = 0
+    """Memory that the key's new entry will use, in bytes."""
+    source: bytes | None = None
+    """The key that already stores this string value, so that the log can refer to it, or None."""
+    edits: _Edits | None = None
+    keeps_lease: bool = False
+
+
+_DELETED: Final = _Pending(None)
+
+
+class Savepoint(msgspec.Struct):
+    """A state of an ``Overlay`` to which it can be rolled back."""
+
+    outer: Savepoint | None
+    counters: tuple[int, ...]
+    undo: dict[bytes, _Pending | None]
+    """The undo log: the previous state of each key that changed while this was the latest
+    savepoint.
+    """
+
+
+class _CacheView(Cache):
+    """A cache as command handlers see it at the time of an evaluation."""
+
+    time_ms = 0
+    min_budget = 0
+    """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
+    rejected for lack of memory.
+    """
+
+    def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
+        self.__dict__.update(cache.__dict__)
+        self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
+        self.meter, self.reply_bytes = Meter(checkpoint), 0
+
+    def fits(self, key: bytes, cost: int) -> bool:
+        if 0 < self.table.budget < cost:
+            self.min_budget = max(self.min_budget, cost)
+            return False
+        return len(key) <= MAX_KEY_BYTES
+
+
+class _Leases:
+    """A view of a group's refresh leases during an evaluation.
+
+    It records the leases that were checked or revoked.
+    """
+
+    def __init__(self, cache: Cache) -> None:
+        self._stored = cache.refresh_leases
+        self.seen: dict[bytes, int] = {}
+        """For each key whose refresh lease was checked, the lease's token, or 0 if it had no lease.
+        """
+        self.revoked: set[bytes] = set()
+        """The keys whose refresh leases have been revoked during this evaluation."""
+        self.any = bool(self._stored.table)
+
+    def token(self, key: bytes, now_ms: int) -> int | None:
+        token = self.seen.setdefault(key, self._stored.token(key, now_ms) or 0)
+        return token if token and key not in self.revoked else None
+
+
+class Overlay(Transaction):
+    """The state of a group at a given time, with changes that are not in the log yet.
+
+    Args:
+        locks: The keys and idempotency sessions that cross-group transactions have locked.
+        time_ms: The time of the evaluation, on the group's replicated monotonic clock.
+        epoch_ms: The Unix time at which that clock read 0.
+        version: The group's version counter. New key versions start above this value.
+        owns: Returns whether a key belongs to the group.
+    """
+
+    # The C extension accesses these attributes (see ``native/compat/overlay.h``).
+    __slots__ = (
+        "_any_needs_memory", "_entries", "_hits", "_key_bytes", "_missed", "_misses", "_native",
+        "_needs_memory", "_operation_base", "_pending", "_pinned_bytes", "_running", "_savepoint",
+        "_script", "_stored", "_total_cost", "_version", "cache", "changed", "cost", "written",
+    )  # fmt: skip
+
+    all_groups = False
+    """Whether the overlay covers the keys of all groups."""
+
+    def __init__(
+        self,
+        cache: Cache,
+        sessions: Sessions,
+        locks: Container[Lockable],
+        time_ms: int,
+        epoch_ms: int,
+        version: int,
+        owns: Callable[[bytes], bool],
+    ) -> None:
+        self._leases = _Leases(cache)
+        self.cache = _CacheView(cache, time_ms, epoch_ms, self._leases)
+        self._sessions, self._locks, self._owns = sessions, locks, owns
+        self._base = self._version = self._operation_base = version
+        self._stored_entries = len(cache.table)
+        self.run_script: Callable[[Eval, Overlay], Result] = _reject_script
+        """A function that runs a script, whose commands call ``evaluate``.
+
+        It may raise ``LimitError``.
+        """
+        self.unlock: Callable[[], None] = _do_nothing
+        """A function that releases the key locks of a cross-group evaluation.
+
+        It is called before a scan, which the locks would block.
+        """
+        self.deferred: LongReplies | None = LongReplies()
+        """The large read replies whose encoding is deferred to the caller.
+
+        The results contain placeholders for them. If this is None, all replies are encoded
+        immediately.
+        """
+        self.changed: list[bytes] | None = None
+        """An optional log of the written keys. A rollback does not remove keys from it."""
+        self.long_replies = None
+        self.events = []
+        self.cost = 0
+        self._stored: dict[bytes, Entry | None] = {}
+        """The read set: each key that was used, with its committed entry.
+
+        A rollback does not change it.
+        """
+        self._watched: list[tuple[bytes, int]] = []
+        self._entries: dict[bytes, Entry | None] = {}
+        """The current entry of each used key.
+
+        After a partial overwrite or a rollback, ``live`` rebuilds the entry on demand.
+        """
+        self._pending: dict[bytes, _Pending] = {}
+        """The changed keys, in order of last modification."""
+        self._missed = {}
+        self._uses: list[SessionUse] = []
+        self._last_uses: dict[bytes, SessionUse] = {}
+        self._savepoint: Savepoint | None = None
+        self._running = self._needs_memory = self._any_needs_memory = False
+        self._script: Savepoint | None = None
+        """The savepoint at the start of the running script.
+
+        None if no script is running, or if it is part of a transaction.
+        """
+        self._moved: bytes | None = None
+        self._hits = self._misses = self._key_bytes = 0
+        self.written = 0
+        """Total size in bytes of the strings and partial overwrites that were written, including
+        those that were rolled back.
+        """
+        self._total_cost = 0
+        """Memory that all changed entries will use, in bytes."""
+        self._pinned_bytes: int | None = None
+        """Memory of the group's non-evictable entries after the changes. It is tracked only once
+        the changes may exceed the memory budget.
+        """
+        self._native: tuple[Any, ...] | None = None
+        """The context that the C extension needs to evaluate operations on this overlay, or None if
+        only Python may evaluate them.
+        """
+        if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
+            leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
+            test = None if self.all_groups else owns  # None makes C read keys through ``live``
+            self._native = cache.table, leases, locks, test, version, time_ms, epoch_ms, steps, size
+
+    @property
+    def work(self) -> int:
+        """CPU cost of the evaluation so far, expressed in bytes copied (``Meter.work``)."""
+        return self.cache.meter.work
+
+    @property
+    def size(self) -> int:
+        """An upper estimate of the encoded size of the effects, in bytes."""
+        return self._key_bytes + self.written + self.cache.meter.bytes
+
+    @property
+    def min_budget(self) -> int:
+        """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
+        rejected for lack of memory.
+        """
+        return cast(_CacheView, self.cache).min_budget
+
+    def growth(self, exact_above: int) -> int:
+        """Return the bytes by which the changes increase memory usage. It may suspend the fiber.
+
+        The result is exact only if it exceeds ``exact_above``. A smaller result may be an
+        overestimate, which is cheaper to compute.
+        """
+        growth, cost, stored = self._total_cost, self.cache.cost, self._stored
+        for key in checkpointed(self._pending) if growth > exact_above else ():
+            if (entry := stored[key]) is not None:
+                growth -= cost(key, size_of(entry))
+        return max(0, growth)
+
+    @property
+    def keys_used(self) -> int:
+        """Number of keys that the operations have read or written."""
+        return len(self._stored)
+
+    def count_elements(self) -> int:
+        """Return the number of keys used, plus the number of elements in their collections. A
+        changed collection counts with the larger of its old and new lengths. The call may suspend
+        the fiber.
+        """
+        total = 0
+        for key, stored in checkpointed(self._stored.items()):
+            values = [each[0] for each in (stored, self._entries.get(key)) if each is not None]
+            total += 1 + max((len(x) for x in values if isinstance(x, Collection)), default=0)
+        return total
+
+    @property
+    def script_savepoint(self) -> Savepoint:
+        """The savepoint that was taken just before the running script started."""
+        assert self._savepoint is not None
+        return self._savepoint
+
+    def changed_keys(self) -> dict[bytes, tuple[bool, bool]]:
+        """Return, for each changed key, whether it existed before the evaluation and whether it
+        exists now.
+        """
+        return {
+            key: (self._stored[key] is not None, pending.entry is not None)
+            for key, pending in self._pending.items()
+        }
+
+    # -- reads
+
+    def live(self, key: bytes) -> Entry | None:
+        """Return the current entry of ``key``, or None if the key is missing.
+
+        Raises:
+            KeyLockedError: A cross-group transaction has locked the key.
+            CrossGroupError: The key belongs to another group.
+        """
+        entry: Entry | None = self._entries.get(key, _UNSEEN)
+        if entry is not _UNSEEN:
+            return entry
+        pending = self._pending.get(key)
+        if pending is not None:
+            if pending.edits is not None:
+                charge(pending.cost // STEP_WORK, 0)  # for the copy of the string
+            self._entries[key] = entry = pending.entry
+            if entry is not None and pending.edits is not None:
+                self._overwrite(key, _chunks_of(pending.edits), entry)
+            return self._entries[key]
+        if key in self._stored:
+            entry = self._stored[key]
+        else:
+            entry = self._fetch(key)
+            if entry is not None and type(entry[0]) is not bytes:
+                entry = new_entry((entry[0].tracked(key), *entry[1:]))
+            self._stored[key] = entry
+            self._key_bytes += _CHANGE_BYTES + len(key)
+        self._entries[key] = entry
+        return entry
+
+    def _fetch(self, key: bytes) -> Entry | None:
+        """Return the stored entry of ``key``, or None if it is missing or has expired."""
+        if not self._owns(key):
+            raise CrossGroupError(key)
+        entry = self.cache.table.get(key)
+        # A version above the base was written since the evaluation began, and would be mistaken
+        # for one of this overlay's versions.
+        if key in self._locks or (entry is not None and entry.version > self._base):
+            raise KeyLockedError(key)
+        return None if entry is None or 0 < entry.deadline <= self.cache.time_ms else entry
+
+    def length(self, key: bytes) -> int:
+        pending = self._pending.get(key)
+        if pending is not None:
+            return pending.cost and pending.cost - self.cache.cost(key, 0)
+        entry = self.live(key)
+        return 0 if entry is None else size_of(entry)
+
+    def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
+        if not watched:
+            return True
+        valid = super().validate(watched)
+        if valid:  # the read set does not reveal that a missing key was created and deleted again
+            self._watched += [(key, token) for key, token in watched if token < 0]
+        return valid
+
+    def _missing_since(self, key: bytes) -> int:
+        return self._version if key in self._pending else self.cache.table.missing_since(key)
+
+    # -- evaluation
+
+    def evaluate(self, op: Any) -> Result:
+        """Evaluate a ``Simple`` operation, an ``Atomic`` or an ``Idempotent``, and return its
+        result.
+
+        An operation that exceeds a limit, runs out of memory or raises an exception leaves no
+        changes. While a script or an ``Atomic`` runs, ``op`` must be a ``Simple`` operation, and is
+        part of it.
+
+        Raises:
+            KeyLockedError: A cross-group transaction has locked one of the operation's keys.
+            CrossGroupError: The operation uses a key of another group.
+        """
+        if self._native and (result := core.evaluate(self, op)) is not None:
+            return result
+        cache = self.cache
+        if not self._running:
+            cache.allow(cache.meter)
+            self._operation_base, self.cost, self._needs_memory = self._version, 0, False
+        spec = OPERATIONS.get(type(op))
+        try:
+            if spec is not None and not spec.multi_key:
+                return cache.meter.run(self._evaluate_one, op, spec)
+            if self._running:
+                return cache.meter.run(self._evaluate_many, op, spec)
+        except LimitError as error:
+            return limit_result(error)
+        if type(op) is Idempotent:
+            return self._evaluate_idempotent(op)
+        return self._evaluate_atomically(op, self.deferred)
+
+    def evaluate_checked(self, op: Any, check: Callable[[Iterable[bytes]], None]) -> Result:
+        """Evaluate ``op`` like ``evaluate``, and then call ``check`` with the keys that it changed.
+
+        If ``check`` raises ``KeyLockedError``, the operation is rolled back.
+        """
+        savepoint = self.savepoint()
+        try:
+            result = self.evaluate(op)
+            self._release(savepoint)
+            check(savepoint.undo)
+        except KeyLockedError:
+            self.roll_back(savepoint)
+            raise
+        self._savepoint = outer = savepoint.outer
+        if outer is not None:
+            _merge(savepoint, outer)
+        return result
+
+    def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
+        """Evaluate this group's part of a cross-group transaction, as the overlay's first
+        operation.
+
+        ``reply_bytes`` is the part of the transaction's reply limit that is not available to this
+        group (``Prepare.reply_bytes``).
+        """
+        self.cache.allow(self.cache.meter)
+        return self._evaluate_atomically(op, None, reply_bytes)
+
+    def _evaluate_one(self, op: Any, spec: OperationSpec) -> Result:
+        """Evaluate a single-key operation. It needs no savepoint, because its handler only computes
+        the change.
+        """
+        cache, key = self.cache, op.key
+        entry = self.live(key)
+        evaluated: Evaluated = spec.function(cache, op, entry, self._version + 1)
+        result, effect = evaluated
+        existed = entry is not None
+        events = events_of(cache, op, existed, evaluated) if cache.notifies else None
+        if spec.reads:
+            self._hits += existed
+            self._misses += not existed
+            return result
+        if result.value and type(op) in LIGHT and not self._running:
+            if not entry_has_capacity(cache, len(result.value)):
+                return ENTRY_REPLIES_TOO_LARGE
+            charge_entry(cache, len(result.value))
+        if type(effect) is not Effect:
+            new: Any = effect
+            if type(new) is Edit:
+                del entry  # a value that is still referenced is copied when edited
+                pending = self._edited_state(key, new)
+            elif type(op) is Expire:
+                before = self._pending.get(key)
+                pending = self._shared_state(key, new, key, before is None or before.keeps_lease)
+            else:
+                pending = _Pending(new, cache.cost(key, size_of(new)))
+            if refusal := self._refusal(op, key, pending):
+                return refusal
+            self._version += 1
+            self._put(key, pending, new)
+        elif effect is Effect.REMOVE:
+            self._refusal(op, key, _DELETED)  # a deletion is never refused
+            self._version += 1
+            self._put(key, _DELETED, None)
+        elif effect is Effect.MISS:
+            self.record_miss(key)
+        if events:
+            self.events += events
+        if self._leases.any and not self._running:
+            self._revoke_leases((key,))
+        return result
+
+    def _evaluate_many(self, op: Any, spec: OperationSpec | None) -> Result:
+        """Evaluate a multi-key operation within the running script or transaction."""
+        if spec is None:
+            return Result(Status.INVALID)
+        self._needs_memory = self._needs_memory or needs_memory(op)
+        self._moved = op.key if type(op) is Move else None
+        result: Result = spec.function(self, op)
+        if spec.reads:
+            self._hits += result.version > 0
+            self._misses += result.version == 0
+        return result
+
+    def _evaluate_atomically(
+        self, op: Any, deferred: LongReplies | None, reply_bytes: int = 0
+    ) -> Result:
+        """Evaluate an ``Atomic`` or a multi-key operation, and roll it back unless it succeeds."""
+        savepoint, keep = self.savepoint(), False
+        self._running, self.long_replies = True, deferred
+        try:
+            if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
+                self.long_replies, self._script = None, savepoint
+                try:
+                    result, succeeded = self.cache.meter.run(self.run_script, op, self), True
+                except LimitError as error:
+                    result, succeeded = limit_result(error), False
+            elif type(op) is Atomic:
+                result = evaluate(self, op, deferred, reply_bytes)
+                succeeded = result.status is Status.OK
+            else:
+                result = self.evaluate(op)
+                succeeded = result.status not in (Status.LIMIT_EXCEEDED, Status.TOO_LARGE)
+            self._release(savepoint)
+            if self.all_groups and self._may_use_reserve():
+                self._needs_memory = False  # the groups check their memory when they vote
+            if succeeded and savepoint.undo and not self._admit_changes(savepoint.undo):
+                parts = (_OUT_OF_MEMORY,) * len(op.ops) if type(op) is Atomic else ()
+                return Result(Status.OUT_OF_MEMORY, parts=parts)
+            keep = succeeded
+            return result
+        finally:
+            if keep:
+                self._any_needs_memory |= self._needs_memory
+                if self._leases.any:
+                    missed = len(self._missed) - savepoint.counters[6]
+                    self._revoke_leases((*savepoint.undo, *islice(reversed(self._missed), missed)))
+            else:
+                self.roll_back(savepoint)
+            self._running, self.long_replies, self._script = False, None, None
+            self._savepoint = outer = savepoint.outer
+            if outer is not None:
+                _merge(savepoint, outer)
+
+    def _evaluate_idempotent(self, op: Idempotent) -> Result:
+        if not is_repeatable(op.op):
+            return Result(Status.INVALID)
+        if session_lock(op.session) in self._locks:
+            raise KeyLockedError(session_lock(op.session))
+        use = SessionUse(op.session, op.seq, fingerprint(op.op), None)
+        earlier = self._last_uses.get(op.session)
+        cached = self._sessions.peek(self.cache.time_ms, use, earlier)
+        if cached is not None:
+            self._uses.append(use)
+            return cached
+        deferred, self.deferred = self.deferred, None  # the result is stored
+        try:
+            result = self.evaluate(op.op)
+        finally:
+            self.deferred = deferred
+        # Do not store an out-of-memory error, because a retry may succeed.
+        if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
+            too_long = len(result.value or b"") > max(
+                MAX_STORED_BYTES, 2 * self.cache.limits.value_bytes
+            )
+            stored = _NOT_STORED if too_long else result
+            self._last_uses[op.session] = use = replace(use, result=stored)
+            self._uses.append(use)
+        return result
+
+    # -- changes
+
+    def _revoke_leases(self, keys: Iterable[bytes]) -> None:
+        """Revoke the refresh leases of the modified keys among ``keys``, for the rest of this
+        evaluation.
+        """
+        for key in keys:
+            pending = self._pending.get(key)
+            if key in self._missed or (pending is not None and not pending.keeps_lease):
+                self._leases.revoked.add(key)
+
+    def change(self, entries: dict[bytes, Entry | None]) -> bool:
+        cache, cost, moved = self.cache, self.cost, self._moved
+        states: list[_Pending] = []
+        for key, entry in paced(entries.items()):
+            if key not in self._stored:
+                self.live(key)
+            if entry is None:
+                pending = _DELETED
+            elif moved is None:
+                pending = _Pending(entry, cache.cost(key, size_of(entry)))
+            else:
+                pending = self._shared_state(key, entry, moved, False)
+            states.append(pending)
+            cost += pending.cost - self._own_cost(key)
+        if cost > self.cost and not all(self._fits(key, cost) for key in paced(entries)):
+            return False
+        self._version, self.cost = self._version + 1, cost
+        for (key, entry), pending in zip(paced(entries.items()), states, strict=True):
+            self._put(key, pending, entry)
+        return True
+
+    def _own_cost(self, key: bytes) -> int:
+        """Return the memory usage of ``key`` if the running operation has written it, otherwise
+        0.
+        """
+        pending = self._pending.get(key)
+        if pending is None or pending.entry is None or pending.entry[1] <= self._operation_base:
+            return 0
+        return pending.cost
+
+    def _shared_state(self, key: bytes, new: Entry, other: bytes, keeps_lease: bool) -> _Pending:
+        """Return the uncommitted state of ``key`` when it takes its value unchanged from the key
+        ``other``.
+
+        A long string is recorded as a reference, so that the log does not repeat it.
+        """
+        cost, before = self.cache.cost(key, size_of(new)), self._pending.get(other)
+        if type(new.value) is not bytes or len(new.value) < MIN_SHARED_BYTES:
+            return _Pending(new, cost, None, None, keeps_lease)
+        if before is None or before.entry is None:
+            return _Pending(new, cost, other, None, keeps_lease)
+        unedited = Entry(before.entry.value, *new[1:])
+        return _Pending(unedited, cost, before.source, before.edits, keeps_lease)
+
+    def _edited_state(self, key: bytes, edit: Edit) -> _Pending:
+        """Return the uncommitted state of ``key`` after the partial overwrite ``edit``.
+
+        The string is copied only if its overwrites add up to its whole length.
+        """
+        before = self._pending.get(key) or _Pending(self._stored[key], 0, key)
+        assert before.entry is not None
+        value, _, deadline, flags, date, _ = before.entry
+        size = sum(_EDIT_BYTES + len(new) for _, new in edit.chunks)
+        edits = before.edits, edit.chunks, size + (before.edits[2] if before.edits else 0)
+        entry, cost = (
+            Entry(value, edit.version, deadline, flags, date),
+            self.cache.cost(key, edit.size),
+        )
+        if edits[2] < edit.size:
+            return _Pending(entry, cost, before.source, edits)
+        edited = {key: entry}
+        overwrite(edited, key, _chunks_of(edits), edit.version)
+        return _Pending(edited[key], cost)
+
+    def _overwrite(self, key: bytes, chunks: Chunks, metadata: Entry) -> None:
+        """Write ``chunks`` into the current value of ``key``, and give it new metadata."""
+        entries: Any = self._entries
+        overwrite(entries, key, chunks, 0)
+        entries[key] = Entry(entries[key].value, *metadata[1:])
+
+    def _put(self, key: bytes, pending: _Pending, new: Entry | Edit | None) -> None:
+        """Set the uncommitted state of ``key`` to ``pending``, and record the old state for
+        rollback.
+
+        ``new`` is the write itself: a new entry, a partial overwrite, or None for a deletion.
+        """
+        before, savepoint = self._pending.pop(key, None), self._savepoint
+        self._pending[key] = pending
+        if self.changed is not None:
+            self.changed.append(key)
+        if savepoint is not None:
+            savepoint.undo.setdefault(key, before)
+        self._total_cost += pending.cost if before is None else pending.cost - before.cost
+        entry = pending.entry
+        if not isinstance(new, Edit):
+            self._entries[key] = new
+            if entry is not None and pending.source is None and type(entry[0]) is bytes:
+                self.written += pending.cost
+            return
+        self.written += sum(len(chunk) for _, chunk in new.chunks)
+        if entry is not None and pending.edits and before is not None and before.edits:
+            self._overwrite(key, new.chunks, entry)  # ``live`` has already copied the string
+        else:
+            del self._entries[key]
+
+    # -- memory
+
+    def _refusal(self, op: Any, key: bytes, pending: _Pending) -> Result | None:
+        """Account for the memory of a single-key write and return None, or return an error result
+        if it does not fit.
+        """
+        if self._running:
+            cost = self.cost + pending.cost - self._own_cost(key)
+            if cost > self.cost and not self._fits(key, cost):
+                return Result(Status.TOO_LARGE)
+            self.cost, self._needs_memory = cost, self._needs_memory or needs_memory(op)
+            return None
+        if self._is_memory_ample(pending.cost):
+            return None
+        changes = [(key, self._pending.get(key), pending)]
+        limit = self.cache.table.budget if needs_memory(op) else None
+        return None if self._admit(changes, limit, applied=False) else _OUT_OF_MEMORY
+
+    def _is_memory_ample(self, cost: int) -> bool:
+        """Return whether all changes and ``cost`` more bytes fit the memory budget, even if none of
+        them is evictable.
+        """
+        table = self.cache.table
+        if not (table.budget and self.cache.has_pinned):
+            return True
+        used = table.pinned_bytes + table.unclassified_bytes + self._total_cost
+        return self._pinned_bytes is None and used + cost <= table.budget
+
+    def _fits(self, key: bytes, cost: int) -> bool:
+        """Return whether the memory budget lets the running operation write ``cost`` bytes in
+        total.
+        """
+        cache = self.cache
+        reserve = cache.table.budget // RENAME_SLACK_DIVISOR
+        return cache.fits(key, cost) or (
+            self._may_use_reserve() and cache.fits(key, cost - reserve)
+        )
+
+    def _may_use_reserve(self) -> bool:
+        """Return whether the running script may exceed the memory budget slightly, as ``RENAME``
+        may.
+
+        This is allowed if the first key that the script changed has shrunk or was deleted, so that
+        consumers can drain a queue when memory is full. Redis likewise checks the memory only until
+        a script's first write.
+        """
+        for key, before in () if self._script is None else self._script.undo.items():
+            return self._pending[key].cost < self._usage(key, before)[0]
+        return False
+
+    def _admit_changes(self, undo: dict[bytes, _Pending | None]) -> bool:
+        """Return whether the changes of a finished operation fit in memory.
+
+        Args:
+            undo: The state of each changed key before the operation.
+        """
+        if self._is_memory_ample(0):
+            return True
+        budget = self.cache.table.budget
+        in_budget = self._needs_memory and not self._may_use_reserve()
+        limit = budget if in_budget else budget + budget // RENAME_SLACK_DIVISOR
+        changes = [(key, before, self._pending[key]) for key, before in checkpointed(undo.items())]
+        return self._admit(changes, limit, applied=True)
+
+    def _admit(
+        self,
+        changes: Sequence[tuple[bytes, _Pending | None, _Pending]],
+        limit: int | None,
+        *,
+        applied: bool,
+    ) -> bool:
+        """Return whether the changes of one operation fit in memory, and account for them if they
+        do.
+
+        The rule is the same as in ``Cache.has_capacity``.
+
+        Args:
+            changes: Each key with its state before and after the operation.
+            limit: The memory limit in bytes, or None if the operation is never rejected.
+            applied: Whether the overlay already contains the changes.
+
+        Raises:
+            KeyLockedError: The outcome depends on entries that have yet to be classified after a
+                change of the eviction policy.
+        """
+        table, usage = self.cache.table, self._usage
+        before = after = pinned_before = pinned_after = 0
+        for key, old, new in checkpointed(changes):
+            cost, pinned = usage(key, old)
+            before, pinned_before = before + cost, pinned_before + pinned
+            after, pinned_after = after + new.cost, pinned_after + usage(key, new)[1]
+        if self._pinned_bytes is None:
+            self._pinned_bytes = table.pinned_bytes + table.unclassified_bytes
+            for key, pending in checkpointed(self._pending.items()):
+                self._pinned_bytes += usage(key, pending)[1] - usage(key, None)[1]
+            self._pinned_bytes -= pinned_after - pinned_before if applied else 0
+        others = self._pinned_bytes - pinned_before
+        if limit is not None and after > before and others + after > limit:
+            if table.unclassified:
+                raise KeyLockedError(changes[0][0])
+            cast(_CacheView, self.cache).min_budget = max(self.min_budget, others + after)
+            return False
+        self._pinned_bytes = others + pinned_after
+        return True
+
+    def _usage(self, key: bytes, pending: _Pending | None) -> tuple[int, int]:
+        """Return the memory that ``key`` uses, and how much of it is not evictable.
+
+        Args:
+            pending: The key's state, or None for its stored entry.
+        """
+        cache = self.cache
+        entry = cache.table.find(key) if pending is None else pending.entry
+        if entry is None:
+            return 0, 0
+        if pending is not None:
+            return pending.cost, pending.cost * cache.is_pinned(key, entry)
+        cost = cache.cost(key, size_of(entry))
+        return cost, cost * (cache.is_pinned(key, entry) or cache.table.is_unclassified(key))
+
+    # -- rollback
+
+    def savepoint(self) -> Savepoint:
+        """Return the current state for a later ``roll_back``, in constant time.
+
+        A savepoint that is taken while an operation runs is valid until that operation ends.
+        """
+        deferred = 0 if self.deferred is None else len(self.deferred.deferred)
+        counters = (
+            self._version, self.cost, self._total_cost, self._hits, self._misses,
+            len(self.events), len(self._missed), len(self._uses), deferred,
+        )  # fmt: skip
+        self._savepoint = Savepoint(self._savepoint, counters, {})
+        return self._savepoint
+
+    def roll_back(self, to: Savepoint) -> None:
+        """Undo all changes since the savepoint ``to``, which remains valid.
+
+        The keys that were used stay in the read set, because the outcome depended on them.
+        """
+        self._release(to)
+        for key, before in checkpointed(to.undo.items()):
+            self._entries.pop(key, None)
+            if before is None:
+                del self._pending[key]
+            else:
+                self._pending[key] = before
+        to.undo.clear()
+        self._version, self.cost, self._total_cost, self._hits, self._misses = to.counters[:5]
+        events, missed, uses, deferred = to.counters[5:]
+        del self.events[events:]
+        while len(self._missed) > missed:
+            self._missed.popitem()
+        if len(self._uses) > uses:
+            del self._uses[uses:]
+            self._last_uses = {use.session: use for use in self._uses if use.result is not None}
+        if self.deferred is not None:
+            del self.deferred.deferred[deferred:]
+        if not self._running:
+            self._pinned_bytes = None
+            revoked, self._leases.revoked = self._leases.revoked, set()
+            self._revoke_leases(revoked)
+
+    def _release(self, keep: Savepoint) -> None:
+        """Discard the savepoints that are later than ``keep``."""
+        if self._savepoint is keep:
+            return
+        later = []
+        while (latest := self._savepoint) is not keep:
+            assert latest is not None, "the savepoint has been released"
+            later.append(latest)
+            self._savepoint, latest.outer = latest.outer, None
+        for each in checkpointed(later[::-1]):  # oldest first, so that each key is copied once
+            _merge(each, keep)
+
+    # -- conversion to effects
+
+    def effects(self, *, list_reads: bool = False) -> Effects:
+        """Return the effects of the evaluated operations. The overlay must not be used afterward.
+
+        Args:
+            list_reads: Whether to list every key that was read, even beyond ``MAX_LISTED_READS``.
+        """
+        cache, pending = self.cache, self._pending
+        changes, in_c = [], self._native and not self.all_groups
+        stored, base, time_ms = self._stored, self._base, cache.time_ms
+        for key, state in pending.items():
+            change = core.change_of(key, stored[key], state, base, time_ms) if in_c else None
+            changes.append(change or self._change_of(key, state))
+            if len(changes) % 64 == 0:
+                checkpoint()
+        reads = (
+            (key, 0 if entry is None else entry[1])
+            for key, entry in checkpointed(self._stored.items())
+            if key not in pending
+        )
+        complete = list_reads or len(self._stored) - len(pending) <= MAX_LISTED_READS
+        listed = [*islice(reads, None if complete else MAX_LISTED_READS)]
+        entries = -1 if complete else self._stored_entries
+        effects = Effects(
+            self._base,
+            self._version - self._base,
+            cache.time_ms,
+            cache.time_ms + cache.epoch_ms,
+            tuple(changes),
+            (*listed, *self._watched),
+            self._hits,
+            self._misses,
+            tuple(self._missed),
+            tuple(self.events),
+            tuple(self._uses),
+            tuple(self._leases.seen.items()),
+            entries,
+            self._any_needs_memory,
+        )
+        for table in (self._entries, pending, self._stored):
+            _free_gradually(table)
+        # A string is edited in place only if nothing else references it.
+        self._stored, self._entries, self._pending, self._savepoint = {}, {}, {}, None
+        return effects
+
+    def _change_of(self, key: bytes, pending: _Pending) -> Change:
+        stored, entry = self._stored[key], pending.entry
+        before = 0 if stored is None else stored[1]
+        if entry is None:
+            return Change(key, before)
+        value, version, deadline, flags, date, token = entry
+        source, kind, splices = pending.source, 0, ()
+        edits: Chunks = ()
+        if type(value) is not bytes:
+            source = value.origin
+            if source is not None and not self._can_refer(key, source):
+                source = None
+            kind, splices = value.number, value.splices(source)
+            value = b""
+        elif source is not None and self._can_refer(key, source):
+            value, edits = b"", _chunks_of(pending.edits)
+        else:
+            source, value = None, (self.live(key) or entry).value if pending.edits else value
+        step, ttl_ms = version - self._base, deadline and deadline - self.cache.time_ms
+        return Change(
+            key, before, step, value, ttl_ms, source, kind, splices, date, flags, token,
+            pending.keeps_lease, edits,
+        )  # fmt: skip
+
+    def _can_refer(self, key: bytes, source: bytes) -> bool:
+        """Return whether the logged change of ``key`` may refer to the stored value of ``source``
+        instead of containing the value.
+        """
+        return True
+
+
+core.set_overlay_types(
+    Overlay,
+    _Pending,
+    Entry,
+    frozenset(name for name, spec in COMMANDS_BY_NAME.items() if "denyoom" in spec.flags),
+    (Execute, Query, Atomic, Get, Set, Incr, Expire, Delete, Inspect, ExecuteMany),
+)
+
+
+def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
+    """Evaluate the commands in a two-phase commit ``Prepare``, and return a ``Prepare`` with their
+    effects.
+
+    Raises:
+        KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
+    """
+    result = overlay.evaluate_part(op.part, op.reply_bytes)
+    digest = b"" if op.session is None else fingerprint(op.part)
+    return replace(op, part=overlay.effects(list_reads=True), evaluated=(result, digest))
+
+
+@operation(Eval, multi_key=True, keys=lambda op: [PREFIXES[op.database] + key for key in op.keys])
+def _eval(transaction: Transaction, op: Eval) -> Result:
+    if not isinstance(transaction, Overlay):
+        return Result(Status.INVALID)
+    savepoint, sink = transaction.savepoint(), transaction.long_replies
+    transaction.long_replies = None  # the script needs the replies to its commands immediately
+    try:
+        return transaction.run_script(op, transaction)
+    except LimitError:
+        transaction.roll_back(savepoint)
+        raise
+    finally:
+        transaction.long_replies = sink
+
+
+def _do_nothing() -> None:
+    pass
+
+
+def _free_gradually(table: dict[bytes, Any]) -> None:
+    """Remove most items of a large dictionary over several event-loop iterations, because freeing
+    them at once would block the loop.
+    """
+    while len(table) > MAX_LISTED_READS:
+        for _ in range(MAX_LISTED_READS):
+            table.popitem()
+        checkpoint()
+
+
+def _reject_script(op: Eval, overlay: Overlay) -> Result:
+    return Result(Status.INVALID)
+
+
+def _merge(inner: Savepoint, outer: Savepoint) -> None:
+    """Merge the undo log of the savepoint ``inner`` into that of its predecessor ``outer``."""
+    for key, before in checkpointed(inner.undo.items()):
+        outer.undo.setdefault(key, before)
+
+
+def _chunks_of(edits: _Edits | None) -> Chunks:
+    """Return the (offset, bytes) pairs of a string's partial overwrites, oldest first."""
+    latest_first: list[Chunks] = []
+    while edits is not None:
+        edits, chunks, _ = edits
+        latest_first.append(chunks)
+    return tuple(chain.from_iterable(reversed(latest_first)))

@@ -1,0 +1,736 @@
+"""Continuous one-way synchronization of a target server with a source server.
+
+Change tracking starts before the first key is read. A changed key is read again from both servers
+and rewritten in full if the values differ. The result therefore does not depend on the order of
+changes, and every step is idempotent. If changes may have been missed, a *sweep* applies the same
+procedure to every key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeVar
+
+from hiredis import ReplyError
+
+from raftcache.compat.redis.migrate import values
+from raftcache.compat.redis.migrate.changes import ChangeTracker
+from raftcache.compat.redis.migrate.servers import (
+    SCAN_COUNT,
+    Command,
+    MigrationError,
+    RedisServer,
+    error_code,
+    is_unknown_command,
+)
+from raftcache.compat.redis.migrate.values import (
+    MISSING,
+    ReadResult,
+    RedisValue,
+    Stream,
+    Unreadable,
+)
+from raftcache.tools.formatting import pluralize
+
+BATCH_BYTES: Final = 8 * 1024**2
+"""Maximum total size of the values read in one batch. A larger value is read on its own."""
+ASSUMED_VALUE_BYTES: Final = 32 * 1024
+"""Assumed size of a value if ``MEMORY USAGE`` is not permitted."""
+MAX_FILL_RATIO: Final = 0.9
+"""Fraction of the target's memory that the migration may fill. It is below 1 because raftcache's
+groups do not fill evenly, so one group can start evicting early.
+"""
+KEY_OVERHEAD_BYTES: Final = 128
+"""Estimated memory overhead per key, in addition to its name and value."""
+ELEMENT_COSTS: Final[dict[object, tuple[float, int]]] = {
+    "HSET": (1.125, 5),
+    "SADD": (1.125, 9),
+    "RPUSH": (1.125, 5),
+    "ZADD": (2.25, 16),
+    "XADD": (1.125, 8),
+    "XCLAIM": (2.25, 8),
+    "HPEXPIREAT": (2.25, 27),
+}
+"""Estimated memory of the elements that a command adds to a large collection, including indexes.
+
+Each item is a factor for the total length of the arguments, and an overhead in bytes per argument.
+"""
+POLL_INTERVAL_S: Final = 1.0
+"""Minimum interval between polls of the source.
+
+Polling detects the changes that ``CLIENT TRACKING`` does not report, such as changes to consumer
+groups and functions.
+"""
+COOLDOWN_FACTOR: Final = 2
+"""Factor that limits how often an expensive step is repeated.
+
+A step is repeated only after a pause of this many times its own duration. This applies to polling
+the source for unreported changes and to copying a large value.
+"""
+FINAL_ROUNDS: Final = 6
+FINAL_ROUND_PAUSE_S: Final = 0.3
+"""Pause between the passes that recheck differing keys at the end of a migration.
+
+A key can differ merely because the invalidation message for its last change has not arrived yet.
+The ``FINAL_ROUNDS`` passes must therefore last longer in total than the maximum delay of such a
+message on a raftcache node.
+"""
+MAX_SKEW_MS: Final = 1000
+
+T = TypeVar("T")
+Key = tuple[int, bytes]
+"""A (database number, key name) pair. A Redis function library is represented as (``LIBRARIES``,
+library name).
+"""
+LIBRARIES: Final = -1
+
+
+class MigrationAbortedError(Exception):
+    """The migration was aborted to avoid losing keys. The message gives the cause and remedy."""
+
+
+class KeyBatch(NamedTuple):
+    """Keys of one database, with their values on the source."""
+
+    database: int
+    names: list[bytes]
+    found: list[ReadResult]
+    read_s: float
+
+
+@dataclass(slots=True)
+class MigrationProgress:
+    """Migration progress, for display."""
+
+    phase: str = ""
+    """Label of the current scan of all keys, or empty while only changes are being copied."""
+    is_copied: bool = False
+    """Whether the initial copy is complete. Until then, the replication lag is not meaningful."""
+    started: float = 0.0
+    done: int = 0
+    total: int = 0
+    written_bytes: int = 0
+    changed: int = 0
+    """Number of keys rewritten since the initial copy."""
+    in_flight: dict[bytes, float] = field(default_factory=dict)
+    """Changed keys that are being copied.
+
+    Each key maps to the time of its first change, on the monotonic clock.
+    """
+    swept_from: float | None = None
+    """Start of the period in which changes on the source may have been missed, on the monotonic
+    clock.
+
+    None unless a full scan is in progress to find and copy those changes.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonResult:
+    """The result of comparing the source and the target."""
+
+    keys: int
+    different: dict[Key, str]
+    skipped: dict[Key, str]
+    written: int
+    """Number of keys that were copied again because they changed on the source during the
+    comparison.
+    """
+    source_still_changing: bool
+
+
+class Mirror:
+    """A synchronizer that copies a source server to a target, follows changes and verifies the
+    copy.
+
+    Args:
+        only_database: The database to copy, or None for all databases.
+        notify: Callback that displays a message to the user.
+    """
+
+    def __init__(
+        self,
+        source: RedisServer,
+        target: RedisServer,
+        only_database: int | None,
+        notify: Callable[[str], None],
+    ) -> None:
+        self.source, self.target, self._only_database, self._notify = (
+            source,
+            target,
+            only_database,
+            notify,
+        )
+        self.changes, self.progress = ChangeTracker(source), MigrationProgress()
+        self.skipped: dict[Key, str] = {}
+        """Keys that cannot be copied, with the reason for each."""
+        self.last_write = time.monotonic()
+        """Time of the last write to the target, on the monotonic clock."""
+        self._databases: set[int] = set()
+        """Databases that have contained keys on either server."""
+        self._source_keys = 0
+        self._preserved: set[Key] = set()
+        """Target-only keys that the migration must not delete (see ``preserve_target_keys``)."""
+        self._streams: dict[Key, int] = {}
+        """A hash of each stream's last ID and consumer groups.
+
+        The hash is stored when the stream is read. Polling compares it with the current hash to
+        detect changes.
+        """
+        self._cooldowns: dict[bytes, float] = {}
+        """Large keys that were copied recently and are not copied again for a while.
+
+        Each key maps to the end of its waiting period, on the monotonic clock.
+        """
+        self._written: set[Key] | None = None
+        """Keys written to the target during the current final pass, or None before the first one.
+
+        At the end of a migration, ``finish`` makes several passes to reconcile the keys that still
+        differ between the source and the target.
+        """
+        self._next_poll = 0.0
+        self._round_started: float | None = None
+        self._swaps: object = None
+        self._restarts = source.restarts, target.restarts
+        self._evicted: dict[str, int] = {}
+        """The ``evicted_keys`` counter of each target server when it was first read, by ``run_id``
+        from ``INFO``. Any increase aborts the migration.
+        """
+        self._skew_ms = abs(source.clock_ahead_ms - target.clock_ahead_ms)
+        self._libraries_hidden = False
+
+    # -- migration steps, in order
+
+    async def check(self) -> None:
+        """Validate the source and the target, and warn about limitations.
+
+        Raises:
+            MigrationError: The target is the source or is not writable.
+        """
+        if await self.source.replication_ids() & await self.target.replication_ids():
+            raise MigrationError(
+                "the source and the target are the same server, or one is a replica of the other"
+            )
+        if self.target.is_replica and len(self.target.masters) == 1:
+            raise MigrationError(f"{self.target.name} is a replica; specify its master instead")
+        if self._skew_ms > MAX_SKEW_MS:
+            self._notify(
+                f"The source and target clocks differ by {self._skew_ms / 1000:,.0f} s."
+                " Expiration times are copied unchanged, so keys will expire that much earlier"
+                " or later."
+            )
+        if self._only_database is not None and (await self.source.sizes()).keys() - {
+            self._only_database
+        }:
+            self._notify(
+                f"Using only database {self._only_database}, as specified in the URL. The source"
+                " has other databases."
+            )
+        if self.source.product.startswith("Dragonfly") and not self.source.supports_field_ttls:
+            self._notify(
+                "This Dragonfly version does not support HPEXPIRETIME. Hash field TTLs are not"
+                " copied."
+            )
+
+    async def warn_if_target_too_small(self) -> None:
+        """Warn if the source's dataset is larger than the target's memory limit."""
+        source_infos, target_infos = (
+            await self.source.info("memory"),
+            await self.target.info("memory"),
+        )
+        if not any(target_infos):
+            self._notify(
+                "INFO is not permitted on the target. Evictions will be detected only by the"
+                " final comparison."
+            )
+        needed = sum(int(info.get("used_memory_dataset", 0)) for info in source_infos)
+        if 0 < (limit := sum(int(info.get("maxmemory", 0)) for info in target_infos)) < needed:
+            self._notify(
+                f"The target may be too small: the source dataset uses {needed / 2**20:,.1f} MB,"
+                f" but {self.target.name} is limited to {limit / 2**20:,.1f} MB."
+            )
+
+    async def count_target_keys(self) -> int:
+        """Return the number of keys and function libraries on the target."""
+        sizes = self._filter_databases(await self.target.sizes())
+        self._databases |= sizes.keys()
+        return sum(sizes.values()) + len(await self._libraries(self.target) or ())
+
+    async def preserve_target_keys(self) -> None:
+        """Protect the keys and libraries that currently exist only on the target from deletion."""
+        for database in self._filter_databases(await self.target.sizes()):
+            async for names in self._scan_target_only(database):
+                self._preserved.update((database, name) for name in names)
+        source_libraries = await self._libraries(self.source) or {}
+        target_libraries = await self._libraries(self.target) or {}
+        self._preserved.update(
+            (LIBRARIES, name) for name in target_libraries.keys() - source_libraries.keys()
+        )
+
+    async def copy(self, *, empty: bool) -> None:
+        """Start tracking changes on the source and copy all of its keys to the target.
+
+        Args:
+            empty: Whether the target is known to be empty, so that its keys need not be compared
+                with the source's.
+        """
+        await self.changes.refresh()
+        self._swaps = await self._count_swaps()
+        if self.changes.tracking_error:
+            self._notify(
+                "Change tracking is unavailable on the source"
+                f" ({self.changes.tracking_error.strip()}). Falling back to repeated full"
+                " comparisons."
+            )
+        await self._sweep("Copying", empty=empty)
+        await self._copy_libraries()
+        self.progress.changed, self.last_write = 0, time.monotonic()
+        self.progress.is_copied = True
+
+    async def catch_up(self, *, force: bool = False) -> None:
+        """Copy the keys that have changed on the source to the target.
+
+        Expensive steps, such as copying a large value again, may be postponed unless ``force`` is
+        true.
+        """
+        changes, now = self.changes, time.monotonic()
+        self._round_started, polling = now, force or now >= self._next_poll
+        if polling:
+            await self.source.find_masters()
+        await changes.refresh()
+        if polling and self._swaps != (swaps := await self._count_swaps()):
+            self._swaps = swaps
+            changes.mark_missed()
+        if polling:
+            await self._refresh_source_state()
+        if changes.missed_since is not None and (polling or not changes.tracking_error):
+            await self._sweep("Scanning for changes")
+        self._cooldowns = {} if force else {k: at for k, at in self._cooldowns.items() if at > now}
+        if polling:
+            started = time.monotonic()
+            await self._poll_streams()
+            await self._copy_libraries()
+            ended = time.monotonic()
+            self._next_poll = ended + max(POLL_INTERVAL_S, COOLDOWN_FACTOR * (ended - started))
+        names = self.progress.in_flight = changes.take(exclude=self._cooldowns)
+        if names:
+            await self._refresh_source_state()  # the keys may be in a previously empty database
+            for database in sorted(self._databases):
+                await self._repair(self._read_batches(database, _in_chunks([*names])))
+        self.progress.in_flight, self._round_started = {}, None
+
+    async def finish(self) -> ComparisonResult:
+        """Copy the remaining changes and compare the source with the target.
+
+        Once the comparison has started, a differing key is rewritten only if it changes on the
+        source, because clients may already be writing to the target.
+        """
+        self.changes.add([*self.target.retried_keys])
+        await self.catch_up(force=True)
+        self._notify("Final changes copied.")
+        different = await self._find_differences("Comparing")
+        keys, written = self.progress.done, set[Key]()
+        for _ in range(FINAL_ROUNDS):
+            self._written = set()
+            if (
+                self.changes.tracking_error
+            ):  # the full scan was complete, so any difference is a later change
+                self.changes.missed_since = None
+                self.changes.add([name for _, name in different])
+            await self.catch_up(force=True)
+            written |= self._written
+            different = await self._recheck(different.keys() - self._written)
+            if not different and not self._written:
+                break
+            await asyncio.sleep(FINAL_ROUND_PAUSE_S)
+        return ComparisonResult(keys, different, self.skipped, len(written), bool(self._written))
+
+    async def compare(self) -> ComparisonResult:
+        """Compare the source with the target without writing anything."""
+        different = await self._find_differences("Comparing")
+        keys = self.progress.done
+        return ComparisonResult(keys, await self._recheck(different), self.skipped, 0, False)
+
+    def lag(self) -> tuple[int, float]:
+        """Return how far the target lags behind the source.
+
+        Returns:
+            The number of changed keys that have not been copied yet, and an upper bound on the lag
+            in seconds.
+        """
+        pending = self.progress.in_flight, self.changes.names
+        times = [next(iter(names.values()), None) for names in pending]
+        times += self.changes.missed_since, self.progress.swept_from
+        now = time.monotonic()
+        if (
+            self._round_started and now - self._round_started > POLL_INTERVAL_S
+        ):  # a server may be hung
+            times.append(self._round_started)
+        return sum(map(len, pending)), now - min(filter(None, times), default=now)
+
+    # -- full scans
+
+    def _filter_databases(self, sizes: dict[int, int]) -> dict[int, int]:
+        return {
+            number: size for number, size in sizes.items() if self._only_database in (None, number)
+        }
+
+    async def _refresh_source_state(self) -> None:
+        sizes = self._filter_databases(await self.source.sizes())
+        self._databases |= sizes.keys()
+        self._check_restart(sum(sizes.values()))
+        self._source_keys = sum(sizes.values())
+        if self._restarts != (restarts := (self.source.restarts, self.target.restarts)):
+            self._restarts = restarts
+            self.changes.mark_missed()
+
+    def _check_restart(self, keys: int) -> None:
+        if self.source.restarts != self._restarts[0] and 2 * keys < self._source_keys:
+            raise MigrationAbortedError(
+                f"the source restarted and now has only {keys:,} of {self._source_keys:,} keys."
+                " The data on the target was kept; use --replace to make it match the source"
+            )
+
+    async def _start_phase(self, phase: str) -> None:
+        await self._refresh_source_state()
+        progress = self.progress
+        progress.phase, progress.started = phase, time.monotonic()
+        progress.done, progress.total = 0, self._source_keys
+
+    async def _sweep(self, phase: str, *, empty: bool = False) -> None:
+        changes, progress = self.changes, self.progress
+        progress.swept_from, changes.missed_since, changes.names = changes.missed_since, None, {}
+        if not changes.listening:
+            changes.mark_missed()
+        await self._start_phase(phase)
+        for database in sorted(self._databases):
+            await self._repair(
+                self._read_batches(database, self.source.scan(database)), empty=empty
+            )
+        done = progress.done
+        for database in () if empty else self._filter_databases(await self.target.sizes()):
+            await self._repair(self._read_batches(database, self._scan_target_only(database)))
+        for database, names in _by_database(self.skipped).items():
+            async for chunk in _in_chunks(names):
+                for name in await self._missing_on_source(database, chunk):
+                    del self.skipped[database, name]
+        progress.phase, progress.done, progress.swept_from = "", done, None
+
+    async def _find_differences(self, phase: str) -> dict[Key, str]:
+        await self._start_phase(phase)
+        different: dict[Key, str] = {}
+        for database in sorted(self._databases):
+            async for batch in _prefetch(self._read_batches(database, self.source.scan(database))):
+                different |= await self._compare_batch(batch)
+                self.progress.done += len(batch.names)
+        for database in self._filter_databases(await self.target.sizes()):
+            async for batch in self._read_batches(database, self._scan_target_only(database)):
+                different |= await self._compare_batch(batch)
+        self.progress.phase = ""
+        return different
+
+    async def _recheck(self, keys: Iterable[Key]) -> dict[Key, str]:
+        different = {
+            (LIBRARIES, name): "differs on the target" for name in await self._different_libraries()
+        }
+        for database, names in _by_database(keys).items():
+            async for batch in self._read_batches(database, _in_chunks(names)):
+                different |= await self._compare_batch(batch)
+        return {key: difference for key, difference in different.items() if key not in self.skipped}
+
+    async def _missing_on_source(self, database: int, names: list[bytes]) -> list[bytes]:
+        """Return the keys among ``names`` that do not exist on the source."""
+        replies = await self.source.run(database, [(x, [("EXISTS", x)]) for x in names])
+        return [name for name, (count,) in zip(names, replies, strict=True) if count == 0]
+
+    async def _scan_target_only(self, database: int) -> AsyncIterator[list[bytes]]:
+        async for names in self.target.scan(database):
+            yield await self._missing_on_source(database, names)
+
+    # -- batches of keys
+
+    async def _read_batches(
+        self, database: int, chunks: AsyncIterator[list[bytes]]
+    ) -> AsyncIterator[KeyBatch]:
+        """Read the given keys from the source in batches of at most ``BATCH_BYTES``."""
+        async for names in chunks:
+            jobs = [(name, [("TYPE", name), ("MEMORY", "USAGE", name)]) for name in names]
+            replies = await self.source.run(database, jobs)
+            sizes = [
+                ASSUMED_VALUE_BYTES if isinstance(x, ReplyError) else x or 0 for _, x in replies
+            ]
+            start = total = 0
+            for end, size in enumerate(sizes, 1):
+                total += size
+                if end == len(names) or total + sizes[end] > BATCH_BYTES:
+                    started, kinds = time.monotonic(), [kind for kind, _ in replies[start:end]]
+                    found = await values.read(self.source, database, names[start:end], kinds)
+                    yield KeyBatch(database, names[start:end], found, time.monotonic() - started)
+                    start, total = end, 0
+
+    async def _compare_batch(self, batch: KeyBatch) -> dict[Key, str]:
+        """Return the keys of ``batch`` that differ on the target, each with a description."""
+        database, different = batch.database, {}
+        kinds = [found.kind if isinstance(found, RedisValue) else None for found in batch.found]
+        target_values = await values.read(self.target, database, batch.names, kinds)
+        now_ms = self.source.now_ms() + min(self._skew_ms, MAX_SKEW_MS) + 50
+        exact = self.source.supports_expiretime and self.target.supports_expiretime
+        for name, source_value, target_value in zip(
+            batch.names, batch.found, target_values, strict=True
+        ):
+            if isinstance(source_value, Unreadable):
+                self.skipped[database, name] = source_value.reason
+            elif source_value is not None or (database, name) not in self._preserved:
+                difference = values.difference(
+                    source_value, target_value, now_ms, 0 if exact else values.EXPIRY_TOLERANCE_MS
+                )
+                if difference is not None:
+                    different[database, name] = difference
+        return different
+
+    async def _repair(self, batches: AsyncIterator[KeyBatch], *, empty: bool = False) -> None:
+        """Make the target match the source for the keys in ``batches``.
+
+        Only keys that differ are written. If ``empty`` is true, the target is known to be empty, so
+        all keys are written without a comparison.
+        """
+        async for batch in _prefetch(batches):
+            started, database = time.monotonic(), batch.database
+            different = None if empty else await self._compare_batch(batch)
+            if self.source.restarts != self._restarts[0]:
+                self._check_restart(sum(self._filter_databases(await self.source.sizes()).values()))
+            writes: dict[bytes, RedisValue | None] = {}
+            for name, found in zip(batch.names, batch.found, strict=True):
+                key = database, name
+                self._record_source_value(key, found)
+                if isinstance(found, Unreadable):
+                    self.skipped[key] = found.reason
+                elif different is None or key in different:
+                    writes[name] = found
+                elif self.skipped:
+                    self.skipped.pop(key, None)
+            new_keys = [x for x in writes if different is None or different[database, x] == MISSING]
+            await self._write(database, writes, new_keys)
+            self.progress.done += len(batch.names)
+            elapsed_s = batch.read_s + time.monotonic() - started
+            if not empty and elapsed_s > POLL_INTERVAL_S:
+                cooldown_end = time.monotonic() + COOLDOWN_FACTOR * elapsed_s
+                large = (x for x, found in writes.items() if values.is_large(found))
+                self._cooldowns.update(dict.fromkeys(large, cooldown_end))
+
+    def _record_source_value(self, key: Key, found: ReadResult) -> None:
+        if isinstance(found, RedisValue) and isinstance(found.data, Stream):
+            self._streams[key] = found.data.fingerprint
+        elif self._streams:
+            self._streams.pop(key, None)
+        if self._preserved and isinstance(found, RedisValue):
+            self._preserved.discard(key)
+
+    async def _write(
+        self, database: int, writes: dict[bytes, RedisValue | None], new_keys: Iterable[bytes]
+    ) -> None:
+        """Apply ``writes`` to the target. A value of None deletes the key.
+
+        Args:
+            new_keys: Keys that do not exist on the target yet and need additional memory.
+        """
+        if not writes:
+            return
+        jobs = [
+            (name, values.write_commands(name, value, self.target))
+            for name, value in writes.items()
+        ]
+        if any(value is not None for value in writes.values()):
+            new = {*new_keys}
+            await self._check_capacity(sum(_stored_bytes(x) for name, x in jobs if name in new))
+        rejected = {}
+        for name, replies in zip(writes, await self.target.run(database, jobs), strict=True):
+            errors = [reply for reply in replies if isinstance(reply, ReplyError)]
+            if errors:
+                rejected[name] = errors[0]
+            else:
+                self._record_write((database, name))
+        self.progress.written_bytes += sum(_payload_bytes(commands) for _, commands in jobs)
+        # Delete rejected keys, so that neither a partial nor a stale value remains.
+        await self.target.run(database, [(name, [("UNLINK", name)]) for name in rejected])
+        for name, error in rejected.items():
+            if error_code(error) == "OOM":
+                raise self._capacity_error(
+                    f"writing {format_key((database, name))} failed ({error})"
+                )
+            if error_code(error) == "NOPERM" and "command" in str(error):
+                raise MigrationError(f"{self.target.name}: {error}")
+            no_field_ttls = is_unknown_command(error) and "hpexpireat" in str(error).lower()
+            reason = "hash field TTLs are not supported" if no_field_ttls else error
+            self.skipped[database, name] = f"rejected by the target: {reason}"
+
+    def _record_write(self, key: Key) -> None:
+        """Record that ``key`` was written to the target, and update the progress counters."""
+        self.skipped.pop(key, None)
+        self.progress.changed += 1
+        self.last_write = time.monotonic()
+        if self._written is not None:
+            self._written.add(key)
+
+    # -- memory
+
+    async def check_evictions(self) -> list[dict[str, str]]:
+        """Return the ``INFO`` fields of each target master, after checking for evictions.
+
+        Raises:
+            MigrationAbortedError: The target has evicted keys since the first call.
+        """
+        infos = await self.target.info("server", "memory", "stats")
+        for info in infos:
+            evicted = int(info.get("evicted_keys", 0))
+            evicted -= self._evicted.setdefault(info.get("run_id", ""), evicted)
+            if evicted > 0:
+                raise self._capacity_error(f"it evicted {pluralize(evicted, 'key')}")
+        return infos
+
+    async def _check_capacity(self, extra_bytes: int) -> None:
+        """Raise ``MigrationAbortedError`` if writing ``extra_bytes`` would cause evictions."""
+        infos = await self.check_evictions()
+        for info in infos:
+            used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+            if limit and used + extra_bytes / len(infos) > MAX_FILL_RATIO * limit:
+                state = f"{used / 2**20:,.1f} of {limit / 2**20:,.1f} MB in use"
+                raise self._capacity_error(f"{state}, and further writes would cause evictions")
+
+    def _capacity_error(self, reason: str) -> MigrationAbortedError:
+        progress, setting = self.progress, "max_memory" if self.target.is_raftcache else "maxmemory"
+        position = (
+            f" (after {progress.done:,} of {progress.total:,} keys)" if progress.phase else ""
+        )
+        return MigrationAbortedError(
+            f"the target is too small: {reason}{position}. Raise its {setting} and run the command"
+            " again with --replace"
+        )
+
+    # -- changes that tracking does not report
+
+    async def _count_swaps(self) -> object:
+        stats = await self.source.info("commandstats")
+        return [x["cmdstat_swapdb"].partition(",")[0] for x in stats if "cmdstat_swapdb" in x]
+
+    async def _poll_streams(self) -> None:
+        """Poll the source for streams whose consumer groups have changed, and queue those streams
+        for copying. Change tracking does not report such changes.
+        """
+        for database, streams in _by_database(self._streams).items():
+            async for names in _in_chunks([x for x in streams if x not in self.changes.names]):
+                found = await values.fingerprints(self.source, database, names)
+                pairs = zip(names, found, strict=True)
+                self.changes.add([x for x, now in pairs if now != self._streams[database, x]])
+
+    async def _libraries(self, server: RedisServer) -> dict[bytes, bytes] | None:
+        """Return the source code of each function library, by name.
+
+        Return None if the server rejects ``FUNCTION LIST``, or if the migration is limited to one
+        database and therefore skips libraries.
+        """
+        if self._only_database is not None:
+            return None
+        reply = await server.execute(("FUNCTION", "LIST", "WITHCODE"))
+        if isinstance(reply, ReplyError):
+            if (
+                error_code(reply) == "NOPERM"
+                and server is self.source
+                and not self._libraries_hidden
+            ):
+                self._libraries_hidden = True
+                self._notify(
+                    f"Function libraries on the source, if any, will not be copied: {reply}"
+                )
+            return None
+        libraries = (dict(zip(each[::2], each[1::2], strict=True)) for each in reply)
+        return {each[b"library_name"]: each[b"library_code"] for each in libraries}
+
+    async def _different_libraries(self) -> dict[bytes, bytes | None]:
+        """Return the source's code for each library that differs on the target.
+
+        Libraries that exist only on the target come first and map to None.
+        """
+        source_libraries = await self._libraries(self.source)
+        if source_libraries is None:
+            return {}
+        target_libraries = await self._libraries(self.target) or {}
+        names = [
+            name
+            for name in target_libraries
+            if name not in source_libraries and (LIBRARIES, name) not in self._preserved
+        ]
+        return {
+            x: source_libraries.get(x)
+            for x in (*names, *source_libraries)
+            if source_libraries.get(x) != target_libraries.get(x)
+        }
+
+    async def _copy_libraries(self) -> None:
+        different = await self._different_libraries()
+        for key in [x for x in self.skipped if x[0] == LIBRARIES and x[1] not in different]:
+            del self.skipped[key]
+        for name, code in different.items():
+            args: Command = ("DELETE", name) if code is None else ("LOAD", "REPLACE", code)
+            replies = await self.target.execute_on_masters(("FUNCTION", *args))
+            if errors := [reply for reply in replies if isinstance(reply, ReplyError)]:
+                self.skipped[LIBRARIES, name] = f"rejected by the target: {errors[0]}"
+            else:
+                self._record_write((LIBRARIES, name))
+
+
+def format_key(key: Key) -> str:
+    """Format a key as ``'user:7'``, ``'user:7' in database 2`` or ``library 'tools'``."""
+    database, name = key
+    text = repr(name)[1:]
+    if database == LIBRARIES:
+        return f"library {text}"
+    return f"{text} in database {database}" if database else text
+
+
+def _payload_bytes(commands: Sequence[Command]) -> int:
+    return sum(len(arg) for command in commands for arg in command if type(arg) is bytes)
+
+
+def _stored_bytes(commands: Sequence[Command]) -> int:
+    """Estimate a key's memory use on the target, given the ``commands`` that create it."""
+    size = float(KEY_OVERHEAD_BYTES)
+    for command in commands:
+        factor, overhead = ELEMENT_COSTS.get(command[0], (1, 0))
+        size += factor * _payload_bytes([command]) + overhead * (len(command) - 2)
+    return int(size)
+
+
+def _by_database(keys: Iterable[Key]) -> dict[int, list[bytes]]:
+    names: dict[int, list[bytes]] = {}
+    for database, name in keys:
+        if database != LIBRARIES:
+            names.setdefault(database, []).append(name)
+    return names
+
+
+async def _in_chunks(names: list[bytes]) -> AsyncIterator[list[bytes]]:
+    for start in range(0, len(names), SCAN_COUNT):
+        yield names[start : start + SCAN_COUNT]
+
+
+async def _prefetch(items: AsyncIterator[T]) -> AsyncIterator[T]:
+    """Yield from ``items``, fetching the next item while the current one is processed."""
+
+    async def fetch() -> list[T]:
+        with contextlib.suppress(StopAsyncIteration):
+            return [await anext(items)]
+        return []
+
+    pending = asyncio.create_task(fetch())
+    try:
+        while fetched := await pending:
+            pending = asyncio.create_task(fetch())
+            yield fetched[0]
+    finally:
+        if not pending.cancel() and not pending.cancelled():
+            pending.exception()  # retrieve a secondary failure so that asyncio does not log it

@@ -1,0 +1,153 @@
+"""Commands on the whole keyspace, such as ``KEYS`` and ``DBSIZE``, in scripts and transactions.
+
+Each command reads the committed keys of all groups, as it does for a client, and combines them
+with the uncommitted changes of the ``Overlay``. The keys that it finds do not join the read set. It
+can therefore miss a concurrent write, but it never conflicts with one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.cache.databases import DATABASES, database_of, name_of
+from raftcache.cache.engine.fiber import checkpoint, wait
+from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.keyspace.scan import matcher
+from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status, decode_keys
+from raftcache.compat.redis.commands.arguments import check_flush
+from raftcache.compat.redis.commands.sampling import cursor_argument
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.server.commands.keyspace.scan import PAGE_SIZE, scan_options
+from raftcache.compat.redis.server.replies import NULL, OK, bulk, checked, integer
+from raftcache.compat.redis.server.session import Session
+
+
+class KeyspaceView:
+    """All keys of the cluster, as seen by a script that runs on ``overlay``.
+
+    The methods must be called in a fiber. The overlay must span all groups. A single-group overlay
+    blocks the group's writes, and these reads could deadlock waiting for them.
+
+    Args:
+        check_limits: Raises ``LimitError`` if the script has written too much.
+    """
+
+    def __init__(
+        self, session: Session, overlay: Overlay, check_limits: Callable[[], None]
+    ) -> None:
+        self._session, self._backend, self._overlay = session, session.backend, overlay
+        self._check_limits = check_limits
+
+    def read(self, op: Read, groups: Sequence[int]) -> Sequence[Result]:
+        """Submit a read to each of ``groups``, and wait for the results.
+
+        Raises:
+            LimitError: A read failed. The script cannot catch this error.
+        """
+        backend = self._backend
+        results: Sequence[Result] = wait(
+            partial(backend.submit_to_groups, op, groups, backend.deadline())
+        )
+        try:
+            return [*map(checked, results)]
+        except RedisError as exc:
+            raise LimitError(str(exc)) from None
+
+    def _changes(self, database: int) -> Iterator[tuple[bytes, bool, bool]]:
+        """Yield (key, existed before, exists now) for each uncommitted change in ``database``."""
+        for key, (stored, exists) in self._overlay.changed_keys().items():
+            if database_of(key) == database:
+                yield key, stored, exists
+            checkpoint()
+
+    def _pages(
+        self, database: int, pattern: bytes | None = None, kind: bytes = b""
+    ) -> Iterator[list[bytes]]:
+        """Yield the keys that match the glob ``pattern`` and have the type ``kind``, in pages."""
+        matches, changed, page = matcher(pattern, -1, database), set[bytes](), list[bytes]()
+        for key, _, exists in self._changes(database):
+            changed.add(key)
+            entry = self._overlay.live(key) if exists and matches(key) else None
+            if entry is not None and kind in (b"", getattr(entry.value, "name", "string").encode()):
+                page.append(key)
+        yield page
+        for group in range(self._backend.groups):
+            cursor = 0
+            while True:
+                (result,) = self.read(
+                    Scan(cursor, PAGE_SIZE, pattern, -1, database, kind), (group,)
+                )
+                yield [key for key in decode_keys(result.value) if key not in changed]
+                if not (cursor := result.number):
+                    break
+
+    def _list(self, pattern: bytes | None, kind: bytes = b"") -> bytes:
+        """Return the names of the matching keys that the user may see, as a RESP array."""
+        user, database = self._session.user, self._session.database
+        limit, chunks, count, size = self._backend.limits.max_script_memory, list[bytes](), 0, 0
+        for page in self._pages(database, pattern, kind):
+            names = user.visible_keys([*map(name_of, page)], database)
+            chunks.append(b"".join(map(bulk, names)))
+            count, size = count + len(names), size + len(chunks[-1])
+            if size > limit:
+                raise LimitError(
+                    f"ERR the names of the matching keys exceed max_script_memory ({limit} bytes)"
+                )
+        return b"*%d\r\n%b" % (count, b"".join(chunks))
+
+    # -- commands
+
+    def keys(self, args: list[bytes]) -> bytes:
+        """Handle ``KEYS``."""
+        return self._list(args[1])
+
+    def scan(self, args: list[bytes]) -> bytes:
+        """Handle ``SCAN``, by returning all keys in one page."""
+        cursor_argument(args[1])
+        pattern, _, kind = scan_options(args[2:])
+        return b"*2\r\n$1\r\n0\r\n" + (
+            b"*0\r\n" if kind == b"" else self._list(pattern, kind or b"")
+        )
+
+    def dbsize(self, args: list[bytes]) -> bytes:
+        """Handle ``DBSIZE``."""
+        database = self._session.database
+        stored = sum(x.number for x in self.read(Count(database), range(self._backend.groups)))
+        added = sum(exists - existed for _, existed, exists in self._changes(database))
+        return integer(max(0, stored + added))
+
+    def randomkey(self, args: list[bytes]) -> bytes:
+        """Handle ``RANDOMKEY``. Keys that the script has created are chosen only as a fallback."""
+        database, draw = self._session.database, self._backend.service.random_int()
+        samples = self.read(RandomKey(draw), range(self._backend.groups))
+        keys = [x.value or b"" for x in samples if x.status is Status.OK]
+        keys = [key for key in keys if database_of(key) == database and self._overlay.live(key)]
+        keys = keys or next(filter(None, self._pages(database)), [])
+        return bulk(name_of(keys[draw % len(keys)])) if keys else NULL[self._session.resp3]
+
+    def flushdb(self, args: list[bytes]) -> bytes:
+        """Handle ``FLUSHDB``, by deleting each key."""
+        return self._flush(args, (self._session.database,))
+
+    def flushall(self, args: list[bytes]) -> bytes:
+        """Handle ``FLUSHALL``, by deleting each key."""
+        return self._flush(args, range(DATABASES))
+
+    def _flush(self, args: list[bytes], databases: Sequence[int]) -> bytes:
+        check_flush(args[1:])
+        for database in databases:
+            for page in self._pages(database):
+                for key in page:
+                    checked(self._overlay.evaluate(Delete(key)))
+                    self._check_limits()
+                    checkpoint()
+        return OK
+
+
+KEYSPACE_COMMANDS: Final[dict[str, Callable[[KeyspaceView, list[bytes]], bytes]]] = {
+    name: getattr(KeyspaceView, name)
+    for name in ("keys", "scan", "dbsize", "randomkey", "flushdb", "flushall")
+}
+"""The implementation of each command on the whole keyspace, by name."""

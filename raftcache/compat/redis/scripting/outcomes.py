@@ -1,0 +1,102 @@
+"""The side effects of a script that the client's node must process, such as Pub/Sub messages.
+
+The leader cannot publish a script's messages, because they must not be sent before the commit and
+must stay in order with the client's other messages. It returns them in the result, together with
+the events for the client's ``ACL LOG`` and audit log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from raftcache.cache.ops import Atomic, Eval, Result, RevokeRefreshLeases, Status
+from raftcache.cluster.messages import Publication
+from raftcache.compat.redis.server import permissions
+from raftcache.compat.redis.server.commands.pubsub import publish_messages
+from raftcache.compat.redis.server.plans import DeferredPlan, Waiting
+from raftcache.compat.redis.server.session import Session
+from raftcache.server.acl import Denial
+
+MAY_HOLD_SCRIPTS: Final = frozenset((Eval, Atomic))
+"""The operation types that can contain scripts, whose results must be passed to
+``record_outcomes``.
+"""
+
+
+class Outcome(msgspec.Struct, array_like=True, gc=False):
+    """The side effects of a script other than key changes, such as Pub/Sub messages and ACL
+    denials.
+    """
+
+    messages: list[Publication] = []
+    denials: list[Denial] = []
+    flushed: list[int] = []
+    """The databases that the script flushed, or -1 for ``FLUSHALL``."""
+    replies: list[bytes] = []
+    """The reply to each ``PUBLISH`` in ``messages``.
+
+    The client's node fills this list as it publishes them.
+    """
+
+    def to_parts(self) -> tuple[Result, ...]:
+        """Encode these side effects as the ``parts`` of the script's result."""
+        return (Result(Status.OK, value=msgspec.msgpack.encode(self)),)
+
+
+_decode: Final = msgspec.msgpack.Decoder(Outcome).decode
+
+
+def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Result]) -> None:
+    """Process the results of the applied scripts among ``ops``, including those in transactions.
+
+    The work that must complete before the client receives the replies is added to
+    ``session.script_outcomes``. The caller must then run ``complete_outcomes``.
+    """
+    for op, result in zip(ops, results, strict=False):
+        if not session.has_applied_script and type(op) is Eval:
+            session.has_applied_script = result.status is Status.OK
+        if not (result.number or result.parts) or result.status is not Status.OK:
+            continue
+        if type(op) is Eval:
+            _record(session, op, result)
+        elif type(op) is Atomic and Eval in map(type, op.ops):
+            record_outcomes(session, op.ops, result.parts)
+
+
+def _record(session: Session, op: Eval, result: Result) -> None:
+    if result.number and (source := session.backend.service.scripts.available(op.sha)) is not None:
+        (source.crossing.discard if op.crosses_groups else source.crossing.add)(op.function)
+    if not result.parts:
+        return
+    outcome = _decode(result.parts[0].value or b"")
+    for denial in outcome.denials:
+        permissions.log_denial(session, denial, "lua")
+    for database in outcome.flushed:
+        permissions.log_change(session, "flushall" if database < 0 else "flushdb")
+    if outcome.messages or outcome.flushed:
+        session.script_outcomes.append((op, outcome))
+
+
+def complete_outcomes(session: Session, count: int | None = None) -> Waiting[None]:
+    """Publish the Pub/Sub messages of the client's committed scripts, and complete their database
+    flushes.
+
+    Args:
+        count: The number of leading items of ``session.script_outcomes`` to process, or None for
+            all.
+    """
+    backend, outcomes = session.backend, [each for _, each in session.script_outcomes[:count]]
+    del session.script_outcomes[:count]
+    # Only the keys of database 0 can have a refresh lease.
+    if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
+        groups = range(backend.groups)
+        yield DeferredPlan(partial(backend.submit_to_groups, RevokeRefreshLeases(b""), groups))
+    messages = [x for outcome in outcomes for x in outcome.messages]
+    replies = iter((yield from publish_messages(session, messages)))
+    for outcome in outcomes:
+        outcome.replies += islice(replies, len(outcome.messages))

@@ -1,0 +1,395 @@
+"""``LuaRunner``: runs a Lua script in the node's process or in a sandboxed worker process.
+
+A script runs in the node's process unless the caller or ``script_isolation`` requires a worker. If
+it then needs a feature or an amount of work that cannot be bounded there, it is rolled back and run
+again in a worker. The results are the same in both processes (see the ``lua`` module).
+
+Scripts run in fibers, and are suspended every few milliseconds. Each suspended script has its own
+interpreter or worker, so a long script does not delay the scripts of other groups.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Annotated, Final, NamedTuple, Protocol
+
+import msgspec
+import structlog
+
+from raftcache.cache.engine.fiber import checkpoint, wait
+from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
+from raftcache.cache.errors import LimitError, RedisError
+from raftcache.compat.redis.scripting import lua
+from raftcache.compat.redis.scripting.time_limit import TimeLimit
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
+from raftcache.native import ENABLED, core
+from raftcache.runtime.buggify import buggify
+from raftcache.runtime.effects import Runtime
+from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeoutError
+
+ACL_CHECK: Final = lua.ACL_CHECK
+"""The value of ``version`` that makes ``ScriptHost.call`` check permissions, for
+``redis.acl_check_cmd``.
+"""
+POLL: Final = lua.POLL
+"""The value of ``version`` that makes ``ScriptHost.call`` check the time limit.
+
+A long script uses it about every 50 ms.
+"""
+MAX_INTERPRETERS: Final = 8
+"""Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
+MAX_WORKERS: Final = 8
+"""Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
+NEW_WORKER_DELAY_S: Final = 0.25
+"""Delay before another Lua worker is started if no worker becomes idle."""
+MAX_ISOLATED_SCRIPTS: Final = 256
+"""Maximum number of scripts that a node records as requiring a worker process."""
+_MAX_SKIPPED_RUNS: Final = 256
+_MIN_WORKER_TIMEOUT_S: Final = 1.0
+"""Minimum time after which an unresponsive worker is killed.
+
+``max_script_time`` applies instead if it is longer.
+"""
+_MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
+"""Extra bytes allowed in a message from a worker, beyond the values that it carries."""
+_LOG_LEVELS: Final = ("debug", "info", "info", "warning")
+
+_log = structlog.get_logger("raftcache.scripts")
+_encode = msgspec.msgpack.Encoder().encode
+_Arguments = Annotated[list[bytes], msgspec.Meta(max_length=lua.MAX_COMMAND_ARGUMENTS)]
+_decode_query = msgspec.msgpack.Decoder(tuple[int, _Arguments]).decode
+
+
+class Script(NamedTuple):
+    """The code and attributes of a script or function to run."""
+
+    code: bytes
+    """The source without its shebang line."""
+    name: bytes
+    """The script's SHA-1, or the name of the function to call. Empty when loading a library."""
+    read_only: bool
+    library: bool = False
+    """Whether ``code`` is a Redis Function library rather than an ``EVAL`` script."""
+
+
+class ScriptHost(Protocol):
+    """The executor of the commands that one script calls."""
+
+    def call(self, version: int, args: list[bytes], /) -> bytes:
+        """Run a command, and return its reply in RESP ``version`` (2 or 3).
+
+        If ``version`` is ``ACL_CHECK``, return the integer reply 1 if the user may run the command,
+        and 0 otherwise. If it is ``POLL``, check the script's ``TimeLimit``, and return ``OK``.
+
+        Raises:
+            RedisError: The command failed, which the script can catch. Any other exception, and
+                ``LimitError``, aborts the script and propagates from ``LuaRunner.run``.
+        """
+        ...
+
+    def restart(self) -> None:
+        """Roll back the effects of all of the script's commands before the script runs again."""
+        ...
+
+
+class CompileError(RedisError):
+    """A script has a syntax error, or a function library failed to load."""
+
+
+class _NoHost:
+    """A ``ScriptHost`` for a script that is only compiled, and so cannot call commands."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._now = backend.service.runtime.now
+        self._time_limit = TimeLimit(backend.limits, self._now())
+
+    def call(self, version: int, args: list[bytes], /) -> bytes:
+        if version != POLL:
+            raise RedisError("ERR commands cannot be called while a library is being loaded")
+        self._time_limit.check(self._now())
+        return OK
+
+    def restart(self) -> None:
+        pass
+
+
+class LuaRunner:
+    """A node's Lua interpreters. Its methods must be called in a fiber, which they may suspend."""
+
+    def __init__(self, backend: Backend) -> None:
+        limits, service = backend.limits, backend.service
+        runtime, max_bytes = service.runtime, limits.max_payload_bytes
+        self._backend = backend
+        self._limits = lua.ScriptLimits(limits.max_script_steps, limits.max_script_memory)
+        self._environment = lua.Environment(
+            None if runtime.simulated else runtime.now,
+            checkpoint,
+            service.random_int,
+            _log_message,
+            _error_reply,
+        )
+        self._in_process = ENABLED and limits.script_isolation == "auto"
+        self._idle: list[lua.Interpreter] = []
+        self._interpreters = 0
+        self._isolated: dict[bytes, tuple[int, int]] = {}
+        """The scripts that recently had to move from the node's process to a worker, by name.
+
+        Each value is a pair: the number of runs that still go directly to a worker, and the number
+        to use after the next failure. The second number doubles with each failure. One large run
+        therefore has little effect on later runs, and a script that always needs a worker is rarely
+        run twice.
+        """
+        arguments = [*self._limits, max_bytes, REDIS_VERSION, core.__file__ if ENABLED else ""]
+        self._workers = _WorkerPool(
+            runtime,
+            partial(
+                runtime.worker,
+                lua.__file__,
+                [*map(str, arguments)],
+                max(limits.max_script_time, _MIN_WORKER_TIMEOUT_S),
+                max_bytes + _MESSAGE_OVERHEAD_BYTES,
+            ),
+        )
+
+    def compile(self, script: Script, *, isolated: bool) -> bytes:
+        """Compile a script, or load a function library, without calling it.
+
+        Returns:
+            The script's SHA-1 as a RESP bulk string. For a library, a MessagePack list with the
+            name, description and flags of each function.
+
+        Raises:
+            CompileError: The source is invalid.
+            LimitError: Loading exceeded a limit.
+        """
+        return self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
+
+    def run(
+        self,
+        script: Script,
+        keys: Sequence[bytes] | None,
+        args: Sequence[bytes],
+        resp3: bool,
+        host: ScriptHost,
+        *,
+        isolated: bool,
+    ) -> bytes:
+        """Run a script or function, and return its RESP reply, which may be an error reply.
+
+        Args:
+            keys: The script's ``KEYS``, or None to only compile it (see ``compile``).
+            isolated: Whether the script must run in a worker process.
+
+        Raises:
+            CompileError: The script has a syntax error.
+            LimitError: The script exceeded a limit. The caller must roll back its effects.
+        """
+        code, name, _, library = script
+        if len(self._idle) < self._interpreters:
+            checkpoint()  # the longest steps of several scripts must not add up to one stall
+        try:
+            if isolated or (name in self._isolated and self._skip_attempt(name)):
+                interpreter = None
+            else:
+                interpreter = self._idle.pop() if self._idle else self._new_interpreter()
+            if interpreter is not None:
+                try:
+                    reply = interpreter.run(code, name, library, keys, args, resp3, host.call)
+                except lua.IsolationRequiredError:
+                    self._note_isolation(name)
+                else:
+                    if self._isolated:
+                        self._isolated.pop(name, None)
+                    if not buggify("script run again in a worker"):
+                        return reply
+                finally:
+                    self._idle.append(interpreter)
+                host.restart()
+            request = (code, name, library, keys, args, resp3, self._environment.seed())
+            return self._run_in_worker(_encode(request), host)
+        except lua.ScriptCompileError as failure:
+            raise CompileError(failure.args[0].decode(errors="replace")) from None
+        except lua.ScriptLimitError as failure:
+            raise LimitError(f"ERR the script exceeded {failure}; it was not applied") from None
+
+    def _new_interpreter(self) -> lua.Interpreter | None:
+        """Return a new interpreter in the node's process, or None if a worker must be used."""
+        if not self._in_process or self._interpreters == MAX_INTERPRETERS:
+            return None
+        try:
+            new = lua.Interpreter(
+                self._limits, REDIS_VERSION, self._environment, core, in_process=True
+            )
+        except OSError as failure:
+            _log.warning("all scripts will run in worker processes", reason=str(failure))
+            self._in_process = False
+            return None
+        self._interpreters += 1
+        return new
+
+    def _skip_attempt(self, name: bytes) -> bool:
+        """Return whether this run of a script goes directly to a worker, because recent runs needed
+        one.
+        """
+        remaining, backoff = self._isolated[name]
+        self._isolated[name] = max(0, remaining - 1), backoff
+        return remaining > 0
+
+    def _note_isolation(self, name: bytes) -> None:
+        """Record that a script could not finish in the node's process."""
+        _, backoff = self._isolated.pop(name, (0, 0))
+        self._isolated[name] = backoff, min(2 * backoff + 1, _MAX_SKIPPED_RUNS)
+        if len(self._isolated) > MAX_ISOLATED_SCRIPTS:
+            del self._isolated[next(iter(self._isolated))]
+
+    def _run_in_worker(self, request: bytes, host: ScriptHost) -> bytes:
+        """Run an encoded request (see ``lua.Program``), and return the script's reply."""
+        worker, inbox = self._workers.acquire(), _Inbox()
+        try:
+            worker.start(request, inbox.put)
+            while (message := inbox.take()).startswith(lua.QUERY):
+                try:
+                    reply = _reply_to(message, host)
+                    checkpoint()
+                except msgspec.DecodeError:
+                    raise WorkerError("the worker sent an invalid message") from None
+                except Exception:
+                    worker.reply(b"")  # cheaper than restarting the worker
+                    inbox.take()
+                    raise
+                worker.reply(reply)
+        except WorkerTimeoutError:
+            limit = self._backend.limits.max_script_time
+            raise lua.ScriptLimitError(f"max_script_time ({limit:g} s)") from None
+        except WorkerError as failure:
+            raise LimitError(f"ERR {failure}; the script was not applied") from None
+        finally:
+            worker.cancel()
+            self._workers.release(worker)
+        kind, result = message[1:2], message[2:]
+        if kind == lua.COMPILE_ERROR:
+            raise lua.ScriptCompileError(result)
+        if kind == lua.TOO_LARGE:
+            raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
+        if kind != lua.REPLY:
+            raise lua.ScriptLimitError(result.decode(errors="replace"))
+        return result
+
+
+def _reply_to(query: bytes, host: ScriptHost) -> bytes:
+    """Handle a request from a worker's script, such as a ``redis.call``, and return the reply."""
+    checkpoint()  # each step copies the query, which may be large
+    version, args = _decode_query(memoryview(query)[1:])
+    checkpoint()
+    if version == lua.LOG:
+        _log_message(int(args[0]), args[1])
+        return OK
+    try:
+        return host.call(version, args)
+    except Exception as failure:
+        reply = _error_reply(failure)
+        if reply is None:
+            raise
+        return reply
+
+
+def _error_reply(failure: BaseException) -> bytes | None:
+    """Return the error reply for an exception that a script may catch, and None for any other."""
+    if isinstance(failure, RedisError) and not isinstance(failure, LimitError):
+        return error(str(failure))
+    return None
+
+
+def _log_message(level: int, text: bytes) -> None:
+    """Implement ``redis.log``."""
+    getattr(_log, _LOG_LEVELS[level])("script log message", text=text.decode(errors="replace"))
+
+
+class _Inbox:
+    """The queue of unread messages from a Lua worker process."""
+
+    def __init__(self) -> None:
+        self._messages: deque[bytes | WorkerError] = deque()
+        self._waiters: list[Callable[[None], None]] = []
+
+    def put(self, message: bytes | WorkerError) -> None:
+        """Add a message, and resume the fiber if it is waiting."""
+        self._messages.append(message)
+        if self._waiters:
+            self._waiters.pop()(None)
+
+    def take(self) -> bytes:
+        """Return the next message, suspending the current fiber until there is one.
+
+        Raises:
+            WorkerError: The worker has failed.
+        """
+        if not self._messages:
+            wait(self._waiters.append)
+        message = self._messages.popleft()
+        if isinstance(message, WorkerError):
+            raise type(message)(*message.args)  # a copy, which forms no cycle with this frame
+        return message
+
+
+class _WorkerPool:
+    """A node's Lua worker processes, and the fibers that wait for one.
+
+    Short scripts share one worker. Another is started only if long scripts occupy all of them.
+    """
+
+    def __init__(self, runtime: Runtime, create: Callable[[], Worker]) -> None:
+        self._runtime, self._create = runtime, create
+        self._idle, self._count = [create()], 1
+        self._waiters: deque[Callable[[Worker], None]] = deque()
+        self._releases = 0
+        self._timer_set = False
+
+    def acquire(self) -> Worker:
+        """Return an idle worker, suspending the current fiber until there is one."""
+        if self._idle and not self._waiters:
+            return self._idle.pop()
+        queued: list[Callable[[Worker], None]] = []
+
+        def enqueue(finish: Callable[[Worker], None]) -> None:
+            queued.append(finish)
+            self._waiters.append(finish)
+            self._set_timer()
+
+        try:
+            return wait(enqueue)
+        except BaseException:
+            for finish in queued:
+                self._waiters.remove(finish)
+            raise
+
+    def release(self, worker: Worker) -> None:
+        """Return a worker to the pool."""
+        self._idle.append(worker)
+        self._releases += 1
+        if self._waiters:
+            self._runtime.call_soon(self._assign)
+
+    def _assign(self) -> None:
+        while self._idle and self._waiters:
+            self._waiters.popleft()(self._idle.pop())
+
+    def _set_timer(self) -> None:
+        if self._waiters and not self._timer_set and self._count < MAX_WORKERS:
+            self._timer_set = True
+            self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
+
+    def _grow(self, releases: int) -> None:
+        """Start another worker if scripts are still waiting and no worker has become idle in the
+        meantime.
+
+        ``releases`` is the count of worker releases when the wait began.
+        """
+        self._timer_set = False
+        if self._waiters and releases == self._releases:
+            self._count += 1
+            self.release(self._create())
+        self._set_timer()

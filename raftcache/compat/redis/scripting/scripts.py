@@ -1,0 +1,341 @@
+"""``EVAL``, ``EVALSHA`` and ``SCRIPT`` on the client's node.
+
+A call becomes one ``Eval`` operation, which is batched like any other write. The leader of its keys
+runs the script (see ``executor``) and replicates the effects, so replicas do not run scripts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.cache.engine.fiber import Fiber
+from raftcache.cache.errors import LimitError
+from raftcache.cache.ops import Eval, Result, Status
+from raftcache.cluster.batches import FinishCallback
+from raftcache.compat.redis.commands.arguments import check_flush, integer_argument
+from raftcache.compat.redis.commands.plans import stored_key
+from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS, MAX_KEYS, MAX_NAMES, CommandSpec
+from raftcache.compat.redis.scripting.declared_keys import uses_only_declared_keys
+from raftcache.compat.redis.scripting.lua import FLAGS
+from raftcache.compat.redis.scripting.runner import LuaRunner, Script
+from raftcache.compat.redis.scripting.script_cache import Source, sha_of
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.plans import (
+    DeferredPlan,
+    OpsPlan,
+    PendingPlan,
+    Plan,
+    Steps,
+    Waiting,
+)
+from raftcache.compat.redis.server.replies import (
+    OK,
+    ZERO_COPY_BYTES,
+    RedisError,
+    Rendered,
+    array,
+    bulk,
+    checked,
+    integer,
+)
+from raftcache.compat.redis.server.session import Session
+from raftcache.server.acl import User
+from raftcache.server.acl.rules import pack
+
+_command = partial(CommandSpec, "scripting")
+_CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
+_COUNTS: Final = {b"%d" % count: count for count in range(64)}
+"""The common values of the ``numkeys`` argument, parsed in advance."""
+_NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+
+# Module-level alias: looking up an enum member is about 10 times slower.
+_OK: Final = Status.OK
+
+
+def parse_script(source: bytes, sha: bytes) -> Script:
+    """Build a ``Script``, parsing an optional shebang line such as ``#!lua flags=no-writes``."""
+    if not source.startswith(b"#!"):
+        return Script(source, sha, False)
+    first, newline, rest = source.partition(b"\n")
+    if not newline:
+        raise RedisError("ERR Invalid script shebang")
+    engine, *options = first.split()
+    if engine != b"#!lua":
+        raise RedisError(f"ERR Unexpected engine in script shebang: {engine.decode('latin-1')}")
+    flags: set[bytes] = set()
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise RedisError(f"ERR Unknown lua shebang option: {option.decode('latin-1')}")
+        flags.update(option[6:].split(b","))
+    for flag in flags - {*FLAGS, b""}:
+        raise RedisError(f"ERR Unexpected flag in script shebang: {flag.decode('latin-1')}")
+    return Script(newline + rest, sha, b"no-writes" in flags)
+
+
+def library_script(source: bytes) -> Script:
+    """Build the ``Script`` that loads a function library."""
+    return Script(source[source.index(b"\n") :], b"", False, library=True)
+
+
+def script_of(source: Source, function: bytes) -> Script:
+    """Return the ``Script`` that calls ``function`` in the library ``source``, or that runs
+    ``source`` itself if ``function`` is empty. The source must be valid.
+    """
+    script: Script | None = source.parsed
+    if script is None:
+        script = library_script(source.code) if function else parse_script(source.code, source.sha)
+        source.parsed = script
+    return Script(script.code, function, False, True) if function else script
+
+
+def check_size(backend: Backend, source: bytes) -> None:
+    """Raise ``LimitError`` if ``source`` exceeds ``max_script_bytes``."""
+    limit = backend.limits.max_script_bytes
+    if len(source) > limit:
+        raise LimitError(f"ERR script of {len(source)} bytes exceeds max_script_bytes ({limit})")
+
+
+def compile_script(session: Session, script: Script) -> Waiting[bytes]:
+    """Compile a script on this node, and return the result of ``LuaRunner.compile``.
+
+    Raises:
+        RedisError: The source is invalid, or compiling it exceeded a limit.
+    """
+    backend, isolated = session.backend, not session.user.unrestricted
+
+    def run(finish: FinishCallback) -> None:
+        try:
+            result = Result(_OK, value=backend.shared(LuaRunner).compile(script, isolated=isolated))
+        except RedisError as exc:
+            status = Status.LIMIT_EXCEEDED if isinstance(exc, LimitError) else Status.NOT_FOUND
+            result = Result(status, value=str(exc).encode())
+        except Exception:
+            finish((Result(Status.INVALID),))
+            raise
+        finish((result,))
+
+    (result,) = yield DeferredPlan(
+        lambda _, finish: Fiber(backend.tick, partial(run, finish)).start()
+    )
+    if checked(result).status is not _OK:
+        raise RedisError((result.value or b"").decode())
+    return result.value or b""
+
+
+def _load(session: Session, code: bytes) -> Waiting[Source]:
+    """Compile a script and add it to the caches of all nodes, unless it is cached already."""
+    check_size(session.backend, code)
+    store = session.backend.service.scripts
+    source = store.source_of(code)
+    if store.find(source.sha) is None:
+        yield from compile_script(session, parse_script(code, source.sha))
+        store.add(source)
+    return source
+
+
+# -- calls
+
+
+def plan_eval(
+    session: Session,
+    source: Source,
+    args: list[bytes],
+    count: int,
+    read_only: bool,
+    function: bytes = b"",
+) -> OpsPlan:
+    """Build the plan for a call of a script or function.
+
+    Args:
+        args: The client's command, such as ``EVALSHA``, with all arguments.
+        count: The value of its ``numkeys`` argument.
+        function: The name of the function in the library ``source``, or empty for a script.
+    """
+    if read_only and not function and source.code.startswith(b"#!"):
+        check_read_only(script_of(source, b"").read_only)
+    database, user, keys = session.database, session.user, tuple(args[3 : 3 + count])
+    key = b""
+    if keys:
+        key = stored_key(database, keys[0])
+        if count > 1 and not database and min(keys) < b"\1":
+            for each in keys:
+                stored_key(database, each)
+    if source.declares_keys is None:
+        source.declares_keys = uses_only_declared_keys(source.code, bool(function))
+    op = Eval(
+        key,
+        source.sha,
+        session.backend.service.name,
+        function in source.crossing,
+        keys,
+        tuple(args[3 + count :]),
+        database,
+        session.resp3,
+        read_only,
+        function,
+        b"" if user.unrestricted else _rules_of(user),
+    )
+    # The reference to ``source`` lets the leader fetch it until the call has completed.
+    return OpsPlan((op,), partial(_render, source), confined=not source.declares_keys)
+
+
+def check_read_only(no_writes: bool) -> None:
+    """Raise ``RedisError`` unless the script or function has the ``no-writes`` flag, which commands
+    such as ``FCALL_RO`` require.
+    """
+    if not no_writes:
+        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
+
+
+def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
+    """Build the plan for the usual form of ``EVALSHA`` from a client on the fast path.
+
+    This is several times faster than ``dispatch.plan``, and has the same result.
+
+    Returns:
+        The plan, or None if the call is invalid, needs an ACL or routing check, spans groups, or is
+        the first call of the script on this node.
+    """
+    backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
+    if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
+        return None
+    source, keys = backend.service.scripts.find(args[1]), args[3 : 3 + count]
+    if source is None or source.crossing or not backend.cluster_version:
+        return None
+    if source.declares_keys is None:  # checking the source counts toward the iteration's budget
+        return None
+    for key in keys:
+        if key < b"\1" or len(key) > backend.max_key_bytes:
+            return None
+    if count > 1 and not backend.in_one_group(keys):
+        return None
+    return plan_eval(session, source, args, count, False)
+
+
+def plan_keyspace_command(session: Session, args: list[bytes]) -> OpsPlan:
+    """Build the plan for a command such as ``KEYS`` inside ``MULTI``.
+
+    The command is evaluated as if a script had called it, so that it sees the transaction's writes.
+    """
+    user = session.user
+    op = Eval(
+        b"",
+        b"",
+        crosses_groups=True,
+        args=tuple(args),
+        database=session.database,
+        resp3=session.resp3,
+        user=b"" if user.unrestricted else _rules_of(user),
+    )
+    return OpsPlan((op,), partial(_render, None), confined=True)
+
+
+def _rules_of(user: User) -> bytes:
+    """Encode the name and the permissions of ``user``, without its passwords."""
+    return pack(User(user.name, selectors=user.selectors))
+
+
+def _render(_source: Source | None, results: Sequence[Result]) -> Rendered:
+    result = results[0]
+    reply = (result if result.status is _OK else checked(result)).value or b""
+    return reply if len(reply) <= ZERO_COPY_BYTES else (b"", reply, b"")
+
+
+def check_numkeys(count: int, args: list[bytes]) -> int:
+    """Return ``count``, or raise ``RedisError`` if it is not a valid ``numkeys`` for ``args``."""
+    if count > len(args) - 3:
+        raise RedisError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise RedisError("ERR Number of keys can't be negative")
+    if count > MAX_KEYS:
+        raise LimitError(
+            f"ERR a script can declare at most {MAX_KEYS} keys, got {count}; pass the rest in ARGV"
+        )
+    return count
+
+
+def call_command(name: str, summary: str) -> CommandSpec:
+    """Return the declaration of a command that calls a script or function."""
+    flags = f"readonly {_CALL_FLAGS}" if name.endswith("_ro") else _CALL_FLAGS
+    return _command(
+        name, -3, flags, numkeys_at=2, max_args=MAX_ELEMENT_ARGS, values=1, summary=summary
+    )
+
+
+def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) -> Plan:
+    count, text = check_numkeys(integer_argument(args[2]), args), args[1]
+    if not by_sha:
+        check_size(session.backend, text)
+    source = session.backend.service.scripts.find(text.lower() if by_sha else sha_of(text))
+    if source is not None:
+        return plan_eval(session, source, args, count, read_only)
+    return PendingPlan(_eval_uncached(by_sha, read_only, session, args, count))
+
+
+def _eval_uncached(
+    by_sha: bool, read_only: bool, session: Session, args: list[bytes], count: int
+) -> Waiting[OpsPlan]:
+    if not by_sha:
+        source = yield from _load(session, args[1])
+        return plan_eval(session, source, args, count, read_only)
+    yield None  # the script may arrive from another node in this iteration
+    if (found := session.backend.service.scripts.find(args[1].lower())) is None:
+        raise RedisError(_NO_SCRIPT)
+    return plan_eval(session, found, args, count, read_only)
+
+
+for _name, _summary in (
+    ("eval", "Runs a Lua script."),
+    ("eval_ro", "Runs a read-only Lua script."),
+    ("evalsha", "Runs a cached Lua script."),
+    ("evalsha_ro", "Runs a cached read-only Lua script."),
+):
+    call_command(_name, _summary)(partial(_eval, "sha" in _name, _name.endswith("_ro")))
+
+
+# -- the script cache
+
+
+@_command(
+    "script",
+    -2,
+    "noscript",
+    max_args=MAX_NAMES,
+    values=2,
+    subcommands={"exists": -3, "flush": -2, "kill": 2, "load": 3},
+    options="LOAD EXISTS FLUSH KILL",
+    summary="Manages the cache of Lua scripts.",
+)
+def script(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``SCRIPT LOAD | EXISTS | FLUSH | KILL``."""
+    name = args[1].upper()
+    if name == b"LOAD":
+        return PendingPlan(_script_load(session, args[2]))
+    if name == b"EXISTS":
+        return PendingPlan(_script_exists(session, args[2:]))
+    if name == b"KILL":
+        raise RedisError("NOTBUSY No scripts in execution right now.")
+    check_flush(args[2:], "ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    return _script_flush(session)
+
+
+def _script_load(session: Session, code: bytes) -> Waiting[bytes]:
+    source = yield from _load(session, code)
+    # Send the script to the other nodes before the reply, because the client may call it there.
+    yield None
+    yield None
+    return bulk(source.sha)
+
+
+def _script_exists(session: Session, shas: Sequence[bytes]) -> Waiting[bytes]:
+    yield None  # a script may arrive from another node in this iteration
+    return array(integer(sha.lower() in session.backend.service.scripts) for sha in shas)
+
+
+def _script_flush(session: Session) -> Steps:
+    """Flush the script cache. Inside ``MULTI``, this runs after the commit, like any ``Steps``."""
+    session.backend.service.scripts.flush()
+    yield None
+    return OK

@@ -1,0 +1,21 @@
+"""The Redis protocol (RESP2 and RESP3).
+
+The commands of a pipeline are submitted together, as one batch per group.
+
+- ``server``: the listener and its connections.
+- ``connection``: turns a client's commands into batches, and results into replies.
+- ``parser``, ``replies``: request parsing, and encoding of replies and errors.
+- ``fastpath``: integration with the C fast path.
+- ``dispatch``: validates a command and returns its plan (its reply, or the work that produces it).
+- ``plans``: the return types of command handlers.
+- ``session``: per-client state.
+- ``permissions``: the permissions that each command requires.
+- ``backend``: the node interface that command handlers use.
+- ``internal_client``: an in-process client for commands that arrive over HTTP.
+- ``commands``: the command handlers.
+- ``scripting``: Lua scripts and functions.
+"""
+
+from raftcache.compat.redis.server.server import RespServer
+
+__all__ = ["RespServer"]

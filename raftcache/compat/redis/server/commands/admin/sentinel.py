@@ -1,0 +1,271 @@
+"""Redis Sentinel emulation, which gives failover to clients that use a single server.
+
+Every node also acts as a Sentinel, and a healthy node reports itself as the master of any service
+name. When that node fails, the client queries the next Sentinel in its list. A node that cannot
+serve requests reports another node as the master. It publishes no failover events, because it may
+itself be partitioned from the cluster.
+
+See https://redis.io/docs/latest/develop/reference/sentinel-clients/.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.cache.ops import Count, Result, Status
+from raftcache.cluster.messages import Publication
+from raftcache.cluster.service import submit_to_groups
+from raftcache.compat.redis.commands.spec import CONNECTION, CommandSpec
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.admin.cluster import node_id
+from raftcache.compat.redis.server.plans import Plan
+from raftcache.compat.redis.server.replies import (
+    NULL_ARRAY,
+    RedisError,
+    array,
+    bulk,
+    encode,
+    mapping,
+    simple,
+)
+from raftcache.compat.redis.server.session import Session
+
+_command = partial(CommandSpec, "sentinel")
+
+DEFAULT_NAME: Final = "mymaster"
+"""Default service name in ``SENTINEL MASTERS``, as used in most examples."""
+SWITCH_MASTER: Final = b"+switch-master"
+EVENT_CHANNELS: Final = frozenset(
+    b"""
+    +switch-master switch-master +reset-master +redirect-to-master +monitor -monitor +set +reboot
+    +sdown -sdown +odown -odown +tilt -tilt +role-change -role-change +slave +replica
+    +sentinel -dup-sentinel +sentinel-address-switch +sentinel-address-update
+    +sentinel-invalid-addr +new-epoch +vote-for-leader +config-update-from +try-failover
+    +elected-leader +selected-slave +promoted-slave +convert-to-slave +fix-slave-config
+    +slave-reconf-sent +slave-reconf-sent-be -slave-reconf-sent-timeout +slave-reconf-inprog
+    +slave-reconf-done +replica-reconf-done +failover-detected +failover-state-select-slave
+    +failover-state-send-slaveof-noone +failover-state-wait-promotion +failover-state-reconf-slaves
+    +failover-end +failover-end-for-timeout failover-end failover-end-for-timeout
+    -failover-abort-not-elected -failover-abort-no-good-slave -failover-abort-slave-timeout
+    """.split()
+)
+"""Sentinel's event channels, including the alternative spellings that client libraries use.
+
+A node publishes only ``+switch-master``. Clients may not publish on any of these channels, because
+client libraries trust the messages on all of them.
+"""
+CHECK_INTERVAL_S: Final = 0.5
+"""Interval between checks for failed nodes, while any client subscribes to failover events."""
+_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,200}")
+"""Valid service names. Spaces are excluded because they separate the fields of an event."""
+_NO_SUCH_MASTER: Final = "ERR No such master with that name"
+
+
+class FailoverAnnouncer:
+    """Publisher of ``+switch-master`` events, which name a failed node and its replacement.
+
+    To a partitioned node, all other nodes appear to have failed. A peer's failure is therefore
+    announced only if both of these conditions hold:
+
+    - The peer was disconnected at two consecutive checks, and this node was ready at both.
+    - After the second check, this node has reached a majority in each group that it hosts.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._subscriptions = backend.service.channels.subscriptions
+        self._known: frozenset[str] = frozenset()
+        """The nodes that are monitored for failure.
+
+        A node is added when it is seen connected, and removed when its failure is announced.
+        """
+        self._missed: frozenset[str] = frozenset()
+        """Monitored nodes that were disconnected at the previous check.
+
+        The set is empty if the local node was not ready at that check, because the local node may
+        then have been the one that was partitioned.
+        """
+        self._running = False
+
+    def names(self) -> list[str]:
+        """Return the known Sentinel service names.
+
+        A node accepts any service name. However, some clients look for their service name in the
+        reply to ``SENTINEL MASTERS``, which lists these names.
+        """
+        service = self._backend.service
+        known = {DEFAULT_NAME: None, service.status().cluster: None}
+        return [*known, *(name for name in service.names if name not in known)]
+
+    def start(self) -> None:
+        """Start checking for failed nodes. Checking stops when there are no more subscribers."""
+        if not self._running:
+            self._running = True
+            self._known, self._missed = _connected_nodes(self._backend), frozenset()
+            self._backend.call_later(CHECK_INTERVAL_S, self._check_nodes)
+
+    def _check_nodes(self) -> None:
+        self._running = self._subscriptions.receivers(Publication(SWITCH_MASTER, b"")) > 0
+        if not self._running:
+            return
+        self._backend.call_later(CHECK_INTERVAL_S, self._check_nodes)
+        service, connected = self._backend.service, _connected_nodes(self._backend)
+        self._known |= connected
+        missed, previous = self._known - connected, self._missed
+        self._missed = missed if service.not_ready_reason() is None else frozenset()
+        if failed := self._missed & previous:
+            groups = [group.id for group in service.status().groups] or [0]
+            deadline = service.now() + CHECK_INTERVAL_S
+            submit_to_groups(
+                service, Count(), groups, deadline, partial(self._on_quorum_check, failed)
+            )
+
+    def _on_quorum_check(self, failed: frozenset[str], results: Sequence[Result]) -> None:
+        """Announce the failure of the ``failed`` nodes, unless this node may itself be partitioned.
+
+        Args:
+            results: The result of one read in each group that this node hosts. If any read failed,
+                this node may be partitioned, so nothing is announced.
+        """
+        if all(result.status is Status.OK for result in results):
+            for tls in (False, True):
+                self._announce(failed & self._known, tls)
+            self._known -= failed
+
+    def _announce(self, failed: frozenset[str], tls: bool) -> None:
+        """Publish ``+switch-master`` for each ``failed`` node.
+
+        Args:
+            tls: If True, send events with TLS ports to the subscribers that use TLS. If False, send
+                events with plaintext ports to the other subscribers.
+        """
+        found, addresses = master(self._backend, tls), self._backend.addresses(tls)
+        if found is None:
+            return
+        subscribers = {each.subscriber for each in self._backend.sessions() if each.tls == tls}
+        for node in sorted(failed & addresses.keys()):
+            for name in self.names():
+                (host, port), (_, new_host, new_port) = addresses[node], found
+                text = f"{name} {host} {port} {new_host} {new_port}".encode()
+                self._subscriptions.deliver([Publication(SWITCH_MASTER, text)], only=subscribers)
+
+
+def _connected_nodes(backend: Backend) -> frozenset[str]:
+    return frozenset(x.id for x in backend.service.status().members if x.connected)
+
+
+def master(backend: Backend, tls: bool) -> tuple[str, str, int] | None:
+    """Return the name, host and port of the node to report as the Sentinel master.
+
+    This is the local node if it is ready to serve clients, and otherwise any connected node. Return
+    None if no such node has a Redis address.
+    """
+    service, addresses = backend.service, backend.addresses(tls)
+    if service.not_ready_reason() is None and service.name in addresses:
+        return service.name, *addresses[service.name]
+    for name in sorted(_connected_nodes(backend)):
+        if name != service.name and name in addresses:
+            return name, *addresses[name]
+    return None
+
+
+def role(session: Session) -> tuple[str, str, int]:
+    """Return this node's Redis role, and the host and port of its master.
+
+    The role is ``master``, with an empty address, unless this node is partitioned. A partitioned
+    node reports itself as a ``slave`` of another node, so that clients and proxies send their
+    writes elsewhere.
+    """
+    if not session.backend.service.is_isolated():
+        return "master", "", 0
+    _, host, port = master(session.backend, session.tls) or ("", "", 0)
+    return "slave", host, port
+
+
+def _describe_instance(
+    session: Session, name: str, found: tuple[str, str, int], flags: str
+) -> bytes:
+    addresses, (node, host, port) = session.backend.addresses(session.tls), found
+    fields: dict[str, str | int] = {
+        "name": name,
+        "ip": host,
+        "port": port,
+        "runid": node_id(node),
+        "flags": flags,
+        "link-pending-commands": 0,
+        "link-refcount": 1,
+        "last-ping-sent": 0,
+        "last-ok-ping-reply": 0,
+        "last-ping-reply": 0,
+        "down-after-milliseconds": 1000,
+        "info-refresh": 0,
+        "role-reported": "master",
+        "role-reported-time": 0,
+        "config-epoch": 0,
+        "num-slaves": 0,
+        "num-other-sentinels": len(addresses) - 1,
+        "quorum": len(addresses) // 2 + 1,
+        "failover-timeout": 1000,
+        "parallel-syncs": 1,
+    }
+    return mapping({key: bulk(str(x).encode()) for key, x in fields.items()}, session.resp3)
+
+
+@_command(
+    "sentinel",
+    -2,
+    CONNECTION,
+    secret_at=3,
+    subcommands={
+        "masters": 2,
+        "master": 3,
+        "get-master-addr-by-name": 3,
+        "sentinels": 3,
+        "replicas": 3,
+        "slaves": 3,
+        "ckquorum": 3,
+        "myid": 2,
+    },
+    summary="Describes the cluster to Sentinel clients.",
+)
+def sentinel(session: Session, args: list[bytes]) -> Plan:
+    backend, subcommand = session.backend, args[1].upper()
+    name = args[2].decode(errors="replace") if len(args) > 2 else DEFAULT_NAME
+    found, addresses = master(backend, session.tls), backend.addresses(session.tls)
+    if len(args) > 2:
+        if not _NAME.fullmatch(name):
+            if subcommand == b"GET-MASTER-ADDR-BY-NAME":
+                return NULL_ARRAY[session.resp3]
+            raise RedisError(_NO_SUCH_MASTER)
+        backend.service.names.add(name, session.user.name, f"{backend.run_id}:{session.client_id}")
+    match subcommand:
+        case b"GET-MASTER-ADDR-BY-NAME":
+            if found is None:
+                return NULL_ARRAY[session.resp3]
+            return encode([found[1].encode(), str(found[2]).encode()], session.resp3)
+        case b"MASTERS":
+            names = [] if found is None else backend.shared(FailoverAnnouncer).names()
+            return array(
+                [_describe_instance(session, each, found, "master") for each in names if found]
+            )
+        case b"MASTER":
+            if found is None:
+                raise RedisError(_NO_SUCH_MASTER)
+            return _describe_instance(session, name, found, "master")
+        case b"SENTINELS":
+            others = [
+                (x, *address) for x, address in addresses.items() if x != backend.service.name
+            ]
+            return array(_describe_instance(session, node_id(x[0]), x, "sentinel") for x in others)
+        case b"CKQUORUM":
+            usable = len(_connected_nodes(backend) | {backend.service.name})
+            if found is None or usable <= len(addresses) // 2 or backend.service.is_isolated():
+                raise RedisError("NOQUORUM This node cannot reach a majority of the cluster")
+            verdict = "Quorum and failover authorization can be reached"
+            return simple(f"OK {usable} usable Sentinels. {verdict}")
+        case b"MYID":
+            return bulk(node_id(backend.service.name).encode())
+    return array([])  # every node is a master, so there are no replicas

@@ -1,0 +1,54 @@
+"""Explanations for Redis commands that raftcache does not support, and a stub of ``MODULE``."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
+from raftcache.compat.redis.server.plans import Plan
+from raftcache.compat.redis.server.replies import (
+    EMPTY,
+    RedisError,
+)
+from raftcache.compat.redis.server.session import Session
+
+_command = partial(CommandSpec, "server")
+
+UNSUPPORTED_REASONS: Final = {
+    name: reason
+    for reason, names in {
+        "raftcache does not support swapping databases": "swapdb",
+        "raftcache manages persistence automatically": "save bgsave bgrewriteaof",
+        "raftcache manages replication automatically": "replicaof slaveof failover"
+        " psync sync replconf migrate restore-asking",
+        "not supported by raftcache": "debug lolwut pfdebug pfselftest",
+    }.items()
+    for name in names.split()
+}
+"""The explanation for each unsupported Redis command."""
+
+
+def unsupported_hint(name: bytes) -> str:
+    """Return a suffix for the unknown-command error that explains why ``name`` is unsupported.
+
+    The suffix is empty if ``name`` is not in ``UNSUPPORTED_REASONS``.
+    """
+    reason = UNSUPPORTED_REASONS.get(name[:128].decode(errors="replace").lower())
+    return "" if reason is None else f": {reason}"
+
+
+@_command(
+    "module",
+    -2,
+    SERVER,
+    secret_at=2,
+    subcommands={"list": 2, "load": -3, "loadex": -3, "unload": 3},
+    admin="list load loadex unload",
+    summary="Lists the loaded modules, of which there are none.",
+)
+def module(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``MODULE``. ``LIST`` returns an empty array, and other subcommands fail."""
+    if args[1].upper() == b"LIST":
+        return EMPTY
+    raise RedisError("ERR raftcache does not support modules")

@@ -1,0 +1,143 @@
+"""The commands of a transaction that run after its commit.
+
+``PUBLISH`` must not take effect before the transaction does. Commands such as ``CONFIG SET`` and
+``PUBSUB`` wait for other nodes, so they cannot be a part of the atomic operation. All of them run
+in order once the transaction has been applied, and not at all otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from itertools import groupby
+from operator import add
+from typing import Any
+
+from raftcache.cache.ops import Eval, Result
+from raftcache.cluster.messages import Publication
+from raftcache.compat.redis.scripting.outcomes import Outcome, complete_outcomes
+from raftcache.compat.redis.server.commands.pubsub import publish_messages
+from raftcache.compat.redis.server.plans import ChainedPlan, OpsPlan, Plan, Steps
+from raftcache.compat.redis.server.replies import DelayedError, RedisError, Rendered, error, integer
+from raftcache.compat.redis.server.session import Session
+
+
+class PublishingPlan(OpsPlan):
+    """The plan of a transaction that defers only ``PUBLISH`` commands until after its commit.
+
+    Such a transaction shares a batch with the other commands of its pipeline. Its messages are
+    published together with those of scripts, after the batch is applied and before the replies are
+    sent.
+    """
+
+    __slots__ = ("_messages", "_placeholder", "_reply")
+
+    def __init__(self, plan: OpsPlan, messages: list[Publication], placeholder: bytes) -> None:
+        self._reply = _ExecReply(plan)
+        super().__init__(plan.ops, self._reply.render, plan.confined)
+        self._messages, self._placeholder = messages, placeholder
+
+    def record(self, session: Session, results: Sequence[Result]) -> None:
+        """Add the Pub/Sub messages to ``session.script_outcomes`` if the transaction was
+        applied.
+        """
+        reply = self._reply
+        try:
+            parts = reply.plan.reply(results).split(self._placeholder)
+        except RedisError:
+            return
+        if len(parts) > 1:
+            reply.parts = parts
+            outcome = Outcome(self._messages, replies=reply.counts)
+            session.script_outcomes.append((self.ops[0], outcome))
+
+
+class _ExecReply:
+    """The builder of the ``EXEC`` reply for a transaction that publishes Pub/Sub messages."""
+
+    def __init__(self, plan: OpsPlan) -> None:
+        self.plan = plan
+        self.parts: list[bytes] = []
+        """The ``EXEC`` reply, split at the positions of the ``PUBLISH`` replies.
+
+        It is empty unless the transaction was applied.
+        """
+        self.counts: list[bytes] = []
+
+    def render(self, results: Sequence[Result]) -> Rendered:
+        if not self.parts:
+            return self.plan.render(results)
+        return b"".join(map(add, self.parts[:-1], self.counts)) + self.parts[-1]
+
+
+class AfterCommit:
+    """The commands of one transaction that run after its commit, such as ``PUBLISH``.
+
+    Their replies are unknown until they have run, so the ``EXEC`` reply first holds a placeholder
+    for each.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._items: list[Publication | Steps | Eval] = []
+        self.placeholder = b""
+        """The temporary reply for a command that runs after the commit, or empty if there is no
+        such command.
+        """
+
+    def postpone(self, plan: Publication | Steps) -> bytes:
+        """Add a command that runs after the commit, and return the placeholder for its reply."""
+        self._items.append(plan)
+        self.placeholder = self.placeholder or integer(-self._session.random_int())
+        return self.placeholder
+
+    def add_script(self, op: Eval) -> None:
+        """Record the position of a script in the transaction, so that its Pub/Sub messages are
+        published in order.
+        """
+        self._items.append(op)
+
+    def combine(self, plan: Plan) -> Plan:
+        """Return the plan of ``EXEC``: the transaction's own ``plan``, followed by the commands
+        that run after the commit.
+        """
+        if not self.placeholder:
+            return plan
+        session = self._session
+        messages = [each for each in self._items if type(each) is Publication]
+        muted = session.reply_off or session.skip_next  # the reply is then never rendered
+        if type(plan) is OpsPlan and len(messages) == len(self._items) and not muted:
+            return PublishingPlan(plan, messages, self.placeholder)
+        return ChainedPlan(plan, self.run)
+
+    def run(self, reply: bytes) -> Steps:
+        """Run the commands, and return the ``EXEC`` reply with their replies filled in.
+
+        If the transaction was not applied, ``reply`` has no placeholders and nothing runs.
+        """
+        *before, last = reply.split(self.placeholder)
+        session, replies = self._session, list[bytes]()
+        for kind, group in groupby(self._items if before else (), type):
+            items: list[Any] = [*group]
+            if kind is Publication:
+                replies += yield from publish_messages(session, items)
+            elif kind is Eval:
+                scripts = {*map(id, items)}
+                count = sum(id(op) in scripts for op, _ in session.script_outcomes)
+                yield from complete_outcomes(session, count)
+            else:
+                for steps in items:
+                    replies.append((yield from _reply_of(steps)))
+        return b"".join(part + each for part, each in zip(before, replies, strict=True)) + last
+
+
+def _reply_of(steps: Steps) -> Generator[Any, Sequence[Result], bytes]:
+    try:
+        reply: Any = yield from steps
+        while not isinstance(reply, bytes):
+            reply = yield from reply
+    except RedisError as exc:
+        reply = error(str(exc))
+        if isinstance(exc, DelayedError):
+            yield exc.wait_s
+    assert isinstance(reply, bytes)
+    return reply

@@ -1,0 +1,416 @@
+"""Blocking commands: ``BLPOP`` and similar, and ``XREAD`` and ``XREADGROUP`` with ``BLOCK``.
+
+A client joins the wait queues at the leaders of its keys, which requires no log entry. If all its
+keys are in one group, that group's leader executes the command when an element arrives, and sends
+the result. Otherwise, the leader reserves the element and wakes the client, whose node attempts the
+nonblocking form of the command. If the attempt finds nothing, the client keeps its queue position
+and waits again. Pops have exactly-once semantics in both cases.
+
+A timeout, ``CLIENT UNBLOCK`` or the loss of a permission takes effect once no pop can be in
+progress. If a pop has already removed an element, the client receives that element instead.
+
+See ``compat.redis.blocking`` for the wait queues, ``cross_group`` for the attempts, and
+``cluster.routing.exactly_once`` for the exactly-once writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import Final, NamedTuple
+
+from raftcache.cache.ops import Atomic, Idempotent, Query, Result, Simple, Status
+from raftcache.cluster.batches import FinishCallback
+from raftcache.compat.redis.blocking.blocked_clients import Waiter
+from raftcache.compat.redis.blocking.wait_queues import memory_of
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec
+from raftcache.compat.redis.commands.blocking import WaitCondition, timeout_ms
+from raftcache.compat.redis.commands.lists import List, is_left, parse_mpop
+from raftcache.compat.redis.commands.plans import render_call
+from raftcache.compat.redis.commands.sorted_sets.members import SortedSetPopArgs
+from raftcache.compat.redis.commands.sorted_sets.sorted_set import SortedSet
+from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.commands.streams.ids import pack_id, parse_id
+from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED, parse_read
+from raftcache.compat.redis.commands.streams.stream import Stream
+from raftcache.compat.redis.server import permissions
+from raftcache.compat.redis.server.commands.keyspace.cross_group import (
+    NULL_REPLIES,
+    CommandAttempt,
+    SubSteps,
+)
+from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.replies import (
+    NULL_ARRAY,
+    UNAVAILABLE,
+    RedisError,
+    error,
+    join_chunks,
+)
+from raftcache.compat.redis.server.session import Session
+
+MAX_BLOCKING_KEYS: Final = 1024
+"""Maximum number of keys in a blocking command."""
+BLOCKED_BYTES: Final = 4096
+"""Memory overhead of a blocked command, excluding its arguments and wait queue entries."""
+MAX_TIMER_S: Final = 86_400.0
+"""Maximum delay of a single timer, because event loops reject arbitrarily long ones."""
+_UNBLOCKED: Final = error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+_AWAKE: Final = (Result(Status.OK),)
+
+
+def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
+    """Return the execution plan for a command that may block or span Raft groups, such as
+    ``BLPOP``.
+
+    This function is used only outside transactions and scripts.
+
+    Args:
+        planned: The plan to return if the command does not block and all its keys are in one group.
+    """
+    spec, arguments = COMMANDS_BY_NAME[args[0].lower().decode()], args[1:]
+    attempt = CommandAttempt(session, spec, arguments)
+    condition = _block_condition(spec, arguments) if "blocking" in spec.flags else None
+    if condition is not None and session.connection is not None:
+        if len(attempt.keys) > MAX_BLOCKING_KEYS:
+            raise RedisError(
+                f"ERR too many keys for a blocking command; the limit is {MAX_BLOCKING_KEYS}"
+            )
+        return attempt.start(BlockedCommand(session, spec, arguments, condition).steps())
+    return planned if session.backend.in_one_group(attempt.keys) else attempt.start(attempt.reply())
+
+
+class _BlockCondition(NamedTuple):
+    """The conditions under which a blocking command stops waiting.
+
+    Attributes:
+        timeout_ms: The timeout, or 0 to wait indefinitely.
+        kind: The number of the data type that the command waits for, such as ``List.number``.
+        takes: Maximum number of elements that the command consumes.
+    """
+
+    timeout_ms: int
+    kind: int
+    takes: int = 1
+
+
+def _block_condition(spec: CommandSpec, arguments: Sequence[bytes]) -> _BlockCondition | None:
+    """Return what the command waits for, or None if it does not block."""
+    match spec.name:
+        case "xread" | "xreadgroup":
+            read = parse_read(spec.name, arguments)
+            takes = min(read.limit or MAX_DELIVERED, MAX_DELIVERED) if spec.writes else 0
+            return (
+                None
+                if read.block_ms is None
+                else _BlockCondition(read.block_ms, Stream.number, takes)
+            )
+        case "blmpop":
+            return _BlockCondition(
+                timeout_ms(arguments[0]), List.number, parse_mpop(arguments[1:]).limit
+            )
+        case "bzmpop":
+            return _BlockCondition(
+                timeout_ms(arguments[0]),
+                SortedSet.number,
+                SortedSetPopArgs.parse(arguments[1:]).limit,
+            )
+        case "bzpopmin" | "bzpopmax":
+            return _BlockCondition(timeout_ms(arguments[-1]), SortedSet.number)
+        case "blmove":
+            is_left(arguments[2])
+            is_left(arguments[3])
+    return _BlockCondition(timeout_ms(arguments[-1]), List.number)
+
+
+class BlockedCommand:
+    """The state of a client's blocking command."""
+
+    def __init__(
+        self,
+        session: Session,
+        spec: CommandSpec,
+        arguments: list[bytes],
+        condition: _BlockCondition,
+    ) -> None:
+        self._session, self._backend = session, session.backend
+        self._spec, self._arguments, self._condition = spec, arguments, condition
+        self._expires_at = float("inf")
+        self._resume: FinishCallback | None = None
+        """Callback that resumes the blocked command, or None while the command is not waiting."""
+        self._waiter: Waiter | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._unblocked: bytes | None = None
+        """The reply requested by ``CLIENT UNBLOCK``, if any."""
+        self._pop: FinishCallback | None = None
+        """The completion callback of the write that this command submitted last, or None.
+
+        If the client disconnects, the callback is passed to ``Service.note_disconnect`` to identify
+        the write. The write is then canceled if it is still waiting for a leader.
+        """
+
+    # -- external events
+
+    def unblock(self, *, with_error: bool) -> None:
+        """Unblock the client with an error or a timeout reply, for ``CLIENT UNBLOCK``.
+
+        If a pop or read is already in progress and finds elements, the client receives those
+        instead.
+        """
+        self._unblocked = _UNBLOCKED if with_error else NULL_ARRAY[self._session.resp3]
+        self._interrupt()
+
+    def users_changed(self) -> None:
+        """Unblock the client if it is no longer allowed to run its command."""
+        if self._denial_reply() is not None:
+            self._interrupt()
+
+    def _denial_reply(self) -> bytes | None:
+        session, name = self._session, self._spec.name.upper().encode()
+        if not self._backend.context.access.current:
+            return error(UNAVAILABLE)
+        denial = permissions.denial_of(
+            session.user, TABLE[name], [name, *self._arguments], session.database
+        )
+        return denial and error(f"NOPERM {permissions.denial_message(session.user, denial)}")
+
+    def on_closing(self) -> None:
+        """Wake the command because the client has disconnected or the connection is closing."""
+        if self._pop is not None and not self.has_client():
+            self._backend.service.note_disconnect(self._pop)
+        self._interrupt()
+
+    def has_client(self) -> bool:
+        """Return whether the client can still receive a reply."""
+        connection = self._session.connection
+        return connection is not None and not connection.disconnected
+
+    # -- steps
+
+    def steps(self) -> Steps:
+        """Run the blocking command, and return its reply.
+
+        The command waits until it obtains elements, its timeout expires or the client is unblocked.
+        """
+        backend, since = self._backend, self._backend.service.wall()
+        if self._condition.timeout_ms:
+            self._expires_at = backend.now() + self._condition.timeout_ms / 1000
+        if self._condition.kind == Stream.number:
+            try:
+                reply = yield from self._read_first()
+            finally:
+                self._pop = None
+            if reply not in NULL_REPLIES:
+                return reply
+        awaited = self._awaited()
+        self._session.charge(BLOCKED_BYTES + memory_of(awaited) + sum(map(len, self._arguments)))
+        self._session.blocked = self
+        try:
+            while (outcome := (yield from self._wait(awaited, since))) is None:
+                pass
+            return outcome
+        finally:
+            self._session.blocked = self._pop = None  # both form reference cycles
+
+    def _wait(
+        self, awaited: Sequence[WaitCondition], since: float
+    ) -> Generator[DeferredPlan | None, Sequence[Result], bytes | None]:
+        """Join the wait queues of the command's keys, and stay in them until the command ends.
+
+        Returns:
+            The reply, or None if the client must join the queues again. That happens if an attempt
+            to pop found no element, because the next attempt needs a new idempotency sequence
+            number.
+        """
+        service, ops = self._backend.service, self._leader_ops()
+        pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
+        waits = service.waits
+        self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
+        try:
+            while True:
+                yield from self._sleep()
+                if self._backend.tick.exhausted:
+                    yield None
+                if waiter.result is not None or waiter.in_doubt:
+                    break
+                if (outcome := (yield from self._on_wakeup())) is not None:
+                    return outcome
+                if waiter.result is not None:
+                    break
+                waits.resume(waiter)
+        finally:
+            self._waiter = None
+            waits.end(waiter)
+            if pop is not None and waiter.delegate is None and not waiter.in_doubt:
+                service.exactly_once.release(pop)
+        results: Sequence[Result] = () if waiter.result is None else (waiter.result,)
+        if pop is None:
+            self._backend.context.access.check_lease()
+            if (denial := self._denial_reply()) is not None:
+                return denial  # nothing was consumed, so the entries can be withheld
+        elif waiter.in_doubt:
+            resolve = partial(service.exactly_once.resolve, pop, awaited[0].key, self.has_client)
+            results = yield DeferredPlan(lambda _, finish: resolve(finish))
+        reply = join_chunks(render_call(results)) if results else None
+        return None if reply in NULL_REPLIES else reply
+
+    def _leader_ops(self) -> Mapping[int, Idempotent | Query]:
+        """Return the operations that the groups' leaders may execute for the blocked client, by
+        group.
+
+        The result is empty for a pop on keys of several groups, because each leader could remove an
+        element.
+        """
+        attempt, service = self._attempt(), self._backend.service
+        groups = service.topology.slots.groups_of(attempt.keys)
+        if self._spec.writes:
+            if len(set(groups)) > 1:
+                return {}
+            return {groups[0]: service.exactly_once.wrap(attempt.make_op(*self._arguments))}
+        read = parse_read(self._spec.name, self._arguments)
+        streams: dict[int, list[tuple[bytes, bytes]]] = {}
+        for group, name, after in zip(groups, read.keys, read.ids, strict=True):
+            streams.setdefault(group, []).append((name, after))
+        head = self._arguments[: -2 * len(groups)]
+        ops = {
+            group: attempt.make_op(*head, *chain(*zip(*pairs, strict=True)))
+            for group, pairs in streams.items()
+        }
+        return {group: op for group, op in ops.items() if isinstance(op, Query)}
+
+    def _on_wakeup(self) -> SubSteps[bytes | None]:
+        """Retry the blocked command after it has been woken.
+
+        There is no retry if the client has disconnected, has been unblocked or has lost its
+        permission.
+
+        Returns:
+            The reply, or None if the client must keep waiting.
+        """
+        session, attempt = self._session, self._attempt()
+        if self._closing:
+            return self._abandon()
+        if self._unblocked is not None:
+            return self._unblocked
+        self._backend.context.access.check_lease()
+        if (denial := self._denial_reply()) is not None:
+            return denial
+        timed_out, null = self._backend.now() >= self._expires_at, NULL_ARRAY[session.resp3]
+        if timed_out and self._condition.kind == Stream.number:
+            return null
+        if timed_out:  # the keys have not yet been confirmed to be empty
+            found = yield from attempt.probe([each.key for each in self._awaited()])
+            if all(each.status is Status.NOT_FOUND for each in found):
+                return null
+            if self._closing:
+                return self._abandon()
+        reply = yield from attempt.reply()
+        return reply if reply not in NULL_REPLIES else null if timed_out else None
+
+    def _abandon(self) -> bytes:
+        """Close the connection without a reply, because a null reply would report empty keys."""
+        self._session.closing = True
+        return b""
+
+    @property
+    def _closing(self) -> bool:
+        connection = self._session.connection
+        return connection is None or connection.disconnected or connection.input_stopped
+
+    def _attempt(self) -> CommandAttempt:
+        if not self._spec.writes:
+            return CommandAttempt(self._session, self._spec, self._arguments)
+        return _BlockedAttempt(self, self._session, self._spec, self._arguments)
+
+    def pop(self, op: Simple | Atomic, finish: FinishCallback) -> None:
+        """Submit ``op`` with exactly-once semantics."""
+        self._pop = self._backend.service.exactly_once.write(op, self.has_client, finish)
+
+    # -- wait conditions
+
+    def _read_first(self) -> SubSteps[bytes]:
+        """Make the first attempt of a blocking ``XREAD`` or ``XREADGROUP``, and return its reply.
+
+        The special IDs ``$`` and ``+`` of ``XREAD`` refer to the end of a stream, which moves while
+        the client waits. They are therefore resolved to the stream's last ID just before this
+        attempt, and later attempts use the resolved IDs.
+        """
+        read = parse_read(self._spec.name, self._arguments)
+        indexes = [i for i, text in enumerate(read.ids) if text in (b"$", b"+")]
+        resolved = [*self._arguments]
+        if indexes and not self._spec.writes:
+            ids = yield from self._attempt().last_ids([read.keys[i] for i in indexes])
+            for index, last in zip(indexes, ids, strict=True):
+                resolved[index - len(read.ids)] = last
+        reply = yield from self._attempt().reply()
+        self._arguments = resolved
+        return reply
+
+    def _awaited(self) -> list[WaitCondition]:
+        keys, kind = self._attempt().keys, self._condition.kind
+        if kind != Stream.number:
+            moves = self._spec.cross_group == "move"
+            return [WaitCondition(key, kind) for key in (keys[:1] if moves else keys)]
+        read = parse_read(self._spec.name, self._arguments)
+        if self._spec.writes:
+            return [WaitCondition(key, kind, group=read.group) for key in keys]
+        ids = map(parse_id, read.ids)
+        return [WaitCondition(key, kind, pack_id(x)) for key, x in zip(keys, ids, strict=True)]
+
+    # -- suspension
+
+    def _sleep(self) -> SubSteps[None]:
+        started_at = self._backend.now()
+        yield DeferredPlan(self._suspend)
+        self._session.blocked_s += self._backend.now() - started_at
+
+    def _suspend(self, _deadline: float, resume: FinishCallback) -> None:
+        self._resume = resume
+        woken = self._waiter is not None and self._waiter.paused
+        if woken or self._closing or self._unblocked or self._denial_reply() is not None:
+            self._interrupt()
+        elif self._condition.timeout_ms:
+            self._on_timer()
+
+    def _on_timer(self) -> None:
+        """Wake the command at its timeout. Restart the timer if it has fired early."""
+        remaining_s = self._expires_at - self._backend.now()
+        if remaining_s > 0:
+            remaining_s = min(max(remaining_s, 0.001), MAX_TIMER_S)
+            self._timer = self._backend.call_later(remaining_s, self._on_timer)
+        else:
+            self._interrupt()
+
+    def _interrupt(self) -> None:
+        """Wake the blocked command once no group leader can still pop an element on its behalf."""
+        if self._waiter is not None:
+            self._backend.service.waits.interrupt(self._waiter)
+
+    def _wake(self) -> None:
+        resume, self._resume = self._resume, None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if resume is not None:
+            resume(_AWAKE)
+
+
+class _BlockedAttempt(CommandAttempt):
+    """One attempt to pop or claim elements for a blocked client, submitted with exactly-once
+    semantics.
+    """
+
+    def __init__(
+        self,
+        blocked: BlockedCommand,
+        session: Session,
+        spec: CommandSpec,
+        arguments: Sequence[bytes],
+    ) -> None:
+        super().__init__(session, spec, arguments)
+        self._blocked = blocked
+
+    def submit(self, op: Simple | Atomic, finish: FinishCallback) -> None:
+        self._blocked.pop(op, finish)

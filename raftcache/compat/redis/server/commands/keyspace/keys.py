@@ -1,0 +1,177 @@
+"""Generic key commands that involve several groups or the state of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from raftcache.cache.ops import (
+    Clear,
+    Count,
+    Delete,
+    Frequency,
+    Get,
+    Result,
+    RevokeRefreshLeases,
+    Status,
+)
+from raftcache.cache.types.integers import parse_integer
+from raftcache.compat.redis.commands.arguments import (
+    check_flush,
+)
+from raftcache.compat.redis.commands.keys import render_found_count, sum_replies
+from raftcache.compat.redis.commands.spec import (
+    ALL_KEYS,
+    KEY_OF_SUBCOMMAND,
+    MAX_KEYS,
+    READ,
+    CommandSpec,
+)
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.keyspace.scan import delete_all
+from raftcache.compat.redis.server.permissions import log_change
+from raftcache.compat.redis.server.plans import InGroups, OpsPlan, Plan, Steps
+from raftcache.compat.redis.server.replies import (
+    NULL,
+    OK,
+    ONE,
+    ZERO,
+    RedisError,
+    bulk,
+    checked,
+    checked_any_type,
+    integer,
+)
+from raftcache.compat.redis.server.session import Session
+
+_command = partial(CommandSpec, "generic")
+
+
+@_command(
+    "del",
+    -2,
+    "write",
+    keys_at=ALL_KEYS,
+    max_args=MAX_KEYS,
+    join=sum_replies,
+    key_flags="RM delete",
+    summary="Deletes keys.",
+)
+@_command(
+    "unlink",
+    -2,
+    "write fast",
+    keys_at=ALL_KEYS,
+    max_args=MAX_KEYS,
+    join=sum_replies,
+    key_flags="RM delete",
+    summary="Deletes keys, like DEL.",
+)
+def delete(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``DEL`` and ``UNLINK``.
+
+    Outside a transaction, ``transactions.standalone`` makes the deletions atomic.
+    """
+    return OpsPlan(tuple(Delete(key) for key in args[1:]), render_found_count)
+
+
+# -- keyspace-wide commands
+
+
+@_command("dbsize", 1, READ, summary="Returns the number of keys in the database.")
+def dbsize(session: Session, args: list[bytes]) -> Steps:
+    """Handle ``DBSIZE``. The count of each group is linearizable, but their sum is not atomic."""
+    results = yield InGroups(Count(session.database), session.groups())
+    return integer(sum(checked(each).number for each in results))
+
+
+@_command(
+    "flushall",
+    -1,
+    "write",
+    acl="+dangerous",
+    any_key={"": "write"},
+    summary="Deletes all keys in all databases.",
+)
+def flushall(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``FLUSHALL``. Each group is flushed independently."""
+    check_flush(args[1:])
+    return _flush(session, -1)
+
+
+@_command(
+    "flushdb",
+    -1,
+    "write",
+    acl="+dangerous",
+    any_key={"": "write"},
+    summary="Deletes all keys in the database.",
+)
+def flushdb(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``FLUSHDB``. Each group is flushed independently.
+
+    A group is flushed atomically if all its keys belong to the selected database. Otherwise, the
+    database's keys in that group are deleted one by one.
+    """
+    check_flush(args[1:])
+    return _flush(session, session.database)
+
+
+def _flush(session: Session, database: int) -> Steps:
+    log_change(session, "flushall" if database < 0 else "flushdb")
+    groups = session.groups(recently=True)
+    for group, result in zip(groups, (yield InGroups(Clear(database), groups)), strict=True):
+        if checked(result).status is Status.PRECONDITION_FAILED:
+            if database == 0:  # only keys of this database can have a refresh lease
+                checked((yield InGroups(RevokeRefreshLeases(b""), (group,)))[0])
+            yield from delete_all(group, database)
+    return OK
+
+
+# -- introspection
+
+
+@_command(
+    "object",
+    -2,
+    "readonly",
+    keys_at=KEY_OF_SUBCOMMAND,
+    subcommands={"encoding": 3, "freq": 3, "idletime": 3, "refcount": 3},
+    summary="Inspects the value of a key.",
+)
+def object_(session: Session, args: list[bytes]) -> Plan:
+    name, resp3 = args[1].upper(), session.resp3
+    if name == b"FREQ":
+        return OpsPlan((Frequency(args[2]),), partial(_render_frequency, session.backend, resp3))
+
+    def render(results: Sequence[Result]) -> bytes:
+        value = checked_any_type(results[0]).value
+        if value is None:
+            return NULL[resp3]
+        if name == b"ENCODING":
+            is_string = results[0].status is Status.OK
+            return bulk(encoding_of(value) if is_string else value.split()[0])
+        return ONE if name == b"REFCOUNT" else ZERO
+
+    return OpsPlan((Get(args[2]),), render)
+
+
+def _render_frequency(backend: Backend, resp3: bool, results: Sequence[Result]) -> bytes:
+    """Return the reply to ``OBJECT FREQ``. As in Redis, a new key has the frequency 5."""
+    result = checked(results[0])
+    if result.status is Status.NOT_FOUND:
+        return NULL[resp3]
+    if not (result.number or backend.service.status().policy.endswith("lfu")):
+        raise RedisError(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
+            " that when switching between policies at runtime LRU and LFU data will take some time"
+            " to adjust."
+        )
+    return integer(result.number + 4)
+
+
+def encoding_of(value: bytes) -> bytes:
+    """Return the ``OBJECT ENCODING`` that Redis would use for a string."""
+    if parse_integer(value) is not None:
+        return b"int"
+    return b"embstr" if len(value) <= 44 else b"raw"

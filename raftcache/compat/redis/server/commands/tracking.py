@@ -1,0 +1,652 @@
+"""Client-side caching with ``CLIENT TRACKING``.
+
+See https://redis.io/docs/latest/develop/reference/client-side-caching/.
+
+Key changes are reported by ``compat.redis.pubsub.changefeed``, while reads may be served by any
+replica. A change notification and the result of a read can therefore arrive in either order. Two
+rules prevent a client from caching a stale value forever:
+
+- A key is registered for tracking before its read is submitted.
+- If a key changes during a read, the invalidation is sent after the reply.
+
+A client may therefore receive an invalidation for a change that its read already reflects, which
+costs one extra read.
+
+While an invalidation is delayed, the client may still use a copy from an earlier read. If a command
+blocks or takes longer than ``MAX_DEFERRAL_S``, the invalidation is therefore sent both before and
+after the reply.
+
+As in Redis, the invalidation for a client's own write directly follows the reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import Any, Final
+
+from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Delete,
+    Execute,
+    Expire,
+    Incr,
+    Result,
+    Set,
+    SetMany,
+    Status,
+)
+from raftcache.cluster.messages import Interest
+from raftcache.cluster.watch.prefixes import PrefixIndex
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
+from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
+from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.pubsub import FEEDS_UNAVAILABLE, INVALIDATIONS
+from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.replies import (
+    NULL,
+    OK,
+    QUEUED,
+    RedisError,
+    array,
+    bulk,
+    checked,
+    integer,
+    mapping,
+    push_message,
+)
+from raftcache.compat.redis.server.session import Session
+from raftcache.runtime.buggify import buggify
+
+MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
+"""Maximum memory for the keys tracked on a node, further capped at 25% of ``max_memory_clients``.
+
+When it is exceeded, the oldest keys are invalidated.
+"""
+KEY_BYTES: Final = 350
+READER_BYTES: Final = 50
+"""Memory overheads of key tracking.
+
+``KEY_BYTES`` is counted for each tracked key, in addition to the length of its name.
+``READER_BYTES`` is counted for each client that tracks the key.
+"""
+PREFIX_BYTES: Final = 400
+"""Memory overhead per tracked prefix, excluding its length."""
+MAX_PREFIXES: Final = 256
+"""Maximum number of prefixes per client."""
+MAX_OWN_CHANGES: Final = 1024
+MAX_OWN_VERSIONS: Final = 16
+"""Limits on the writes that are remembered for a ``NOLOOP`` client.
+
+``MAX_OWN_CHANGES`` limits the keys, and ``MAX_OWN_VERSIONS`` the versions per key. Each of the
+client's writes is remembered until its change notification arrives, so that the invalidation can be
+suppressed. Beyond these limits, the client receives invalidations for its own writes.
+"""
+MAX_DEFERRAL_S: Final = 0.25
+"""Maximum time for which an invalidation is delayed.
+
+An invalidation is delayed while the client has a command in progress on the same key.
+"""
+_OPTIONS: Final = (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")
+_ALWAYS_WRITING: Final = (Set, Incr, Append, Expire)
+"""Operation types whose result contains the key's new version if the operation succeeded."""
+_MODE_SWITCH_ERROR: Final = (
+    "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it"
+    " with a different mode."
+)
+
+
+class TrackingTable:
+    """A node's table of tracked keys and prefixes. Implements ``changefeed.KeyListener``."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._feeds = backend.service.feeds
+        self.trackers: dict[int, Tracker] = {}
+        """The tracking clients, by client ID."""
+        self.readers: OrderedDict[bytes, dict[int, None]] = OrderedDict()
+        """IDs of the clients that have read each key since its last change.
+
+        Some may have disconnected. As in Redis, all databases share one namespace.
+        """
+        self._bytes = 0
+        self._limit = backend.limits.max_memory_clients // 4
+        backend.service.client_memory.sources.append(lambda: self._bytes)
+        self.prefixes: PrefixIndex[Tracker] = PrefixIndex()
+        """The clients that track each prefix."""
+
+    def add(self, tracker: Tracker) -> None:
+        """Register a tracking client, or add the new prefixes of a registered one."""
+        self.trackers[tracker.session.client_id] = tracker
+        for prefix in tracker.prefixes:
+            self.prefixes.add(prefix, tracker)
+        self._feeds.key_listeners[self] = None
+
+    def remove(self, tracker: Tracker) -> None:
+        """Unregister a tracking client and its prefixes."""
+        del self.trackers[tracker.session.client_id]
+        for prefix in tracker.prefixes:
+            self.prefixes.remove(prefix, tracker)
+        if not self.trackers:
+            del self._feeds.key_listeners[self]
+            self.readers, self._bytes = OrderedDict(), 0
+
+    def track(self, name: bytes, client_id: int) -> None:
+        """Register a client for an invalidation at the next change of the key ``name``."""
+        if name not in self.readers:
+            self.readers[name] = {}
+            self._bytes += KEY_BYTES + len(name)
+        if client_id not in self.readers[name]:
+            self.readers[name][client_id] = None
+            self._bytes += READER_BYTES
+        while self._bytes > min(MAX_TRACKED_BYTES, self._limit):
+            oldest = next(iter(self.readers))
+            for tracker in self._take_readers(oldest):
+                tracker.invalidate([oldest])
+
+    def untrack(self, name: bytes, client_id: int) -> bool:
+        """Stop tracking a key for a client, and return whether it was tracked."""
+        readers = self.readers.get(name, {})
+        if client_id not in readers:
+            return False
+        if len(readers) == 1:
+            self._take_readers(name)
+        else:
+            del readers[client_id]
+            self._bytes -= READER_BYTES
+        return True
+
+    def _take_readers(self, name: bytes) -> list[Tracker]:
+        readers = self.readers.pop(name)
+        self._bytes -= KEY_BYTES + len(name) + READER_BYTES * len(readers)
+        return [self.trackers[client_id] for client_id in readers if client_id in self.trackers]
+
+    def on_keys(self, keys: Sequence[bytes], version_of: Callable[[bytes], int]) -> None:
+        matched: dict[bytes, list[bytes]] = {}
+        for key in dict.fromkeys(keys):
+            name = name_of(key)
+            for tracker in self._take_readers(name) if name in self.readers else ():
+                if tracker.no_loop and tracker.is_own_write(key, version_of(key)):
+                    self.track(name, tracker.session.client_id)
+                else:
+                    tracker.invalidate([name])
+            for prefix in self.prefixes.prefixes_of(name):
+                matched.setdefault(prefix, []).append(key)
+        self._broadcast(matched, version_of)
+
+    def _broadcast(
+        self, matched: dict[bytes, list[bytes]], version_of: Callable[[bytes], int]
+    ) -> None:
+        """Send invalidations to the ``BCAST`` clients whose prefixes match changed keys.
+
+        Permissions are checked once per user, so additional connections add no work for keys that
+        the user may not access.
+
+        Args:
+            matched: The changed keys, by tracked prefix.
+        """
+        broadcast: dict[Tracker, list[bytes]] = {}
+        for prefix, keys in matched.items():
+            visible: dict[int, list[bytes]] = {}
+            for tracker in self.prefixes[prefix]:
+                user = tracker.session.user
+                if id(user) not in visible:
+                    visible[id(user)] = [
+                        x for x in keys if user.can_see(name_of(x), database_of(x))
+                    ]
+                for key in visible[id(user)]:
+                    if not (tracker.no_loop and tracker.is_own_write(key, version_of(key))):
+                        broadcast.setdefault(tracker, []).append(name_of(key))
+        for tracker, names in broadcast.items():
+            tracker.invalidate(names)
+
+    def on_all_keys(self) -> None:
+        self.readers, self._bytes = OrderedDict(), 0
+        for tracker in [*self.trackers.values()]:
+            tracker.invalidate_all()
+
+
+class Tracker:
+    """The tracking state of one client."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self._tracking = session.backend.shared(TrackingTable)
+        self.options: frozenset[bytes] = frozenset()
+        self.no_loop = False
+        self.prefixes: dict[bytes, None] = {}
+        self.prefix_bytes = 0
+        self.redirect: Session | None = None
+        """The ``REDIRECT`` target that receives this client's invalidations, or None if they are
+        not redirected.
+        """
+        self.broken = False
+        """Whether an invalidation could not be sent to the ``REDIRECT`` target.
+
+        This happens if the target has disconnected or is authenticated as a different user.
+        """
+        self.caching = False
+        """Whether ``CLIENT CACHING`` applies to the client's next command or transaction.
+
+        If so, its keys are tracked in ``OPTIN`` mode, and are not tracked in ``OPTOUT`` mode.
+        """
+        self._queued: list[tuple[CommandSpec, list[bytes], bool]] = []
+        """The commands of the open transaction, each with ``_tracks_reads`` when it was queued."""
+        self._reading: dict[bytes, bool] = {}
+        """The keys being read by the client's current commands. Without ``NOLOOP``, the keys being
+        written are included.
+
+        Each key maps to True if it has changed since the command was submitted.
+        """
+        self._untracked = False
+        """Whether the client's commands in progress flush a database, or use too many keys to track
+        individually.
+
+        If so, the client's whole cache is invalidated after the replies to those commands are sent.
+        """
+        self._writing: dict[bytes, None] = {}
+        """The keys being written by the client's current commands."""
+        self._overwritten: dict[int, list[bytes]] = {}
+        """The written keys that the client may have cached, by the command's position in the
+        batch.
+        """
+        self._observed: list[tuple[bytes, int]] = []
+        """Changes, as (key, version) pairs, that this ``NOLOOP`` client may have made itself.
+
+        A change is recorded here if its notification arrives while the client is writing the same
+        key. The results of the writes later show which of these changes were the client's own.
+        """
+        self._own_versions: dict[bytes, list[int]] = {}
+        """The versions that this ``NOLOOP`` client has written, by key.
+
+        A version is kept until its change notification arrives, so that the invalidation can be
+        suppressed.
+        """
+        self._max_own_key_bytes = 0
+        """Length of the longest key ever stored in ``_own_versions``."""
+        self._deferred: dict[bytes | None, None] = {}
+        """Changed keys whose invalidation is being delayed. None stands for all keys.
+
+        The delay ends when the client's commands in progress complete, or after ``MAX_DEFERRAL_S``.
+        """
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def memory_bytes(self) -> int:
+        """Memory used by this client's tracking state, in bytes.
+
+        The keys that the client has read are excluded, because ``TrackingTable`` accounts for them.
+        """
+        own_bytes = (KEY_BYTES + self._max_own_key_bytes) * len(self._own_versions)
+        return self.prefix_bytes + own_bytes + KEY_BYTES * len(self._reading)
+
+    def close(self) -> None:
+        """Turn tracking off for this client."""
+        self._take_deferred()
+        self._tracking.remove(self)
+        self.session.tracker = None
+
+    # -- command hooks
+
+    def before_command(
+        self, command: CommandSpec | None, args: list[bytes], plan: Plan, position: int
+    ) -> None:
+        """Record which keys a command reads or writes, before the command is executed.
+
+        Args:
+            command: The command's declaration, or None if the command is unknown.
+            position: The position of the command's reply among those of its batch.
+        """
+        if command is None:
+            self.caching = False
+            return
+        if plan == QUEUED:
+            if not self.session.dirty:
+                self._queued.append((command, args, self._tracks_reads))
+            return
+        if self.session.queue is not None or command.name == "client":
+            return
+        queued, self._queued = self._queued, []
+        if not (isinstance(plan, bytes) and plan.startswith(b"-")):
+            # ``CLIENT CACHING NO`` in a transaction has run by now, but earlier reads are cached.
+            commands = queued if command.name == "exec" else [(command, args, False)]
+            for spec, argv, track in commands:
+                with suppress(RedisError):
+                    should_track = track or self._tracks_reads
+                    self._register_keys(spec, spec.keys(argv), position, should_track)
+        if self._reading and buggify("all keys invalidated during a command"):
+            self._tracking.on_all_keys()
+        self.caching = False
+
+    @property
+    def _tracks_reads(self) -> bool:
+        return b"BCAST" not in self.options and self.caching == (b"OPTIN" in self.options)
+
+    def _register_keys(
+        self, command: CommandSpec, names: Sequence[bytes], position: int, should_track: bool
+    ) -> None:
+        client_id = self.session.client_id
+        flushes = command.name in ("flushall", "flushdb")
+        if flushes or len(self._reading) + len(self._writing) + len(names) > MAX_ATOMIC_KEYS:
+            self._untracked = True
+        elif command.reads or command.group == "scripting":
+            for name in names:
+                self._reading.setdefault(name, False)
+                if 0 in self._own_versions.get(
+                    name, ()
+                ):  # the next deletion may be another client's
+                    del self._own_versions[name]
+                if should_track:
+                    self._tracking.track(name, client_id)
+        elif "write" not in command.flags:
+            return
+        elif not self.no_loop:
+            for name in names:
+                self._reading.setdefault(name, False)
+                self._writing[name] = None
+                # Do not wait for the notification of the change, which may arrive after the reply.
+                if self._tracking.untrack(name, client_id):
+                    self._overwritten.setdefault(position, []).append(name)
+                    self._defer(name)
+        elif "blocking" not in command.flags:
+            self._writing.update(dict.fromkeys(names))
+
+    def after_commands(self, ops: Iterable[Any], results: Sequence[Result]) -> dict[int, bytes]:
+        """Send the invalidations that were delayed until the commands in progress completed.
+
+        The client receives them after the replies to those commands.
+
+        Returns:
+            The invalidations for the client's own writes, by reply position. The caller must send
+            each one after that reply.
+        """
+        self._take_deferred()
+        names = [name for name, changed in self._reading.items() if changed]
+        for key, version in (
+            _written_versions(ops, results) if self.no_loop and self._writing else ()
+        ):
+            self._max_own_key_bytes = max(self._max_own_key_bytes, len(key))
+            versions = self._own_versions.setdefault(name_of(key), [])
+            versions[:] = [*versions[-MAX_OWN_VERSIONS + 1 :], version]
+            if len(self._own_versions) > MAX_OWN_CHANGES:
+                del self._own_versions[next(iter(self._own_versions))]
+        observed, untracked = self._observed, self._untracked
+        self._reading, self._writing, self._observed, self._untracked = {}, {}, [], False
+        names += [name_of(key) for key, version in observed if not self.is_own_write(key, version)]
+        overwritten, self._overwritten = self._overwritten, {}
+        inline = self.session.resp3 and self.redirect in (None, self.session)
+        if not inline:
+            names += chain.from_iterable(overwritten.values())
+        if untracked or names:
+            self._send(None if untracked else names, after_replies=True)
+        return {
+            position: b"".join(_invalidation((name,)) for name in written)
+            for position, written in overwritten.items()
+            if inline
+        }
+
+    # -- invalidation
+
+    def is_own_write(self, key: bytes, version: int) -> bool:
+        """Return whether to suppress the invalidation because this client made the change.
+
+        If the client's write is still in progress, the decision is deferred until its result is
+        known.
+        """
+        if name_of(key) in self._writing:
+            self._observed.append((key, version))
+            self._defer(name_of(key))
+            return True
+        versions = self._own_versions.pop(name_of(key), [])
+        if version not in versions:
+            return False
+        if later := versions[versions.index(version) + 1 :]:
+            self._own_versions[name_of(key)] = later
+        return True
+
+    def invalidate(self, names: Sequence[bytes]) -> None:
+        """Send an invalidation for the keys ``names``.
+
+        For a key that the client is currently reading or writing, the invalidation is delayed until
+        after the reply.
+        """
+        immediate = []
+        for name in names:
+            if name in self._reading:
+                self._reading[name] = True
+            awaits_reply = self.session.blocked is None or name in self._writing
+            if self._untracked or (name in self._reading and awaits_reply):
+                self._defer(name)
+            else:
+                immediate.append(name)
+        if immediate:
+            self._send(immediate)
+
+    def _defer(self, name: bytes | None) -> None:
+        """Delay the invalidation of the key ``name`` until the client's commands in progress
+        complete.
+
+        Otherwise it could overtake the reply to a read of the key, and the client would cache a
+        stale value. After ``MAX_DEFERRAL_S``, a timer sends the invalidation anyway.
+        """
+        self._deferred[name] = None
+        if self._timer is None:
+            self._timer = self.session.backend.call_later(MAX_DEFERRAL_S, self._send_deferred)
+
+    def _send_deferred(self) -> None:
+        self._send(self._take_deferred())
+
+    def _take_deferred(self) -> list[bytes] | None:
+        """Remove and return the keys whose invalidation messages were deferred, or None for all
+        keys, and cancel the flush timer.
+        """
+        if self._timer is not None:
+            self._timer.cancel()
+        names, self._deferred, self._timer = self._deferred, {}, None
+        return None if None in names else [name for name in names if name is not None]
+
+    def invalidate_all(self) -> None:
+        """Invalidate all keys."""
+        self._reading, self._own_versions = dict.fromkeys(self._reading, True), {}
+        if self._untracked:
+            self._defer(None)
+        else:
+            self._send(None)
+
+    def _send(self, names: Sequence[bytes] | None, after_replies: bool = False) -> None:
+        source, target = self.session, self.redirect or self.session
+        assert source.connection is not None
+        if target.connection is None or not (target is source or _may_redirect(source, target)):
+            self.broken = True
+            if source.resp3:
+                notice = bulk(b"tracking-redir-broken"), integer(target.client_id)
+                source.connection.send_message(push_message(notice, True))
+        elif target.resp3:
+            send = (
+                target.connection.push
+                if after_replies and target is source
+                else target.connection.send_message
+            )
+            send(_invalidation(names))
+        elif target is not source and target.subscriber is not None:
+            keys = NULL[False] if names is None else array(map(bulk, names))
+            target.connection.send_message(array((bulk(b"message"), bulk(INVALIDATIONS), keys)))
+
+
+def _invalidation(names: Sequence[bytes] | None) -> bytes:
+    """Return the RESP3 message that invalidates the keys ``names``, or all keys for None."""
+    keys = NULL[True] if names is None else array(map(bulk, names))
+    return push_message((bulk(b"invalidate"), keys), True)
+
+
+def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator[tuple[bytes, int]]:
+    """Yield ``(key, new version)`` for each key that ``ops`` changed. A deleted key has version
+    0.
+    """
+    for op, result in zip(ops, results, strict=False):
+        if result.status > Status.CREATED:
+            continue
+        if type(op) is Atomic:
+            yield from _written_versions(op.ops, result.parts)
+        elif type(op) is SetMany and result.version:  # across groups, there is no one version
+            yield from ((key, result.version) for key, _ in op.items)
+        elif type(op) is Delete or (type(op) in _ALWAYS_WRITING and result.version):
+            yield op.key, result.version
+        elif type(op) is Execute and COMMANDS_BY_NAME[op.name].kind is bytes and result.version:
+            yield op.key, result.version  # a string command reports a version only if it wrote
+
+
+# -- ``CLIENT`` subcommands
+
+
+def tracking(session: Session, args: list[bytes]) -> Plan:
+    """Handle ``CLIENT TRACKING``.
+
+    Syntax: ``ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]``
+    """
+    options, prefixes, rest = set[bytes](), list[bytes](), iter(args[3:])
+    redirect: Session | None = None
+    for arg in rest:
+        option = arg.upper()
+        if option in _OPTIONS:
+            options.add(option)
+        elif option not in (b"REDIRECT", b"PREFIX") or (value := next(rest, None)) is None:
+            raise RedisError(SYNTAX)
+        elif option == b"PREFIX":
+            prefixes.append(value)
+        elif redirect is not None:
+            raise RedisError("ERR A client can only redirect to a single other client")
+        else:
+            redirect = _redirect_target(session, integer_argument(value))
+    if args[2].upper() not in (b"ON", b"OFF"):
+        raise RedisError(SYNTAX)
+    if args[2].upper() == b"OFF":
+        if session.tracker is not None:
+            session.tracker.close()
+        return OK
+    _check_options(session.tracker, options, prefixes)
+    return _enable(session, frozenset(options), prefixes, redirect)
+
+
+def _redirect_target(source: Session, client_id: int) -> Session:
+    """Return the session with the ID ``client_id``, for use as the target of ``REDIRECT``.
+
+    Raises:
+        RedisError: There is no such client, or it belongs to another user. Both cases have the same
+            error text, so that other users' connections are not revealed.
+    """
+    for target in source.backend.sessions():
+        if target.client_id == client_id and _may_redirect(source, target):
+            return target
+    raise RedisError("ERR The client ID you want redirect to does not exist")
+
+
+def _may_redirect(source: Session, target: Session) -> bool:
+    """Return whether ``target`` is an open RESP connection with the same user as ``source``.
+
+    Either connection can change its user, so this is checked for every message.
+    """
+    connection = target.connection
+    if connection is None or connection.transport is None or connection.front_end != "resp":
+        return False
+    user, other = source.user, connection.user
+    return other is not None and (other.name, other.identity) == (user.name, user.identity)
+
+
+def _check_options(tracker: Tracker | None, options: set[bytes], prefixes: list[bytes]) -> None:
+    """Raise ``RedisError`` if the options conflict with each other or with the current mode."""
+    opted = options & {b"OPTIN", b"OPTOUT"}
+    if prefixes and b"BCAST" not in options:
+        raise RedisError("ERR PREFIX option requires BCAST mode to be enabled")
+    if tracker is not None and (b"BCAST" in options) != (b"BCAST" in tracker.options):
+        raise RedisError(_MODE_SWITCH_ERROR.format("BCAST mode on/off"))
+    if opted and b"BCAST" in options:
+        raise RedisError("ERR OPTIN and OPTOUT are not compatible with BCAST")
+    if len(opted) > 1:
+        raise RedisError("ERR You can't specify both OPTIN mode and OPTOUT mode")
+    if tracker is not None and opted and {b"OPTIN", b"OPTOUT"} - opted & tracker.options:
+        raise RedisError(_MODE_SWITCH_ERROR.format("OPTIN/OPTOUT mode"))
+    existing = [] if tracker is None else [*tracker.prefixes]
+    if len(existing) + len(prefixes) > MAX_PREFIXES:
+        raise RedisError(f"ERR too many tracked prefixes; the limit is {MAX_PREFIXES} per client")
+    for index, prefix in enumerate(prefixes, 1):
+        for kind, others in ("an existing", existing), ("another provided", prefixes[index:]):
+            for other in others:
+                if prefix.startswith(other) or other.startswith(prefix):
+                    one, another = (each.decode(errors="replace") for each in (prefix, other))
+                    raise RedisError(
+                        f"ERR Prefix '{one}' overlaps with {kind} prefix '{another}'. Prefixes for"
+                        " a single client must not overlap."
+                    )
+
+
+def _enable(
+    session: Session, options: frozenset[bytes], prefixes: list[bytes], redirect: Session | None
+) -> Steps:
+    with session.backend.service.feeds.reserve(Interest.KEYS) as until_ready:
+        (result,) = yield DeferredPlan(until_ready)
+    checked(result, UNAVAILABLE=FEEDS_UNAVAILABLE)
+    if session.connection is not None and session.connection.transport is not None:
+        tracker = session.tracker = session.tracker or Tracker(session)
+        tracker.options, tracker.no_loop = options, b"NOLOOP" in options
+        tracker.redirect, tracker.broken = redirect, False
+        if b"BCAST" in options:
+            tracker.prefixes.update(dict.fromkeys(prefixes or [b""]))
+            tracker.prefix_bytes = sum(PREFIX_BYTES + len(each) for each in tracker.prefixes)
+        session.read_only = False  # a stale read could return a value that was already invalidated
+        session.backend.shared(TrackingTable).add(tracker)
+    return OK
+
+
+def caching(session: Session, choice: bytes) -> bytes:
+    """Handle ``CLIENT CACHING YES | NO``."""
+    if session.tracker is None:
+        raise RedisError(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN"
+            " or OPTOUT mode enabled"
+        )
+    mode = {b"YES": b"OPTIN", b"NO": b"OPTOUT"}.get(choice)
+    if mode is None:
+        raise RedisError(SYNTAX)
+    if mode not in session.tracker.options:
+        raise RedisError(
+            f"ERR CLIENT CACHING {choice.decode()} is only valid when tracking is enabled in"
+            f" {mode.decode()} mode."
+        )
+    session.tracker.caching = True
+    return OK
+
+
+def redirect_of(session: Session) -> int:
+    """Return the redirect target's client ID, 0 if there is none, or -1 if tracking is off."""
+    tracker = session.tracker
+    return -1 if tracker is None else 0 if tracker.redirect is None else tracker.redirect.client_id
+
+
+def tracking_info(session: Session) -> bytes:
+    """Handle ``CLIENT TRACKINGINFO``."""
+    tracker, flags = session.tracker, [b"off"]
+    if tracker is not None:
+        options = tracker.options
+        found = {
+            b"on": True,
+            b"bcast": b"BCAST" in options,
+            b"optin": b"OPTIN" in options,
+            b"caching-yes": b"OPTIN" in options and tracker.caching,
+            b"optout": b"OPTOUT" in options,
+            b"caching-no": b"OPTOUT" in options and tracker.caching,
+            b"noloop": tracker.no_loop,
+            b"broken_redirect": tracker.broken,
+        }
+        flags = [flag for flag, is_set in found.items() if is_set]
+    fields = {
+        "flags": (b"~" if session.resp3 else b"*") + array(map(bulk, flags))[1:],
+        "redirect": integer(redirect_of(session)),
+        "prefixes": array(map(bulk, sorted(() if tracker is None else tracker.prefixes))),
+    }
+    return mapping(fields, session.resp3)

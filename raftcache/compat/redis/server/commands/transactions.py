@@ -1,0 +1,795 @@
+"""Transactions: ``MULTI``, ``EXEC``, ``DISCARD`` and ``WATCH``.
+
+``WATCH`` reads the versions of its keys linearizably. ``EXEC`` submits these versions with the
+queued commands as one atomic operation. The operation is applied only if no watched key has
+changed. A key that was created and then deleted again also counts as changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import EVALUATED, keys_used
+from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
+from raftcache.cache.errors import LimitError
+from raftcache.cache.ops import (
+    LIMITS,
+    Atomic,
+    Call,
+    Delete,
+    Eval,
+    Get,
+    Move,
+    Packed,
+    ReadUnchanged,
+    Result,
+    SetMany,
+    Simple,
+    Status,
+    watch_token,
+)
+from raftcache.cache.result_size import trim_results
+from raftcache.cluster import packing
+from raftcache.cluster.batches import keys_and_size
+from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.sequencer import suits_sequencer
+from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
+from raftcache.compat.redis.commands.spec import (
+    ALL_KEYS,
+    CONNECTION,
+    MAX_ATOMIC_KEYS,
+    PAIRS,
+    CommandSpec,
+)
+from raftcache.compat.redis.evaluation.cross_group import needs_all_groups
+from raftcache.compat.redis.scripting.keyspace import KEYSPACE_COMMANDS
+from raftcache.compat.redis.scripting.outcomes import record_outcomes
+from raftcache.compat.redis.scripting.scripts import plan_keyspace_command
+from raftcache.compat.redis.server import permissions
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.after_commit import AfterCommit
+from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
+from raftcache.compat.redis.server.plans import (
+    CHUNK_KEYS,
+    AcrossGroups,
+    OpsPlan,
+    PendingPlan,
+    Plan,
+    Render,
+    RestartTimeout,
+    SequencedPlan,
+    Steps,
+    Waiting,
+)
+from raftcache.compat.redis.server.replies import (
+    EMPTY,
+    NULL_ARRAY,
+    OK,
+    OUT_OF_MEMORY,
+    DelayedError,
+    RedisError,
+    Rendered,
+    array,
+    array_of,
+    checked,
+    error,
+    exec_abort_error,
+    join_chunks,
+)
+from raftcache.compat.redis.server.session import Session, commands_in
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.server.acl import User
+
+Commands = Iterable[tuple[CommandSpec, list[bytes]]]
+"""The commands of a transaction, each with its arguments."""
+
+_command = partial(CommandSpec, "transactions")
+CHUNK_ARGS: Final = 2048
+"""Number of arguments that a large command processes before it yields to other clients."""
+LARGE_BYTES: Final = 16 * 1024 * 1024
+"""Total argument memory above which a write command or a transaction is executed in chunks."""
+MAX_COSTLY_OPERATIONS: Final = 32_768
+"""Limit on the expensive operations in a large transaction that is split into slices (see
+``cluster.txn.slices``).
+
+An operation is expensive if it repeats a key or can have several keys. Above this limit, a slice
+could be too large, so the sequencer evaluates the transaction instead.
+"""
+WATCHED_KEY_BYTES: Final = 128
+"""Memory overhead of a watched key and its version, excluding the length of the key."""
+_NO_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
+_PERMISSION_REVOKED: Final = (
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC"
+    " call. This command is no longer allowed for the following reason: no permission"
+)
+_DENIAL_SUFFIXES: Final = {
+    "command": " to execute the command or subcommand",
+    "key": " to touch the specified keys",
+    "channel": " to access one of the channels used as arguments",
+    "database": "",
+}
+_DENIED_COMMAND: Final = CommandSpec(
+    "transactions", "", 2, "", summary="", handler=lambda _, args: error(args[1].decode())
+)
+"""A stand-in for a command that was queued by ``MULTI`` but fails the ACL check at ``EXEC``.
+
+Its only argument is the error with which it replies.
+"""
+
+
+@_command("multi", 1, f"{CONNECTION} allow_busy", queued=False, summary="Starts a transaction.")
+def multi(session: Session, args: list[bytes]) -> Plan:
+    if session.queue is not None:
+        raise RedisError("ERR MULTI calls can not be nested")
+    session.queue, session.queued_user, session.queued_database = [], session.user, session.database
+    return OK
+
+
+@_command("discard", 1, f"{CONNECTION} allow_busy", queued=False, summary="Discards a transaction.")
+def discard(session: Session, args: list[bytes]) -> Plan:
+    if session.queue is None:
+        raise RedisError("ERR DISCARD without MULTI")
+    session.end_transaction()
+    return OK
+
+
+@_command(
+    "watch",
+    -2,
+    f"{CONNECTION} allow_busy",
+    keys_at=ALL_KEYS,
+    max_args=MAX_ATOMIC_KEYS,
+    queued=False,
+    key_flags="RO",
+    current_acls=True,
+    summary="Makes the next transaction conditional on unchanged keys.",
+)
+def watch(session: Session, args: list[bytes]) -> Plan:
+    if session.queue is not None:
+        raise RedisError("ERR WATCH inside MULTI is not allowed")
+    keys = args[1:]
+    new = [key for key in dict.fromkeys(keys) if key not in session.watched]
+    if len(session.watched) + len(new) > MAX_ATOMIC_OPERATIONS:
+        raise RedisError(
+            f"ERR too many watched keys; the limit is {MAX_ATOMIC_OPERATIONS} per client"
+        )
+    if new:
+        session.retain(new, WATCHED_KEY_BYTES)
+
+    return _watch(session, keys)
+
+
+def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
+    for start in range(0, len(keys), CHUNK_KEYS):
+        chunk = keys[start : start + CHUNK_KEYS]
+        results = yield [ReadUnchanged((key,), 0) for key in chunk]
+        for key, result in zip(chunk, results, strict=True):
+            session.watched.setdefault(key, watch_token(checked(result)))
+    return OK
+
+
+@_command("unwatch", 1, f"{CONNECTION} allow_busy", summary="Stops watching all keys.")
+def unwatch(session: Session, args: list[bytes]) -> Plan:
+    session.unwatch_all()
+    return OK
+
+
+@_command(
+    "exec",
+    1,
+    "noscript loading stale skip_slowlog",
+    queued=False,
+    current_acls=True,
+    summary="Executes the commands of a transaction.",
+)
+def exec_(session: Session, args: list[bytes]) -> Plan:
+    queue, watched, dirty = session.queue, tuple(session.watched.items()), session.dirty
+    in_chunks = (
+        session.queued_keys > MAX_ATOMIC_OPERATIONS or session.transaction_bytes > LARGE_BYTES
+    )
+    if queue is None:
+        raise RedisError("ERR EXEC without MULTI")
+    session.working_bytes += (
+        session.transaction_bytes
+    )  # the commands stay in memory until EXEC completes
+    session.end_transaction()
+    if dirty:
+        raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+    commands: Any = commands_in(queue) if in_chunks else queue
+    if session.queued_user is not session.user and not session.user.unrestricted:
+        commands = _recheck_permissions(session, commands, session.user, session.database)
+    return (_exec_in_chunks if in_chunks else _plan_exec)(session, commands, watched)
+
+
+def _recheck_permissions(
+    session: Session, queue: Commands, user: User, database: int
+) -> Iterator[tuple[CommandSpec, list[bytes]]]:
+    """Check the permissions for the queued commands again, and yield each command with its
+    arguments.
+
+    This is needed if the client's user or its ACL rules have changed since ``MULTI``. As in Redis,
+    a command that is no longer allowed is replaced by an error.
+    """
+    for command, args in queue:
+        if (denial := permissions.denial_of(user, command, args, database)) is None:
+            database = permissions.database_after(command, args, database)
+            yield command, args
+        else:
+            permissions.log_denial(session, denial, "multi")
+            yield (
+                _DENIED_COMMAND,
+                [b"", (_PERMISSION_REVOKED + _DENIAL_SUFFIXES[denial.reason]).encode()],
+            )
+
+
+def _plan_exec(session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]) -> Plan:
+    steps = _plan_queue(session, queue, watched)
+    try:
+        next(steps)
+    except StopIteration as end:  # the common case: planned in one tick
+        plan: Plan = end.value
+        return plan
+    return PendingPlan(steps)
+
+
+def _plan_queue(
+    session: Session,
+    queue: Commands,
+    watched: tuple[tuple[bytes, int], ...],
+    applied: bool = False,
+) -> Waiting[Plan]:
+    """Build the plan (the work to execute) of each command queued since ``MULTI``.
+
+    If planning takes long, yield to the event loop between commands. If the transaction has already
+    been ``applied``, the plan is only for its reply.
+    """
+    resp3, settings = session.resp3, session.settings
+    tick, remaining = session.backend.tick, session.backend.max_command_bytes
+    plans: list[bytes | OpsPlan] = []
+    after = AfterCommit(session)
+
+    def restore_settings() -> None:
+        """Undo changes to connection settings, for example by ``HELLO``, if the transaction is not
+        applied.
+        """
+        session.settings = settings
+
+    try:
+        for command, arguments in queue:
+            plan = _plan_queued_command(session, command, arguments, after)
+            if isinstance(plan, PendingPlan):
+                yield None  # ``_plan_exec`` discards the first step
+                plan = yield from _await_plan(plan)
+            if isinstance(plan, OpsPlan) and plan.ops and type(plan.ops[0]) is Eval:
+                after.add_script(plan.ops[0])
+            plans.append(plan)
+            if isinstance(plan, OpsPlan):
+                remaining -= keys_and_size(plan.ops)[1]
+            elif isinstance(plan, bytes):
+                remaining -= len(plan)
+            if remaining < 0:
+                raise _too_large_error(session.backend)
+            if tick.exhausted:
+                yield None
+        changed = session.settings != settings
+        combined = _combine_plans(
+            session, plans, watched, resp3, restore_settings if changed else lambda: None
+        )
+    except RedisError as exc:
+        restore_settings()
+        raise _exec_error(exc) from None
+    if applied:
+        return combined
+    # Later commands may change the same settings, so they must wait for the outcome.
+    if changed and isinstance(combined, OpsPlan):
+        combined = _as_steps(session, combined)
+    else:
+        combined = across_groups(session, combined)
+    return after.combine(combined)
+
+
+def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:
+    """Return a plan (a command handler's result) that builds the ``EXEC`` reply from a
+    transaction's results.
+
+    The fast path has already applied the transaction, so the plan is used only for its reply.
+
+    Args:
+        calls: The commands of the transaction, including ``MULTI`` and ``EXEC``.
+    """
+    steps = _plan_queue(session, calls[1:-1], (), applied=True)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            plan: Plan = end.value
+            return plan
+
+
+def describe_size_limit(backend: Backend) -> str:
+    """Format the maximum size of a transaction for an error message."""
+    return f"{backend.max_command_bytes} bytes (50% of max_memory_clients)"
+
+
+def _too_large_error(backend: Backend) -> LimitError:
+    return LimitError(
+        f"ERR transaction exceeds the limit of {describe_size_limit(backend)}; split it into"
+        " smaller transactions"
+    )
+
+
+def _exec_error(exc: RedisError) -> RedisError:
+    """Return the error that ``EXEC`` reports when ``exc`` has ended the transaction."""
+    return RedisError(exec_abort_error(exc)) if isinstance(exc, LimitError) else exc
+
+
+def _results_of(
+    op: Atomic,
+    result: Result,
+    parts: Iterable[bytes | tuple[int, OpsPlan]],
+    max_response_bytes: int,
+) -> Sequence[Result] | None:
+    """Extract the result of each operation from the ``result`` of a transaction.
+
+    Returns:
+        The results, or None if the transaction was not applied because a watched key has changed.
+
+    Raises:
+        LimitError: A limit aborted the transaction.
+        RedisError: The transaction failed for another reason.
+    """
+    if result.status in LIMITS and result.parts:
+        for start, ops_plan in (part for part in parts if not isinstance(part, bytes)):
+            for each in result.parts[start : start + len(ops_plan.ops)]:
+                if each.status in LIMITS:
+                    ops_plan.render([each] * len(ops_plan.ops))  # raises the command's own error
+    if checked(result, OUT_OF_MEMORY=_NO_MEMORY).status is Status.PRECONDITION_FAILED:
+        return None
+    if op.max_reply_bytes:
+        return result.parts  # checked before the commit
+    for each in trim_results(result.parts, max_response_bytes):
+        if each.status in (Status.RESPONSE_TOO_LARGE, Status.LIMIT_EXCEEDED):
+            checked(REPLY_TOO_LARGE)
+    return result.parts
+
+
+def is_large(args: list[bytes]) -> bool:
+    """Return whether the arguments of a command use more than ``LARGE_BYTES`` of memory."""
+    overhead = ARGUMENT_BYTES * len(args)
+    return overhead > LARGE_BYTES or overhead + sum(map(len, args)) > LARGE_BYTES
+
+
+def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+    """Execute a write command or a script with very many arguments, as a transaction of its own."""
+    # The parts of an ``MSET`` in different groups must fail together.
+    transaction = _LargeTransaction(session, independent=command.keys_at != PAIRS)
+    yield from transaction.add(command, args)
+    result = yield from transaction.execute(())
+    if result.status is not Status.OK:
+        transaction.results = [cause_of(result)] * transaction.count
+    return (yield from transaction.replies())[0]
+
+
+def _exec_in_chunks(
+    session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
+) -> Steps:
+    """Execute a large transaction, and let other clients run in the meantime."""
+    resp3, settings = session.resp3, session.settings
+    transaction = _LargeTransaction(session, independent=True)
+    try:
+        for command, arguments in queue:
+            yield from transaction.add(command, arguments)
+        result = yield from transaction.execute(watched)
+        if result.status in LIMITS:
+            yield from transaction.raise_limit_error()
+        checked(replace(result, parts=()), OUT_OF_MEMORY=_NO_MEMORY)
+    except RedisError as exc:
+        session.settings = settings
+        raise _exec_error(exc) from None
+    if result.status is Status.PRECONDITION_FAILED:
+        session.settings = settings
+        return NULL_ARRAY[resp3]
+    replies, after = (yield from transaction.replies()), transaction.after
+    session.backend.tick.release(replies)
+    return (yield from after.run(array(replies))) if after.placeholder else array(replies)
+
+
+class _LargeTransaction:
+    """A transaction that is planned, submitted and rendered in chunks (see ``cluster.packing``).
+
+    It keeps almost no objects per command, which would cost memory and garbage collection time.
+
+    Args:
+        independent: See ``Atomic.independent``.
+    """
+
+    def __init__(self, session: Session, *, independent: bool) -> None:
+        self._session, self._tick, self._independent = session, session.backend.tick, independent
+        self._slots = session.backend.topology.slots
+        self._packer = packing.Packer()
+        self.after = AfterCommit(session)
+        self.results: list[Result] = []
+        """The result of each operation, once the transaction has been executed."""
+        self._renders: list[bytes | Render] = []
+        """For each command or chunk of a command, its reply, or the function that builds the reply
+        from the results.
+        """
+        self._counts: list[int] = []
+        """For each command or chunk of a command, the number of its operations."""
+        self._joins: dict[int, tuple[int, CommandSpec]] = {}
+        """The commands that were split into chunks, whose replies must be joined.
+
+        The dictionary key is the index of the last chunk in ``_renders``. The value is the number
+        of chunks and the command.
+        """
+        self._scripts: dict[int, Eval] = {}
+        """The transaction's script calls, without their keys and arguments, by operation index."""
+        self._known_bytes = 0
+        """Total size of the replies that are already known, because their commands need no
+        operation.
+        """
+        self._unrouted: list[Simple] = []
+        """The operations whose keys and groups have not been examined yet (see ``_route``)."""
+        self._key: bytes | None = None
+        self._groups: set[int] = set()
+        self._keys = self._costly = 0
+        self._crosses_groups = self._dependent = False
+        """Whether a script is known to use undeclared keys of other groups (``_crosses_groups``),
+        and whether the operations depend on each other, so that they cannot be split into slices
+        (``_dependent``).
+        """
+        self._evaluated = False
+        """Whether the transaction contains a Redis command or script that a leader must evaluate.
+        """
+
+    @property
+    def count(self) -> int:
+        """Number of operations in the transaction so far."""
+        return self._packer.count
+
+    def _paced(self, steps: Iterator[None]) -> Iterator[None]:
+        """Run ``steps``, and yield whenever the event-loop iteration has used up its time
+        budget.
+        """
+        for _ in steps:
+            if self._tick.exhausted:
+                yield None
+
+    def add(self, command: CommandSpec, args: list[bytes]) -> Waiting[None]:
+        """Add the next command to the transaction.
+
+        Errors are handled as in ``_plan_queued_command``.
+        """
+        plans: list[OpsPlan] = []
+        for chunk in _split_command(command, args):
+            if self._tick.exhausted:
+                yield None
+            plan = _plan_queued_command(self._session, command, chunk, self.after)
+            if isinstance(plan, PendingPlan):
+                plan = yield from _await_plan(plan)
+            if isinstance(plan, bytes):  # an error in any chunk is the reply to the whole command
+                self._renders.append(plan)
+                self._counts.append(0)
+                self._known_bytes += len(plan)
+                plans = []
+                break
+            plans.append(plan)
+        chunks = len(plans)
+        plans.reverse()
+        for number in range(chunks):
+            plan = plans.pop()  # free the chunks one at a time
+            ops = [op for op in plan.ops if isinstance(op, Simple)]
+            if number and command.join is None:
+                yield from self._paced(self._packer.extend(ops[0]))
+            else:
+                self._renders.append(plan.render)
+                self._counts.append(len(ops))
+                for op in ops:
+                    if type(op) is Eval:
+                        self._scripts[self.count] = script = replace(op, keys=(), args=())
+                        self.after.add_script(script)
+                    yield from self._paced(self._packer.add(op))
+            if number and command.kind is not None:  # further elements for the same key
+                self._costly += CHUNK_ARGS // 4
+            else:
+                self._unrouted += ops
+            if number or len(self._unrouted) >= CHUNK_ARGS:
+                self._route()
+        if chunks > 1 and command.join is not None:
+            self._joins[len(self._renders) - 1] = chunks, command
+        if self._packer.size + self._known_bytes > self._session.backend.max_command_bytes:
+            raise _too_large_error(self._session.backend)
+
+    def _route(self) -> None:
+        """Examine the keys of the recently added operations, to determine whether the transaction
+        spans groups and can be split into slices.
+        """
+        ops, self._unrouted = self._unrouted, []
+        keys = [key for op in ops for key in keys_used(op)]
+        if keys and self._key is None:
+            self._key = keys[0]
+        self._groups.update(self._slots.groups_of(keys))
+        self._keys += len(keys)
+        others = Atomic(tuple(op for op in ops if type(op) not in SINGLE_KEY), self._independent)
+        self._costly += len(keys) - len({*keys}) + len(others.ops)
+        self._evaluated = self._evaluated or not EVALUATED.isdisjoint(map(type, ops))
+        self._crosses_groups = self._crosses_groups or _has_cross_group_script(others)
+        self._dependent = (
+            self._dependent
+            or not can_be_split(others.ops, self._independent)
+            or needs_all_groups(others, self._slots)
+        )
+
+    def execute(
+        self, watched: tuple[tuple[bytes, int], ...]
+    ) -> Generator[Any, Sequence[Result], Result]:
+        """Execute the transaction and store its ``results``.
+
+        Returns:
+            The result of the transaction. If it failed, ``parts`` holds at most the cause.
+        """
+        self._route()
+        if not (self.count or watched):
+            return Result(Status.OK)
+        keys = [key for key, _ in watched]
+        groups = self._groups.union(self._slots.groups_of(keys))
+        empty = Atomic((), self._independent, watched, self._session.limits.max_response_bytes)
+        key = next(iter(keys), b"") if self._key is None else self._key
+        packed = Packed(key, empty, self._packer.finish())
+        has_many_keys = self._keys > MAX_ATOMIC_OPERATIONS
+        # One evaluation is cheaper than one for each slice. Other slices are applied in C.
+        in_slices = has_many_keys and (len(groups) > 1 or not self._evaluated)
+        is_small = not has_many_keys and self.count >= CHUNK_KEYS and len(packed.chunks) <= 2
+        if not self._dependent and (
+            is_small or (in_slices and self._costly <= MAX_COSTLY_OPERATIONS)
+        ):
+            ops: list[Simple] = []
+            yield from self._paced(packing.read_operations(packed.chunks, ops))
+            del packed
+            yield RestartTimeout()
+            (result,) = yield AcrossGroups(replace(empty, ops=tuple(ops)))
+            self.results += result.parts
+            self._tick.release(ops)
+        else:
+            yield RestartTimeout()
+            crosses = len(groups) > 1 or self._crosses_groups
+            (result,) = yield AcrossGroups(packed) if crosses else (packed,)
+            yield from self._paced(packing.read_results(result, self.results))
+        if result.status is not Status.OK:
+            failed = (part for part in self.results if part.status is result.status)
+            return replace(result, parts=tuple(islice(failed, 1)))
+        for index, script in self._scripts.items():
+            record_outcomes(self._session, (script,), self.results[index : index + 1])
+            if self._tick.exhausted:
+                yield None
+        return replace(result, parts=())
+
+    def raise_limit_error(self) -> Waiting[None]:
+        """Raise the error of the command that has exceeded a limit, if ``results`` identify it."""
+        start = 0
+        for render, count in zip(self._renders, self._counts, strict=True):
+            for each in self.results[start : start + count]:
+                if each.status in LIMITS and not isinstance(render, bytes):
+                    render([each] * count)
+            start += count
+            if self._tick.exhausted:
+                yield None
+
+    def replies(self) -> Waiting[list[bytes]]:
+        """Return the reply to each command, given the ``results``."""
+        replies, start = list[bytes](), 0
+        for index, (render, count) in enumerate(zip(self._renders, self._counts, strict=True)):
+            try:
+                results, start = self.results[start : start + count], start + count
+                replies.append(
+                    render if isinstance(render, bytes) else join_chunks(render(results))
+                )
+            except RedisError as exc:
+                replies.append(error(str(exc)))
+            if index in self._joins:
+                chunks, command = self._joins[index]
+                assert command.join is not None
+                failure = next((each for each in replies[-chunks:] if each[:1] == b"-"), None)
+                replies[-chunks:] = [failure or command.join(replies[-chunks:])]
+            if self._tick.exhausted:
+                yield None
+        self._tick.release(self.results)
+        return replies
+
+
+def _split_command(command: CommandSpec, args: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the arguments of a command, in several chunks if there are many keys or elements.
+
+    Each chunk starts with the name, followed by the key for a command on one collection.
+    """
+    on_collection = command.kind not in (None, bytes) and command.find_keys is None
+    if len(args) <= CHUNK_ARGS or not (on_collection or command.join or command.keys_at == PAIRS):
+        yield args
+        return
+    head = args[: 2 if on_collection else 1]
+    for start in range(len(head), len(args), CHUNK_ARGS):
+        yield [*head, *args[start : start + CHUNK_ARGS]]
+
+
+def _as_steps(session: Session, ops_plan: OpsPlan) -> Steps:
+    if _spans_groups(session, ops_plan):
+        return (yield from atomic_steps(ops_plan))
+    return ops_plan.with_results((yield ops_plan.ops))
+
+
+def _combine_plans(
+    session: Session,
+    plans: Sequence[bytes | OpsPlan],
+    watched: tuple[tuple[bytes, int], ...],
+    resp3: bool,
+    restore_settings: Callable[[], None],
+) -> Plan:
+    """Combine the plans (operations and reply builders) of the commands queued since ``MULTI`` into
+    one atomic plan for ``EXEC``.
+
+    Args:
+        restore_settings: Called to undo changes to connection settings if the transaction is not
+            applied.
+    """
+    ops: list[Simple] = []
+    parts: list[bytes | tuple[int, OpsPlan]] = []
+    for plan in plans:
+        if isinstance(plan, OpsPlan):
+            parts.append((len(ops), plan))
+            ops += [op for op in plan.ops if isinstance(op, Simple)]
+        elif isinstance(plan, bytes):
+            parts.append(plan)
+    if not ops and not watched:
+        return array([part for part in parts if isinstance(part, bytes)]) if parts else EMPTY
+    limit = session.backend.limits.max_response_bytes
+    atomic = Atomic(tuple(ops), True, watched, reply_limit_for(ops, limit))
+
+    def render(results: Sequence[Result]) -> Rendered:
+        result = results[0]
+        if result.status is not Status.OK:
+            restore_settings()
+        try:
+            command_results = _results_of(atomic, result, parts, limit)
+        except LimitError as exc:
+            restore_settings()
+            raise _exec_error(exc) from None
+        if command_results is None:
+            return NULL_ARRAY[resp3]
+        return array_of(_render(part, command_results) for part in parts)
+
+    confined = any(type(plan) is OpsPlan and plan.confined for plan in plans)
+    return OpsPlan((atomic,), render, confined)
+
+
+def _plan_queued_command(
+    session: Session, command: CommandSpec, arguments: list[bytes], after: AfterCommit
+) -> bytes | OpsPlan | PendingPlan:
+    """Return the work to execute for one command of a transaction, or its reply if already known.
+
+    Any ``RedisError`` other than those below is returned as the command's error reply. A command
+    that must wait for the commit is added to ``after``.
+
+    Raises:
+        DelayedError: Authentication failed and the reply must be delayed. This aborts the
+            transaction.
+        LimitError: The command exceeds a limit. This also aborts the transaction.
+    """
+    if command.name in KEYSPACE_COMMANDS:
+        return plan_keyspace_command(session, arguments)
+    session.in_transaction = True
+    try:
+        plan = command.plan(session, arguments)
+    except LimitError:
+        raise
+    except RedisError as exc:
+        if isinstance(exc, DelayedError) and exc.wait_s:
+            raise DelayedError(exec_abort_error(exc), exc.wait_s) from None
+        return error(str(exc))
+    finally:
+        session.in_transaction = False
+    return plan if isinstance(plan, bytes | OpsPlan | PendingPlan) else after.postpone(plan)
+
+
+def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
+    """Finish planning a queued command that needs asynchronous work.
+
+    Errors are handled as in ``_plan_queued_command``.
+    """
+    try:
+        plan = yield from pending.steps
+    except LimitError:
+        raise
+    except RedisError as exc:
+        return error(str(exc))
+    assert isinstance(plan, bytes | OpsPlan)
+    return plan
+
+
+def across_groups(session: Session, plan: Plan) -> Plan:
+    """Return a cross-group transaction for a command that must be atomic and has keys in several
+    groups.
+
+    For any other command, return ``plan`` (the command's work to execute) unchanged.
+    """
+    if type(plan) is OpsPlan and len(plan.ops) == 1 and type(plan.ops[0]) in SINGLE_KEY:
+        return plan
+    if isinstance(plan, PendingPlan):
+        return PendingPlan(_pending_across_groups(session, plan))
+    if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan := standalone(plan)):
+        return plan
+    op = plan.ops[0]
+    if needs_all_groups(op, session.backend.topology.slots):
+        return SequencedPlan(plan)
+    atomic = Atomic((op,)) if isinstance(op, SetMany) else op
+    if isinstance(atomic, Atomic) and suits_sequencer(atomic):
+        return SequencedPlan(plan)
+    return atomic_steps(plan)
+
+
+def _pending_across_groups(session: Session, pending: PendingPlan) -> Waiting[Plan]:
+    return across_groups(session, (yield from pending.steps))
+
+
+def standalone(plan: OpsPlan) -> OpsPlan:
+    """Return the plan for a command outside a transaction. A multi-key ``DEL`` is made atomic."""
+    if len(plan.ops) < 2 or type(plan.ops[0]) is not Delete:
+        return plan
+    ops = tuple(op for op in plan.ops if isinstance(op, Simple))
+    return OpsPlan((Atomic(ops, True),), lambda r: plan.render(split_result(r[0], len(ops))))
+
+
+def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
+    """Return whether a command that must be atomic has keys in several groups."""
+    op = ops_plan.ops[0] if ops_plan.ops else None
+    if type(op) is Eval and len(op.keys) < 2:
+        return op.crosses_groups
+    if isinstance(op, Atomic | Move | SetMany | Call | Eval):
+        if ops_plan.confined and _has_cross_group_script(op):
+            return True
+        return not session.backend.in_one_group(all_keys(op))
+    # Reads are not atomic after ``READONLY``, because each replica serves its own state.
+    if len(ops_plan.ops) == 1 or session.backend.groups == 1 or session.read_only:
+        return False
+    keys = [get.key for get in _reads(ops_plan)]
+    return len(keys) > 1 and not session.backend.in_one_group(keys)
+
+
+def _has_cross_group_script(op: Simple | Atomic) -> bool:
+    """Return whether ``op`` is or contains a script whose last call used undeclared keys of other
+    groups.
+    """
+    ops = op.ops if isinstance(op, Atomic) else (op,)
+    return any(type(each) is Eval and each.crosses_groups for each in ops)
+
+
+def _reads(ops_plan: OpsPlan) -> list[Get]:
+    return [op for op in ops_plan.ops if isinstance(op, Get)]
+
+
+def atomic_steps(ops_plan: OpsPlan) -> Steps:
+    """Execute a command with keys in several groups as one transaction."""
+    op = ops_plan.ops[0]
+    if isinstance(op, Get):
+        (result,) = yield AcrossGroups(Atomic(tuple(_reads(ops_plan))))
+        return ops_plan.with_results(split_result(result, len(ops_plan.ops)))
+    if isinstance(op, Atomic):
+        return ops_plan.with_results((yield AcrossGroups(op)))
+    assert isinstance(op, Simple)
+    (result,) = yield AcrossGroups(Atomic((op,)))
+    return ops_plan.with_results(split_result(result, 1))
+
+
+def _render(part: bytes | tuple[int, OpsPlan], results: Sequence[Result]) -> Rendered:
+    if isinstance(part, bytes):
+        return part
+    start, ops_plan = part
+    try:
+        return ops_plan.render(results[start : start + len(ops_plan.ops)])
+    except RedisError as exc:
+        return error(str(exc))

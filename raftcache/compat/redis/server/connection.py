@@ -1,0 +1,961 @@
+"""A RESP connection: turns commands into operations, and their results into replies.
+
+When the connection is idle, it combines its buffered commands into a batch. The batch ends before
+any command that must run alone, such as ``KEYS``. The operations of a batch are submitted together,
+and the replies are written together.
+
+A connection therefore reads its own writes, and its commands for one group take effect in order.
+Commands of one batch for different groups run concurrently. Long-running work is spread over
+several event-loop iterations (see ``runtime.tick``), so that other clients are not starved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, lru_cache, partial
+from typing import Any, Final, cast
+
+import structlog
+
+from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.registry import needs_evaluation, spec_of
+from raftcache.cache.ops import (
+    NOT_APPLIED,
+    PIPELINE_FULL,
+    Packed,
+    Read,
+    Result,
+    Status,
+    Write,
+    mark_indeterminate,
+)
+from raftcache.cluster.batches import RenewedResults, final_deadline
+from raftcache.cluster.messages import Publication
+from raftcache.cluster.txn.epochs import Member
+from raftcache.cluster.txn.sequencer import TIMEOUTS, near_deadline, reached_deadline
+from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
+from raftcache.compat.redis.scripting.outcomes import (
+    MAY_HOLD_SCRIPTS,
+    complete_outcomes,
+    record_outcomes,
+)
+from raftcache.compat.redis.scripting.scripts import plan_cached_script
+from raftcache.compat.redis.server import permissions as permissions
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.admin.pause import Pause
+from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
+from raftcache.compat.redis.server.commands.after_commit import PublishingPlan
+from raftcache.compat.redis.server.commands.pubsub import (
+    publish_messages,
+    subscriptions_allowed,
+)
+from raftcache.compat.redis.server.commands.transactions import atomic_steps
+from raftcache.compat.redis.server.dispatch import delayed_error
+from raftcache.compat.redis.server.dispatch import plan as plan_of
+from raftcache.compat.redis.server.parser import Parser
+from raftcache.compat.redis.server.plans import (
+    AcrossGroups,
+    ChainedPlan,
+    DeferredPlan,
+    InGroups,
+    OpsPlan,
+    PendingPlan,
+    Plan,
+    RestartTimeout,
+    SequencedPlan,
+    Steps,
+    Waiting,
+)
+from raftcache.compat.redis.server.replies import (
+    INTERNAL_ERROR,
+    OK,
+    QUEUED,
+    TOO_MANY_CLIENTS,
+    Confirmations,
+    DelayedError,
+    ProtocolError,
+    RedisError,
+    Rendered,
+    error,
+)
+from raftcache.compat.redis.server.session import Session
+from raftcache.native import core
+from raftcache.server.acl import RequiredPermissions, User
+from raftcache.server.acl.user import Selector
+from raftcache.server.net.connection import ClientConnection, DisconnectReason
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.limits import ACCOUNTING_BYTES, EVICTION_MESSAGE
+from raftcache.server.net.listener import Server
+
+MAX_BATCH_OPERATIONS: Final = 4096
+"""Number of operations at which a batch of pipelined commands is considered full."""
+MAX_BATCH_EDITS: Final = 16
+"""Maximum number of commands per batch that modify part of a value, such as ``APPEND``.
+
+These commands have the ``edits`` flag. They can be slow on large values, and all other clients
+of the group wait while the batch is applied.
+"""
+REJECTIONS: Final = {
+    DisconnectReason.TOO_MANY_CLIENTS: error(TOO_MANY_CLIENTS),
+    DisconnectReason.MEMORY_LIMIT: error(f"ERR {EVICTION_MESSAGE}"),
+    DisconnectReason.TLS_REQUIRED: error(f"ERR {NEEDS_TLS}: use rediss:// or --tls"),
+}
+_OVER_REPLY_LIMIT: Final = error(
+    "ERR the total reply size exceeds max_response_bytes; this command was not applied"
+)
+_EVALSHA: Final = (b"EVALSHA", b"evalsha")
+TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
+"""The prefixes of the replies with which a command can time out."""
+_HTTP_MARKERS: Final = (b"POST", b"HOST:")
+"""Command names that reveal an HTTP request sent to the Redis port.
+
+Any web page can make a browser send such a request. The connection is therefore closed before the
+request body can be executed as Redis commands.
+"""
+
+PlannedCommand = tuple[list[str], OpsPlan, User | None, "Connection"]
+"""A command or transaction that is ready to execute, as ``(names, plan, user, connection)``.
+
+For a transaction, ``names`` lists the commands from ``MULTI`` to ``EXEC``. The plan holds the
+operations and builds the reply to the last command. ``user`` is the ACL user whose permissions were
+checked.
+"""
+
+_log: Any = structlog.get_logger("raftcache.compat.redis.server")
+
+
+def _render_nothing(results: Sequence[Result]) -> bytes:
+    """Render an empty reply, for a client that has disabled replies with ``CLIENT REPLY``."""
+    return b""
+
+
+def _publish_steps(session: Session, messages: Sequence[tuple[Publication, bool]]) -> Steps:
+    """Publish pipelined Pub/Sub messages, and return their concatenated replies.
+
+    Args:
+        messages: Pairs of a message and whether ``CLIENT REPLY`` suppresses its reply.
+    """
+    replies = yield from publish_messages(session, [message for message, _ in messages])
+    return b"".join(x for x, (_, muted) in zip(replies, messages, strict=True) if not muted)
+
+
+def _publishes(args: list[bytes]) -> bool:
+    command = TABLE.get(args[0].upper())
+    return command is not None and command.publishes
+
+
+def _reply_steps(ops_plan: OpsPlan) -> Steps:
+    return ops_plan.reply((yield ops_plan.ops) if ops_plan.ops else ())
+
+
+@lru_cache(maxsize=256)
+def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
+    """Return a flag for each of ``core.REDIS_COMMANDS``, which is set if the ACL ``rules`` deny the
+    command.
+    """
+    allows = Selector(rules).allows
+    return bytes(not allows(name) for name in core.REDIS_COMMANDS)
+
+
+@cache
+def _can_plan_early(command: CommandSpec) -> bool:
+    """Return whether ``command`` can be translated into operations speculatively, because
+    discarding them is harmless.
+
+    This holds for commands on keys, unless they can block or they change the connection's state.
+    """
+    has_keys = command.keys_at[0] or command.numkeys_at or command.kind is not None
+    stateless = "noscript" not in command.flags or command.group == "scripting"
+    return bool(has_keys) and stateless and "blocking" not in command.flags
+
+
+def _is_allowed(session: Session, command: CommandSpec, args: list[bytes]) -> bool:
+    try:
+        if not command.accepts(len(args)):
+            return False
+        command.check_subcommand(args)
+        command.check_lengths(session, args)
+    except RedisError:
+        return False
+    return permissions.denial_of(session.user, command, args, session.database) is None
+
+
+@dataclass
+class ReplyAllowance:
+    """The number of reply bytes that an ``InternalClient`` may still receive.
+
+    Once ``remaining`` is negative, further commands are rejected. A read that has already run then
+    returns an error instead of its result, but an applied write always returns its result.
+    """
+
+    remaining: int
+
+
+class PendingReply:
+    """A command's reply, rendered from its results only when the client is ready to receive it."""
+
+    __slots__ = ("_allowance", "_backend", "_plan", "_results", "unfinished", "user")
+
+    def __init__(
+        self,
+        ops_plan: OpsPlan,
+        results: Sequence[Result],
+        backend: Backend,
+        allowance: ReplyAllowance | None = None,
+    ) -> None:
+        self._plan, self._results, self._backend, self._allowance = (
+            ops_plan,
+            results,
+            backend,
+            allowance,
+        )
+        self.unfinished = False
+        self.user: User | None = None
+        """The ACL user whose permissions were checked for the command.
+
+        If the command's operations must be resubmitted, the connection must still be authenticated
+        as this user.
+        """
+
+    def wait_for_returned(self, user: User | None) -> None:
+        """Mark the command as ``unfinished`` if any of its operations must be resubmitted.
+
+        An operation must be resubmitted if its result is ``PIPELINE_FULL``: the operation was not
+        applied, because earlier replies in the pipeline were too large.
+
+        Args:
+            user: The user that was authorized to run the command.
+        """
+        self.unfinished, self.user = PIPELINE_FULL in self._results, user
+
+    @property
+    def returned(self) -> list[Read | Write]:
+        """The operations that must be resubmitted because their result is ``PIPELINE_FULL``.
+
+        They were not applied, because earlier replies in the pipeline were too large.
+        """
+        return [
+            op for op, x in zip(self._plan.ops, self._results, strict=True) if x == PIPELINE_FULL
+        ]
+
+    def complete(self, results: Iterator[Result]) -> None:
+        """Store the results of resubmitted operations.
+
+        Each earlier ``PIPELINE_FULL`` result is replaced by the next item of ``results``.
+        """
+        self._results = [next(results) if x == PIPELINE_FULL else x for x in self._results]
+        self.wait_for_returned(self.user)
+
+    def record_messages(self, session: Session) -> None:
+        """If the command is a transaction that publishes Pub/Sub messages, queue them for
+        publication.
+        """
+        if type(self._plan) is PublishingPlan:
+            self._plan.record(session, self._results)
+
+    def render(self) -> Rendered:
+        """Encode the reply from the command's results.
+
+        An exception during encoding becomes an error reply, so that it cannot affect other clients.
+        """
+        allowance = self._allowance
+        if (
+            allowance is not None
+            and allowance.remaining < 0
+            and all(spec_of(x).reads for x in self._plan.ops)
+        ):
+            return _OVER_REPLY_LIMIT
+        try:
+            reply = self._plan.render(self._results)
+        except RedisError as exc:
+            reply = error(str(exc))
+        except Exception:
+            _log.exception("command failed")
+            reply = INTERNAL_ERROR
+        if isinstance(reply, bytes) and reply[:1] == b"-":
+            return self._backend.record_error(reply)
+        return reply
+
+    @property
+    def weight(self) -> int:
+        """Total size of the values that the command's operations returned, in bytes."""
+        return total_value_bytes(self._results)
+
+
+_SendReplies = Callable[[list[bytes | PendingReply]], None]
+
+
+class Connection(ClientConnection):
+    """The connection of one Redis client."""
+
+    def __init__(self, server: Server[Connection], backend: Backend) -> None:
+        super().__init__(server)
+        self._backend = backend
+        self._parser = Parser(backend.max_value_bytes, backend.max_command_bytes)
+        self.session = Session(backend, self)
+        self._continuation: Callable[[bytes], Plan] | None = None
+        """The callback that plans the second stage of the running command from the reply of its
+        first stage.
+
+        It is None unless the command has two stages (see ``ChainedPlan``).
+        """
+        self._commands: list[list[bytes]] = []
+        """Parsed commands that are queued behind the current batch."""
+        self._first_plan: tuple[CommandSpec | None, Plan] | None = None
+        """The declaration and plan (the handler's result) of the first command in ``_commands``, or
+        None if its handler has not run yet.
+
+        They are saved when the handler has run but the command cannot join the current batch. A
+        handler must not run twice; the ``EXEC`` handler, for example, clears the transaction.
+        """
+        self._batch: list[list[bytes]] = []
+        """The commands of the current batch."""
+        self._counts: dict[str, int] = {}
+        """Number of commands in the current batch, by name."""
+        self._started_at = 0.0
+        """Monotonic clock time at which the current batch started."""
+        self._deadline = 0.0
+        """Deadline for the operations of the current batch."""
+        self._expired = False
+        """Whether the current batch timed out before it started."""
+        self._maybe_applied = False
+        """Whether an earlier write of the current multi-step command may have been applied.
+
+        If so, a later failure of the command must be reported as outcome unknown.
+        """
+        self._replies: list[bytes | OpsPlan] = []
+        """One item per command of the current batch: the encoded reply if it is already known, and
+        otherwise the ``OpsPlan`` that builds the reply from the results.
+        """
+        self.allowance: ReplyAllowance | None = None
+        self._muted = False
+        """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
+
+    # -- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.session.client_id = self._backend.next_client_id()
+        self.session.address = self.address
+
+    def eof_received(self) -> bool:
+        """Handle end of input.
+
+        As in Redis, a client that is waiting for ``CLIENT PAUSE`` to end is disconnected
+        immediately, so that the commands it has abandoned are not executed later.
+        """
+        pause, transport = self._backend.pause, self.transport
+        if transport and pause is not None and pause.cancel_wait(self._resume_after_pause):
+            transport.close()
+        return super().eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._backend.pause is not None:
+            self._backend.pause.cancel_wait(self._resume_after_pause)
+        for callback in self._backend.on_disconnect:
+            callback(self.session)
+        super().connection_lost(exc)
+
+    def on_client_eof(self) -> None:
+        super().on_client_eof()
+        if self.session.blocked is not None:
+            self.session.blocked.on_closing()
+
+    def close(self) -> None:
+        super().close()
+        if self.session.blocked is not None:
+            self.session.blocked.on_closing()
+
+    def on_users_changed(self) -> None:
+        """Enforce changed ACLs on this connection.
+
+        The client is disconnected if it may no longer receive its Pub/Sub messages, tracking
+        invalidations or ``MONITOR`` output. The permissions of a blocked command are also checked
+        again.
+        """
+        super().on_users_changed()
+        session, monitors = self.session, self._backend.monitors
+        is_monitor = monitors is not None and session in monitors
+        receives_pushes = (
+            is_monitor or session.subscriber is not None or session.tracker is not None
+        )
+        if (
+            (receives_pushes and not self.access.current)
+            or not subscriptions_allowed(session)
+            or (is_monitor and session.user.denial(RequiredPermissions("monitor")))
+        ):
+            self.stop_input()
+            self.abort()
+        if session.blocked is not None:
+            session.blocked.users_changed()
+
+    # -- input
+
+    def feed(self, data: bytes) -> None:
+        self._parser.feed(data)
+
+    def requeue(self, commands: list[list[bytes]], since: float) -> None:
+        """Requeue commands that the fast path accepted but did not reply to.
+
+        Args:
+            since: Monotonic clock time at which the commands arrived.
+        """
+        self._commands[:0], self.fastpath_eligible = commands, False
+        self.arrival.record(since)
+
+    @property
+    def backlog(self) -> int:
+        return self._parser.buffered_bytes + len(self._commands)
+
+    @property
+    def mid_request(self) -> bool:
+        return self._parser.mid_request
+
+    @property
+    def input_bytes(self) -> int:
+        return self._parser.buffered_bytes + self.session.argv_bytes + self.session.memory_bytes
+
+    @property
+    def idle_timeout_s(self) -> float:
+        return super().idle_timeout_s if self.session.subscriber is None else 0.0
+
+    def discard_input(self) -> None:
+        self._parser, self._commands, self.session.argv_bytes = Parser(0, 0), [], 0
+        self.session.end_transaction()
+        self.session.stop_push_messages()
+
+    def disconnect_message(self, reason: DisconnectReason) -> bytes:
+        return REJECTIONS[reason]
+
+    def close_with(self, message: bytes) -> None:
+        self._backend.counters.record_error(message)
+        super().close_with(message)
+
+    def update_fastpath(self) -> None:
+        session = self.session
+        self.resp3, self.cluster_aware = session.resp3, session.cluster_aware
+        self.database = session.database
+        super().update_fastpath()
+        self.fastpath_eligible = self.fastpath_eligible and session.fastpath_eligible
+
+    def restrict_fastpath(self, selector: Selector) -> bool:
+        self.denied = _fastpath_denied(selector.commands)
+        return True
+
+    def sync_activity(self) -> None:
+        if self.received_commands and self.last_command < len(
+            core.REDIS_COMMANDS
+        ):  # otherwise ``plan`` has set it
+            self.session.last_command = core.REDIS_COMMANDS[self.last_command]
+        super().sync_activity()
+
+    # -- from commands to operations
+
+    def plan(
+        self, commands: list[list[bytes]]
+    ) -> tuple[PlannedCommand, tuple[Read | Write, ...], bool] | None:
+        """Convert a command or a transaction to operations that can join a fast-path batch.
+
+        The fast path calls this for commands that are not implemented in C.
+
+        Args:
+            commands: The arguments of one command, or of each command from ``MULTI`` to ``EXEC``.
+
+        Returns:
+            The data needed to render the reply, the operations, and ``OpsPlan.confined``. None if
+            the commands must be handled entirely in Python, or if this event-loop iteration has
+            used up its time budget.
+        """
+        session, first = self.session, commands[0]
+        if first[0] in _EVALSHA and (cached := plan_cached_script(session, first)):
+            return (["evalsha"], cached, self.user, self), cached.ops, cached.confined
+        counters, names = self._backend.counters, []
+        if self._tick.exhausted:
+            return None
+        for index, args in enumerate(commands):
+            command = TABLE.get(args[0]) or TABLE.get(args[0].upper())
+            if command is None or command.cluster_version > self._backend.cluster_version:
+                return None
+            delimits = len(commands) > 1 and index in (0, len(commands) - 1)
+            if not (delimits or _can_plan_early(command) or (command.publishes and index)):
+                return None
+            if not session.user.unrestricted and not _is_allowed(session, command, args):
+                return None  # the Python path rejects it, so the denial is logged only once
+            names.append(command.name)
+        routed = counters.routed  # the fast path counts the operations of cluster-aware clients
+        plan = plan_of(session, first)[1] if len(names) == 1 else self._plan_exec(commands)
+        counters.routed, session.last_command = routed, names[-1]
+        if isinstance(plan, OpsPlan):
+            return (names, plan, self.user, self), plan.ops, plan.confined
+        if isinstance(plan, bytes) and len(names) == 1:
+            return (names, OpsPlan((), lambda _: plan), self.user, self), (), False
+        return None
+
+    def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
+        """Plan the commands from ``MULTI`` to ``EXEC``, and leave the session unchanged.
+
+        Returns:
+            The plan of ``EXEC``, or None if a command was rejected or the time budget is used up.
+        """
+        session = self.session
+        try:
+            for index, args in enumerate(commands[:-1]):
+                reply = plan_of(session, args, allowed=True)[1]
+                if reply != (QUEUED if index else OK) or self._tick.exhausted:
+                    return None
+            return plan_of(session, commands[-1], allowed=True)[1]
+        finally:
+            session.end_transaction()
+            session.working_bytes = 0
+
+    def begin(self) -> None:
+        session = self.session
+        if session.closing:
+            self.stop_input()
+            return
+        commands, self._commands = self._commands, []
+        try:
+            if not commands and self._parser.has_input:
+                commands = self._parser.commands(not self.authenticated)
+                session.argv_bytes = self._parser.returned_bytes
+        except ProtocolError as exc:
+            self._report_protocol_error(str(exc))
+            self.close_with(error(str(exc)))
+        except RedisError as exc:
+            session.dirty = session.queue is not None
+            reply = error(str(exc))
+            self._replies = [b"" if session.suppresses_reply(reply) else reply]
+            self._finish(())
+        else:
+            if commands:
+                self._start(commands)
+            elif self._parser.has_input:
+                self.resume_later()  # the next command is large: serve other clients first
+
+    def _start(self, commands: list[list[bytes]]) -> None:
+        """Dispatch as many commands as fit in one batch, and submit their operations."""
+        backend, session = self._backend, self.session
+        self.busy, self._started_at = True, self.now()
+        self._deadline = backend.deadline(self.arrival.begin(self._started_at))
+        self._replies, self._counts, self._maybe_applied = [], {}, False
+        ops: list[Read | Write] = []
+        exclusive: Plan | None = None
+        messages: list[tuple[Publication, bool]] = []
+        count = edits = 0
+        groups: set[int] = set()
+        """The groups that ``ops`` use.
+
+        The set is maintained only after a command restricts the batch to one group.
+        """
+        read_only = session.read_only
+        sequenced = False  # whether the batch has a cross-group write
+        evaluates = False  # whether such a write has a command on a collection
+        self.has_sent_request = self.has_sent_request or not self.reserved
+        tick = self._tick
+        self._expired = self._started_at >= self._deadline
+        pause = None if self._expired else backend.pause  # expired commands fail without waiting
+        for args in commands:
+            if pause is not None and pause.delays(session, args):
+                if not count:
+                    self._wait_for_unpause(pause, commands)
+                    return
+                break
+            if messages and not _publishes(args):
+                break
+            if self._first_plan is not None:
+                (command, plan), self._first_plan = self._first_plan, None
+            else:
+                if not self.access.current and count:
+                    break
+                if not self.access.current and self._defer_for_acls(args):
+                    self._commands = commands
+                    return
+                if (
+                    self.allowance is not None
+                    and self.allowance.remaining < 0
+                    and args[0] != b"QUIT"
+                ):
+                    command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
+                else:
+                    command, plan = plan_of(session, args)
+            if isinstance(plan, SequencedPlan) and (sequenced or not (ops or messages)):
+                plan, sequenced = plan.plan, True
+                evaluates = evaluates or any(map(needs_evaluation, plan.ops))
+            elif (
+                sequenced
+                and isinstance(plan, OpsPlan)
+                and (evaluates or not self._joins_epoch(plan))
+            ):
+                self._first_plan = command, plan
+                break
+            elif isinstance(plan, OpsPlan) and not sequenced and (groups or plan.confined):
+                groups |= backend.groups_of(plan.ops if groups else [*ops, *plan.ops])
+                if len(groups) > 1 and ops:
+                    self._first_plan = command, plan
+                    break
+            if type(plan) is PendingPlan and not count:
+                self._commands = commands
+                self._wait_for(plan.steps, partial(self._on_planned, command))
+                return
+            publishes = isinstance(plan, Publication)
+            if not isinstance(plan, bytes | OpsPlan) or messages:
+                if count > (len(messages) if publishes else 0):
+                    self._first_plan = command, plan  # run it after the current batch
+                    break
+                exclusive = None if publishes else plan
+            count += 1
+            name = "unknown" if command is None else command.name
+            self._counts[name] = self._counts.get(name, 0) + 1
+            self._muted = session.suppresses_reply(plan)
+            if session.tracker is not None:
+                session.tracker.before_command(command, args, plan, len(self._replies))
+            if isinstance(plan, OpsPlan):
+                self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)
+                ops.extend(plan.ops)
+                edits += command is not None and command.edits
+            elif isinstance(plan, bytes):
+                self._replies.append(b"" if self._muted else plan)
+            elif isinstance(plan, Publication):
+                messages.append((plan, self._muted))
+            if command is None and args[0].upper() in _HTTP_MARKERS:
+                self._report_protocol_error("the client sent an HTTP request")
+                session.closing = True
+                self.abort()
+            if (
+                session.closing
+                or exclusive is not None
+                or session.read_only != read_only  # the new mode applies to the next batch
+                or edits >= MAX_BATCH_EDITS
+                or len(ops) >= MAX_BATCH_OPERATIONS
+                or tick.exhausted
+            ):
+                break
+        self._batch, session.last_command, self.received_commands = commands[:count], name, False
+        self._commands = [] if session.closing else commands[count:]  # drop everything after QUIT
+        if messages:
+            self._muted = False
+            self._run_exclusive(session, _publish_steps(session, messages))
+        elif exclusive is not None:
+            self._run_exclusive(session, exclusive)
+        elif sequenced:
+            backend.service.sequence(ops, self._deadline, self._finish)
+        elif ops:
+            self.pending_finish = self._finish
+            backend.submit(ops, self._deadline, self._finish, read_only)
+        else:
+            self._finish(())
+
+    def _joins_epoch(self, plan: OpsPlan) -> bool:
+        """Return whether a command can be sent to the sequencer together with the preceding
+        cross-group write.
+
+        A command on a collection cannot, because the sequencer's epochs do not serve blocked
+        clients.
+        """
+        if len(plan.ops) != 1 or needs_evaluation(plan.ops[0]):
+            return False
+        return Member(plan.ops[0], self._backend.topology.slots).parts is not None
+
+    def _wait_for(
+        self,
+        steps: Waiting[Any],
+        then: Callable[[Any], None],
+        results: Sequence[Result] | None = None,
+    ) -> None:
+        """Run the generator ``steps`` to completion, and call ``then`` with its return value or
+        with an error reply.
+        """
+        backend = self._backend
+        try:
+            step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
+        except StopIteration as end:
+            value = end.value
+        except DelayedError as exc:
+            value = delayed_error(exc)
+        except RedisError as exc:
+            value = error(str(exc))
+        except Exception:
+            _log.exception("command failed")
+            value = INTERNAL_ERROR
+        else:
+            resume = partial(self._wait_for, steps, then)
+            if step is None:
+                self._tick.defer(partial(resume, ()))
+            else:
+                step.begin(backend.deadline(), cast(Any, partial(backend.call_soon, resume)))
+            return
+        then(value)
+
+    def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
+        """Start a new batch with ``command``, now that its handler has asynchronously produced
+        ``plan``.
+        """
+        self._first_plan = command, plan
+        self._backend.call_soon(self._resume_after_pause)
+
+    def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
+        """Retry ``commands`` when the ``CLIENT PAUSE`` ends or their deadline passes."""
+        self._commands = commands
+        if self.disconnected and self.transport is not None:
+            self.transport.close()
+        else:
+            pause.wait(self._resume_after_pause, self._deadline - self._started_at)
+
+    def _defer_for_acls(self, args: list[bytes]) -> bool:
+        """Delay a command, if necessary, until this node's copy of the ACLs is up to date.
+
+        Returns:
+            True if the command is delayed. Processing then resumes through a callback.
+        """
+        command = TABLE.get(args[0].upper())
+        if command is None or not permissions.requires_current_acls(command, args):
+            return self.access.wait_until_current(False, self._deadline, self._resume_after_pause)
+        return not self.disconnected and self.access.wait_until_current(
+            True, self._deadline, self._resume_after_acls
+        )
+
+    def _resume_after_acls(self) -> None:
+        # The client may have retried on another node, so make its commands time out.
+        if self.disconnected:
+            self.arrival.since -= self._backend.limits.default_timeout
+        self._resume_after_pause()
+
+    def _resume_after_pause(self) -> None:
+        self.busy = False
+        self.resume_processing()
+
+    def _report_protocol_error(self, reason: str) -> None:
+        self._backend.context.clients.log_protocol_error("resp", reason, self.address, self.now())
+
+    # -- commands that run exclusively
+
+    def _run_exclusive(self, session: Session, plan: Plan) -> None:
+        if isinstance(plan, bytes):
+            self._finish_exclusive(plan)
+        elif isinstance(plan, SequencedPlan):
+            self._step(session, atomic_steps(plan.plan), None)
+        elif isinstance(plan, PendingPlan):
+            self._step(session, cast(Steps, plan.steps), None)
+        elif isinstance(plan, ChainedPlan):
+            self._continuation = plan.then
+            self._run_exclusive(session, plan.plan)
+        elif isinstance(plan, OpsPlan) and self._continuation is not None:
+            self._step(session, _reply_steps(plan), None)
+        elif isinstance(plan, OpsPlan):
+            self._replies = [OpsPlan(plan.ops, _render_nothing) if self._muted else plan]
+            self.pending_finish = self._finish
+            self._backend.submit(plan.ops, self._deadline, self._finish, session.read_only)
+        elif isinstance(plan, Publication):
+            self._step(session, _publish_steps(session, [(plan, False)]), None)
+        else:
+            self._step(session, plan, None)
+
+    def _step(self, session: Session, steps: Steps, results: Sequence[Result] | None) -> None:
+        """Resume the generator of a multi-step command, and start the work that it yields next.
+
+        The command's timeout restarts after each step, unless that step or an earlier command of
+        the pipeline has timed out.
+
+        Args:
+            results: The results of the operations that the generator last yielded. This is None
+                when the generator starts, and empty after a delay.
+        """
+        backend = self._backend
+        if results and not self._expired:
+            now = self.now()
+            if not any(each.status in TIMEOUTS for each in results):
+                self._deadline = backend.deadline()
+            elif reached_deadline(results, self._deadline - now, backend.limits.default_timeout):
+                self._deadline = now
+        try:
+            step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
+        except StopIteration as end:
+            self._run_exclusive(session, end.value)
+            return
+        except DelayedError as exc:
+            self._step(session, delayed_error(exc), None)
+            return
+        except RedisError as exc:
+            self._finish_exclusive(error(str(exc)))
+            return
+        except Exception:
+            _log.exception("command failed")
+            self._finish_exclusive(INTERNAL_ERROR)
+            return
+
+        def finish(results: Sequence[Result]) -> None:
+            self.pending_finish = None
+            if isinstance(step, AcrossGroups):
+                record_outcomes(session, (step.op,), results)
+            elif not (reads or isinstance(step, InGroups)):
+                record_outcomes(session, cast(Sequence[Write], step), results)
+            if self._maybe_applied or not reads:
+                results = mark_indeterminate(results, self._maybe_applied)
+                self._maybe_applied = self._maybe_applied or any(
+                    each.status not in NOT_APPLIED for each in results
+                )
+            # A write continues to its next step even if the client has disconnected.
+            if self.transport is not None or not reads:
+                backend.call_soon(self._step, session, steps, results)
+
+        if isinstance(step, RestartTimeout):
+            limit = self._started_at + backend.limits.max_command_time
+            if not self._expired and self.now() < limit:
+                self._deadline = backend.deadline()
+            step = None
+        if isinstance(step, DeferredPlan):
+            resume: Any = partial(backend.call_soon, partial(self._step, session, steps))
+            step.begin(self._deadline if self._expired else backend.deadline(), resume)
+            return
+        if not (self._maybe_applied or step is None or isinstance(step, float)):
+            self.pending_finish = finish
+        if step is None:
+            self._tick.defer(partial(self._step, session, steps, ()))
+        elif isinstance(step, float):
+            self._started_at += step  # exclude the delay from the slow log
+            backend.call_later(step, self._step, session, steps, ())
+        elif isinstance(step, AcrossGroups):
+            reads = False
+            if isinstance(step.op, Packed):
+                backend.service.sequence((step.op,), self._deadline, finish)
+            else:
+                backend.service.atomically(step.op, self._deadline, finish)
+        elif isinstance(step, InGroups):
+            reads = isinstance(step.op, Read)
+            backend.submit_to_groups(
+                step.op, step.groups, self._deadline, finish, session.read_only
+            )
+        else:
+            reads = isinstance(step[0], Read)
+            backend.submit(step, self._deadline, finish, session.read_only)
+
+    def _finish_exclusive(self, reply: bytes) -> None:
+        if self._continuation is not None:
+            continuation, self._continuation = self._continuation, None
+            self._run_exclusive(self.session, continuation(reply))
+            return
+        if reply.startswith(TIMEOUT_ERRORS):
+            # The successful steps of a failed command do not restart its pipeline's timeout.
+            backend, now = self._backend, self.now()
+            remaining_s = backend.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
+            if near_deadline(remaining_s, backend.limits.default_timeout):
+                self._deadline = now
+        muted = self._muted and type(reply) is not Confirmations
+        self._replies = [b"" if muted else bytes(reply)]
+        self._finish(())
+
+    # -- from results to replies
+
+    def resubmit(self, replies: list[PendingReply]) -> None:
+        """Resubmit the operations of ``replies`` whose result is ``PIPELINE_FULL``.
+
+        These operations were not applied, because earlier replies in the pipeline were too large.
+        This method is called after the client has read those earlier replies.
+        """
+        backend, deadline = self._backend, self._backend.deadline()
+        ops = [op for reply in replies for op in reply.returned]
+
+        def finish(results: Sequence[Result]) -> None:
+            self._restart_timeout(results, deadline)
+            rest = iter(results)
+            for reply in replies:
+                reply.complete(rest)
+                reply.record_messages(self.session)
+            record_outcomes(self.session, ops, results)
+            self._reply_after_outcomes([], self.reply)
+
+        self.busy, self.pending_finish = True, finish
+        self.access.check_lease()
+        if self.access.current and replies[0].user == self.user:
+            if all(backend.in_one_group(all_keys(op)) for op in ops):
+                backend.submit(ops, deadline, finish)
+            else:
+                backend.service.sequence(ops, deadline, finish)
+        # The client controls how long the resubmission is delayed, so its permissions may have been
+        # revoked in the meantime.
+        else:
+            backend.call_soon(finish, [Result(Status.UNAVAILABLE)] * len(ops))
+
+    def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
+        """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
+        remaining_s = final_deadline(results, deadline) - self.now()
+        if not reached_deadline(results, remaining_s, self._backend.limits.default_timeout):
+            self.arrival.reset()
+
+    def _finish(self, results: Sequence[Result]) -> None:
+        """Send the replies of the current batch, given the results of its operations."""
+        backend, now = self._backend, self.now()
+        seconds, self.session.blocked_s = now - self._started_at - self.session.blocked_s, 0.0
+        self._restart_timeout(results, self._deadline)
+        for name, count in self._counts.items():
+            backend.counters.observe(name, seconds, count)
+        if self._batch:
+            backend.shared(SlowLog).add(self._batch[0], len(self._batch) - 1, seconds, self.session)
+        send: _SendReplies = self.reply
+        if self.session.tracker is not None:
+            send = partial(self._reply_with_invalidations, self._replies, results)
+        replies: list[bytes | PendingReply] = []
+        offset = 0
+        # Operations are not resubmitted with ``CLIENT TRACKING`` or for an ``InternalClient``,
+        # because key tracking and the reply size limit would miss them.
+        resubmits = type(results) is RenewedResults and self.session.tracker is None
+        resubmits = resubmits and self.allowance is None
+        for reply in self._replies:
+            if isinstance(reply, bytes):
+                replies.append(backend.record_error(reply) if reply[:1] == b"-" else reply)
+            else:
+                start, offset = offset, offset + len(reply.ops)
+                pending = PendingReply(reply, results[start:offset], backend, self.allowance)
+                if reply.ops and type(reply.ops[0]) in MAY_HOLD_SCRIPTS:
+                    record_outcomes(self.session, reply.ops, results[start:offset])
+                    pending.record_messages(self.session)
+                if resubmits:
+                    pending.wait_for_returned(self.user)
+                replies.append(pending)
+        self._batch, self._counts, self._replies = [], {}, []
+        if not self._commands:
+            self.session.argv_bytes = 0
+        self.session.working_bytes, self.session.functions = 0, None
+        self._reply_after_outcomes(replies, send)
+        if self.session.memory_bytes >= ACCOUNTING_BYTES:
+            self.account_memory()
+
+    def _reply_with_invalidations(
+        self,
+        plans: Sequence[bytes | OpsPlan],
+        results: Sequence[Result],
+        replies: list[bytes | PendingReply],
+    ) -> None:
+        """Send ``replies`` and the ``CLIENT TRACKING`` invalidations that must follow them.
+
+        The commands count as in progress until this call, so that no invalidation overtakes a reply
+        that waits for Pub/Sub messages to be published.
+        """
+        if (tracker := self.session.tracker) is not None:
+            ops = (op for plan in plans if isinstance(plan, OpsPlan) for op in plan.ops)
+            for position, message in reversed(tracker.after_commands(ops, results).items()):
+                replies.insert(position + 1, message)
+        self.reply(replies)
+
+    def _reply_after_outcomes(
+        self, replies: list[bytes | PendingReply], send: _SendReplies
+    ) -> None:
+        """Publish the Pub/Sub messages of the client's committed scripts, and then send
+        ``replies``.
+        """
+        if self.session.script_outcomes:
+            self.busy, self.pending_finish = True, None
+            self._wait_for(complete_outcomes(self.session), lambda _: send(replies))
+        else:
+            send(replies)
+
+    def hold_replies(self) -> None:
+        """Delay the fast path's replies until the Pub/Sub messages from the client's scripts have
+        been published.
+        """
+        if not self.busy:
+            self.busy, self.fastpath_eligible = True, False
+            self._backend.call_soon(self._reply_after_outcomes, [], self.reply)

@@ -1,0 +1,344 @@
+"""``POST /v1/commands``: Redis commands as JSON, which give HTTP clients access to all data types.
+
+Commands are passed to the node's own RESP server (``resp.internal_client``), and its replies are
+converted to JSON. The formats follow the Upstash REST API
+(https://upstash.com/docs/redis/features/restapi).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, UnsetType
+
+from raftcache.compat.redis.server.connection import TIMEOUT_ERRORS
+from raftcache.compat.redis.server.internal_client import InternalClient, is_supported
+from raftcache.compat.redis.server.internal_client import encode_request as as_resp
+from raftcache.compat.redis.server.replies import OUT_OF_MEMORY, exec_abort_error
+from raftcache.runtime.tick import Tick
+from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, require_json
+from raftcache.server.http.api.operations import Base64
+from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
+from raftcache.server.http.problems import (
+    BODY_PROBLEMS,
+    OPERATION_PROBLEMS,
+    ProblemError,
+    ProblemType,
+    bad_request,
+)
+from raftcache.server.http.query import Query, TimeoutQuery
+from raftcache.server.http.request import (
+    connection_of,
+    read_body,
+    reject_content_codings,
+    require,
+    server_of,
+    session_of,
+)
+from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.transport.protocol import handler_of
+from raftcache.server.http.validation import describe_json_error
+
+MAX_COMMAS: Final = 131_072
+"""Maximum number of commas in a request body. This bounds the number of JSON elements, and thus the
+time for which decoding blocks the event loop.
+"""
+_CHUNK_ELEMENTS: Final = 1024
+"""Number of arguments or reply elements processed before yielding to other requests."""
+_PROBLEMS: Final = {
+    "CLUSTERDOWN": ProblemType.UNAVAILABLE,
+    "TRYAGAIN": ProblemType.UNAVAILABLE,
+    "MISCONF": ProblemType.STORAGE_FULL,
+    "UNCERTAIN": ProblemType.OUTCOME_UNKNOWN,
+    "OOM": ProblemType.OUT_OF_MEMORY,
+    "NOPERM": ProblemType.FORBIDDEN,
+    "WRONGTYPE": ProblemType.WRONG_TYPE,
+}
+"""Problem types by Redis error code. Any other code maps to ``COMMAND_FAILED``."""
+_ABORTED_FOR_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
+_INTERRUPTED: Final = "Command execution was interrupted. Some commands may have been applied."
+
+
+class Binary(msgspec.Struct, forbid_unknown_fields=True):
+    """Binary data that is not valid UTF-8."""
+
+    data: Base64 = msgspec.field(name="$base64")
+    """The data, base64-encoded."""
+
+
+Argument = str | int | float | Binary
+Arguments = Annotated[list[Argument], Meta(min_length=1)]
+
+
+class CommandsRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Commands to execute in order. With `atomic`, they run as a `MULTI`/`EXEC` transaction."""
+
+    commands: list[Arguments]
+    """The commands, each as an array of its name and arguments."""
+    atomic: bool = False
+    """Run the commands as one transaction."""
+
+
+class CommandsResponse(msgspec.Struct):
+    """The reply to a single command (`result`), or the replies to several commands (`results`),
+    each an object with either `result` or `error`.
+    """
+
+    result: Any | UnsetType = UNSET
+    """The reply, if the request had a single command."""
+    results: list[dict[str, Any]] | UnsetType = UNSET
+    """One object per command, with either ``result`` or ``error``."""
+
+
+Body = CommandsRequest | Annotated[list[Argument | Arguments], Meta(min_length=1)]
+"""A request body. A bare array is either one command or a list of commands."""
+_decode: Final = msgspec.json.Decoder(Body).decode
+_encode: Final = msgspec.json.Encoder().encode
+
+
+@endpoint(
+    "commands",
+    "POST /v1/commands",
+    acl_command=AUTHORIZED_BY_HANDLER,
+    body=Content(
+        Body,
+        'A single command, such as `["HSET", "user:1", "name", "Ann"]`, or a list of at most'
+        " {max_batch_operations} commands. At most {max_batch_bytes} bytes.",
+        example=["HSET", "user:1", "name", "Ann"],
+    ),
+    responses={
+        200: Content(CommandsResponse, "The replies to the Redis commands, converted to JSON")
+    },
+    problems=(
+        *BODY_PROBLEMS,
+        *OPERATION_PROBLEMS,
+        *_PROBLEMS.values(),
+        ProblemType.COMMAND_FAILED,
+        ProblemType.BATCH_TOO_LARGE,
+    ),
+)
+async def commands(request: web.Request, query: Query) -> web.Response:
+    """Execute Redis commands.
+
+    Supports commands on keys of any data type, scripts, `PUBLISH` and `ACL`. If a single command or
+    a whole transaction fails, the response is a problem document.
+
+    In replies, maps become objects and sets become arrays. Strings that are not valid UTF-8 become
+    `{{"$base64": "..."}}`, or `"$base64:..."` when used as an object key. An object key that
+    starts with `$base64` is encoded too.
+
+    `Idempotency-Key` is not supported. Once the replies exceed {max_response_bytes} bytes, the
+    remaining commands fail without effect; a write that was already applied still returns its
+    reply.
+    """
+    server, limits, tick = (
+        server_of(request),
+        server_of(request).limits,
+        server_of(request).service.tick,
+    )
+    if session_of(request) is not None:
+        raise bad_request("This endpoint does not support Idempotency-Key. Nothing was applied.")
+    reject_content_codings(request)
+    require_json(request)
+    parsed = _parse(
+        await read_body(
+            request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, TimeoutQuery()
+        )
+    )
+    is_list = isinstance(parsed, CommandsRequest)
+    calls = parsed.commands if isinstance(parsed, CommandsRequest) else [parsed]
+    if len(calls) > limits.max_batch_operations:
+        limit = limits.max_batch_operations
+        raise ProblemError(
+            ProblemType.BATCH_TOO_LARGE,
+            f"The request has more than {limit} commands. Nothing was applied.",
+        )
+    atomic = isinstance(parsed, CommandsRequest) and parsed.atomic
+    data = await _encode_commands([["MULTI"], *calls, ["EXEC"]] if atomic else calls, atomic, tick)
+    if atomic:
+        require(
+            request, *TRANSACTION_PERMISSIONS
+        )  # otherwise the commands would run non-atomically
+    client = InternalClient(server.redis, connection_of(request))
+    connection_of(request).on_disconnect = client.half_close
+    replies = await client.execute(data, handler_of(request).received_at)
+    connection_of(request).on_disconnect = None
+    reader = ReplyConverter(replies)
+    if atomic:
+        await _open_transaction(reader, len(calls), tick)
+    elif not is_list:
+        reader.raise_if_error(is_script=client.session.has_applied_script)
+    async with server.encode_lock:
+        chunks = [b'{"results":[' if is_list else b""]
+        for index in range(len(calls)):
+            chunks.append(b"," * (index > 0))
+            for chunk in reader.convert_next():
+                chunks.append(chunk)
+                if tick.exhausted:
+                    await tick.pause()
+        handler_of(request).reports_timeout = reader.found_timeout
+        return web.Response(
+            headers=JSON_HEADERS, body=b"".join([*chunks, b"]}" if is_list else b""])
+        )
+
+
+def _parse(body: bytes) -> CommandsRequest | list[Argument]:
+    if body.count(b",") > MAX_COMMAS:
+        text = (
+            f"The body has more than {MAX_COMMAS} commas. Split the request, or encode values as"
+            " $base64."
+        )
+        raise ProblemError(ProblemType.BATCH_TOO_LARGE, text)
+    try:
+        parsed: Any = _decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        reason = describe_json_error(error, body, "item")
+        raise bad_request(f"The commands are malformed and were not applied: {reason}.") from None
+    kinds = {type(each) is list for each in parsed} if type(parsed) is list else set()
+    if len(kinds) > 1:
+        raise bad_request("The array mixes arguments and commands. Nothing was applied.")
+    return CommandsRequest(parsed) if True in kinds else parsed
+
+
+def _to_bytes(argument: Argument) -> bytes:
+    return argument.data if type(argument) is Binary else str(argument).encode()
+
+
+async def _encode_commands(calls: list[list[Argument]], atomic: bool, tick: Tick) -> bytes:
+    """Encode ``calls`` as RESP requests."""
+    requests = []
+    for index, call in enumerate(calls):
+        args = [*map(_to_bytes, call)]
+        is_wrapper = atomic and index in (0, len(calls) - 1)
+        if not (is_wrapper or is_supported(args[0])):
+            name = args[0].decode().upper()
+            text = (
+                f"{name} is not supported over HTTP; use the Redis protocol. Nothing was applied."
+            )
+            raise ProblemError(ProblemType.COMMAND_FAILED, text)
+        requests.append(as_resp(args))
+        if tick.exhausted:
+            await tick.pause()
+    return b"".join(requests)
+
+
+async def _open_transaction(reader: ReplyConverter, count: int, tick: Tick) -> None:
+    """Advance ``reader`` to the result of the first command in a transaction.
+
+    This skips the reply to ``MULTI``, ``count`` ``QUEUED`` replies, and the array header of the
+    ``EXEC`` reply.
+
+    Raises:
+        ProblemError: One of these replies is an error.
+    """
+    for index in range(count + 2):
+        reader.raise_if_error()
+        reader.read_line()
+        if index % _CHUNK_ELEMENTS == 0 and tick.exhausted:
+            await tick.pause()
+
+
+class ReplyConverter:
+    """Converts RESP3 replies to JSON."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._offset = data, 0
+        self.found_timeout = False
+        """Whether a converted reply is an error with which a command can time out."""
+
+    def read_line(self) -> tuple[bytes, bytes]:
+        """Read the next line and return its type byte and its content."""
+        start, end = self._offset, self._data.find(b"\r\n", self._offset)
+        if end < 0:
+            raise ProblemError(ProblemType.OUTCOME_UNKNOWN, _INTERRUPTED)
+        self._offset = end + 2
+        return self._data[start : start + 1], self._data[start + 1 : end]
+
+    def _skip_pushes(self) -> None:
+        """Advance past out-of-band messages, which are not replies to any command."""
+        remaining = 0
+        while remaining or self._data.startswith(b">", self._offset):
+            type_byte, text = self.read_line()
+            remaining = max(remaining - 1, 0)
+            if type_byte in b">*~%":
+                remaining += int(text) * (1 + (type_byte == b"%"))
+            elif type_byte in b"$=":
+                self._offset += int(text) + 2
+
+    def raise_if_error(self, *, is_script: bool = False) -> None:
+        """Raise ``ProblemError`` if the next reply is an error.
+
+        Args:
+            is_script: Whether the reply is from a script that was applied. Its error can have any
+                text, and does not undo its writes.
+        """
+        self._skip_pushes()
+        if self._data.startswith(b"-", self._offset):
+            text = self.read_line()[1].decode(errors="replace")
+            if is_script:
+                raise ProblemError(ProblemType.COMMAND_FAILED, text)
+            full = text.startswith("ERR max number of clients")
+            code = "OOM" if text.startswith(_ABORTED_FOR_MEMORY) else text.partition(" ")[0]
+            kind = _PROBLEMS.get(code, ProblemType.COMMAND_FAILED)
+            raise ProblemError(ProblemType.TOO_MANY_CLIENTS if full else kind, text)
+
+    def convert_next(self) -> Iterator[bytes]:
+        """Yield the next reply, in chunks, as a JSON object with either ``result`` or ``error``."""
+        self._skip_pushes()
+        failed = self._data.startswith(b"-", self._offset)
+        self.found_timeout |= self._data.startswith(TIMEOUT_ERRORS, self._offset)
+        parts = [] if failed else [b'{"result":']
+        stack: list[list[int]] = [[1, 0, 0]]
+        """For each open array or map: its element count, the elements read, and whether it is a
+        map.
+        """
+        while stack:
+            count, done, is_map = top = stack[-1]
+            if done == count:
+                stack.pop()
+                parts.append(b"}" if is_map else b"]" if stack else b"" if failed else b"}")
+                continue
+            top[1] += 1
+            is_key = is_map and done % 2 == 0
+            if done:
+                parts.append(b":" if is_map and not is_key else b",")
+            type_byte, text = self.read_line()
+            if type_byte in b"*~%" and not is_key:
+                stack.append([int(text) * (1 + (type_byte == b"%")), 0, type_byte == b"%"])
+                parts.append(b"{" if type_byte == b"%" else b"[")
+            else:
+                parts.append(self._scalar(type_byte, text, bool(is_key)))
+            if len(parts) >= _CHUNK_ELEMENTS:
+                yield b"".join(parts)
+                parts = []
+        yield b"".join(parts)
+
+    def _scalar(self, type_byte: bytes, text: bytes, is_key: bool) -> bytes:
+        if type_byte in b"$=":
+            start, self._offset = (
+                self._offset + 4 * (type_byte == b"="),
+                self._offset + int(text) + 2,
+            )
+            text = self._data[start : self._offset - 2]
+        elif type_byte in b"*~%":
+            raise ProblemError(
+                ProblemType.COMMAND_FAILED,
+                "The command was applied, but its reply has a map key that JSON cannot represent.",
+            )
+        elif is_key:
+            pass
+        elif type_byte == b"-":
+            return _encode({"error": text.decode(errors="replace")})
+        elif type_byte in b"_#":
+            return {b"": b"null", b"t": b"true", b"f": b"false"}[text]
+        elif type_byte in b":," and text[-1:].isdigit():  # infinity is encoded as a string
+            return text
+        try:
+            if not (is_key and text.startswith(b"$base64")):  # a client would decode such a key
+                return _encode(text.decode())
+        except UnicodeDecodeError:
+            pass
+        return b'"$base64:' + _encode(text)[1:] if is_key else _encode(Binary(text))

@@ -1,0 +1,110 @@
+"""An in-process Redis client for ``POST /v1/commands``.
+
+It uses the regular RESP connection, so commands behave identically over HTTP and RESP.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.server.connection import ReplyAllowance
+from raftcache.compat.redis.server.replies import array, bulk
+from raftcache.compat.redis.server.server import RespServer
+from raftcache.server.net.connection import ClientConnection
+
+_EXCLUDED_GROUPS: Final = frozenset(("connection", "server", "cluster", "transactions", "pubsub"))
+_QUIT: Final = b"*1\r\n$4\r\nQUIT\r\n"
+
+
+def is_supported(name: bytes) -> bool:
+    """Return whether an in-process client may run the command ``name``.
+
+    Commands that manage a connection or a single node, such as ``SELECT`` and ``CONFIG``, are
+    excluded. Unknown commands are allowed, so that they produce Redis's unknown-command error.
+    """
+    command = TABLE.get(name.upper())
+    return command is None or command.group not in _EXCLUDED_GROUPS or command.over_http
+
+
+def encode_request(args: Iterable[bytes]) -> bytes:
+    """Encode a command as a RESP array of bulk strings."""
+    return array(map(bulk, args))
+
+
+class InternalClient(asyncio.Transport):
+    """An in-process RESP3 connection to ``server``, without a socket.
+
+    It runs commands on behalf of the HTTP connection ``client``, with that connection's user and
+    address. Once the replies total more than ``max_response_bytes``, further commands are rejected
+    and not applied.
+    """
+
+    def __init__(self, server: RespServer, client: ClientConnection) -> None:
+        address = client.transport and client.transport.get_extra_info("peername")
+        super().__init__({"peername": address, "front_end": client.front_end})
+        self._allowance = ReplyAllowance(server.context.limits.max_response_bytes + 1024 * 1024)
+        self._client = client
+        self._replies: list[bytes] = []
+        self._memory = server.context.service.client_memory
+        self._closed = asyncio.get_running_loop().create_future()
+        self._connection = connection = server.connection()
+        connection.allowance = self._allowance
+        connection.connection_made(self)
+        connection.log_in(client.user)
+        self.session = connection.session
+        self.session.resp3 = True
+
+    async def execute(self, requests: bytes, received_at: float) -> bytes:
+        """Run the encoded ``requests``, followed by ``QUIT``, and return all replies.
+
+        The replies are incomplete if the server closes the connection early.
+
+        Args:
+            received_at: Arrival time on the monotonic clock, from which the timeout is measured.
+        """
+        try:
+            self._connection.arrival.record(received_at)
+            self._connection.receive(requests + _QUIT)
+            if self._client.disconnected:
+                self.half_close()
+            await asyncio.shield(self._closed)
+        finally:
+            self.close()
+        return b"".join(self._replies)
+
+    def half_close(self) -> None:
+        """Signal that the caller may have disconnected, so that blocked commands stop waiting."""
+        if not self._closed.done():
+            self._connection.eof_received()
+
+    # -- asyncio.Transport
+
+    def write(self, data: Any) -> None:
+        self._allowance.remaining -= len(data)
+        self._replies.append(bytes(data))
+        self._memory.track(self._replies[-1:])
+
+    def close(self) -> None:
+        if not self._closed.done():
+            self._closed.set_result(None)
+            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+            del self._connection  # break the reference cycle
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return self._closed.done()
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        """Do nothing, because all input is delivered at once."""
+
+    resume_reading = pause_reading

@@ -1,0 +1,137 @@
+"""Reply encoding for RESP2 and RESP3 (https://redis.io/docs/reference/protocol-spec/).
+
+The two differ in nulls, maps and a few other types. Functions take a ``resp3`` flag where the
+encoding differs. The encoders that ``compat.redis.commands`` also needs are defined in
+``compat.redis.commands.rendering`` and exported here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from raftcache.cache.errors import RedisError as RedisError
+from raftcache.cache.ops import Status
+from raftcache.compat.redis.commands.rendering import ERRORS
+from raftcache.compat.redis.commands.rendering import NULL as NULL
+from raftcache.compat.redis.commands.rendering import OK as OK
+from raftcache.compat.redis.commands.rendering import ONE as ONE
+from raftcache.compat.redis.commands.rendering import OUT_OF_MEMORY as OUT_OF_MEMORY
+from raftcache.compat.redis.commands.rendering import TOO_LONG as TOO_LONG
+from raftcache.compat.redis.commands.rendering import UNAVAILABLE as UNAVAILABLE
+from raftcache.compat.redis.commands.rendering import VALUES_TOO_LARGE as VALUES_TOO_LARGE
+from raftcache.compat.redis.commands.rendering import ZERO as ZERO
+from raftcache.compat.redis.commands.rendering import ZERO_COPY_BYTES as ZERO_COPY_BYTES
+from raftcache.compat.redis.commands.rendering import Rendered as Rendered
+from raftcache.compat.redis.commands.rendering import array as array
+from raftcache.compat.redis.commands.rendering import array_of as array_of
+from raftcache.compat.redis.commands.rendering import bulk as bulk
+from raftcache.compat.redis.commands.rendering import checked as checked
+from raftcache.compat.redis.commands.rendering import checked_any_type as checked_any_type
+from raftcache.compat.redis.commands.rendering import integer as integer
+from raftcache.compat.redis.commands.rendering import join_chunks as join_chunks
+from raftcache.compat.redis.commands.rendering import simple as simple
+from raftcache.compat.redis.commands.rendering import value_or_null as value_or_null
+
+REDIS_VERSION: Final = "7.4.0"
+"""The Redis version reported to clients, which use it for feature detection.
+
+For example, redis-py enables client-side caching only from 7.4, the version that also added hash
+field expiration.
+"""
+
+INTERNAL_ERROR: Final = b"-ERR internal error; see the server log for details\r\n"
+TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
+QUEUED: Final = b"+QUEUED\r\n"
+EMPTY: Final = b"*0\r\n"
+NULL_ARRAY: Final = (b"*-1\r\n", b"_\r\n")
+"""The null array, such as the reply to an aborted ``EXEC``, indexed by ``Session.resp3``."""
+
+Reply = bytes | str | int | None | list["Reply"] | dict[str, "Reply"]
+"""A reply as a Python value, for ``encode``: bulk strings, integers, null, arrays and maps."""
+
+
+class DelayedError(RedisError):
+    """An error whose reply is sent only after ``wait_s`` seconds.
+
+    Later replies on the same connection are delayed too.
+    """
+
+    def __init__(self, text: str, wait_s: float) -> None:
+        super().__init__(text)
+        self.wait_s = wait_s
+
+
+class ProtocolError(RedisError):
+    """An error that closes the connection, because the remaining input cannot be parsed."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"ERR Protocol error: {reason}")
+
+
+def line(marker: bytes, text: bytes) -> bytes:
+    """Encode a one-line reply of type ``marker``, replacing line breaks with spaces."""
+    return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
+
+
+def error(text: str) -> bytes:
+    """Encode an error, such as ``ERR syntax error``."""
+    return line(b"-", text.encode("utf-8", "replace"))
+
+
+def verbatim(text: bytes, resp3: bool) -> bytes:
+    """Encode a verbatim string, which clients display unchanged. RESP2 uses a bulk string."""
+    return b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text) if resp3 else bulk(text)
+
+
+class Confirmations(bytes):
+    """Encoded confirmations of a command such as ``SUBSCRIBE``.
+
+    They are out-of-band messages, so ``CLIENT REPLY`` does not suppress them.
+    """
+
+    __slots__ = ()
+
+
+def push_message(parts: Iterable[bytes], resp3: bool) -> bytes:
+    """Encode a RESP3 push message from its encoded ``parts``, or an array for a RESP2 client."""
+    parts = list(parts)
+    return (b">%d\r\n" if resp3 else b"*%d\r\n") % len(parts) + b"".join(parts)
+
+
+def mapping(pairs: Mapping[str, bytes], resp3: bool) -> bytes:
+    """Encode a map of encoded replies. RESP2 uses a flat array of keys and values."""
+    header = b"%%%d\r\n" % len(pairs) if resp3 else b"*%d\r\n" % (2 * len(pairs))
+    return header + b"".join(bulk(key.encode()) + value for key, value in pairs.items())
+
+
+def encode(value: Reply, resp3: bool) -> bytes:
+    """Encode a nested Python value as a reply."""
+    if value is None:
+        return NULL[resp3]
+    if isinstance(value, str):
+        return bulk(value.encode())
+    if isinstance(value, bytes):
+        return bulk(value)
+    if isinstance(value, int):
+        return integer(value)
+    if isinstance(value, list):
+        return array(encode(each, resp3) for each in value)
+    return mapping({key: encode(each, resp3) for key, each in value.items()}, resp3)
+
+
+_COMMAND_SPECIFIC: Final = (Status.WRONG_TYPE, Status.LIMIT_EXCEEDED)
+
+FAILURES: Final = tuple(
+    error(ERRORS[each]) if each in ERRORS and each not in _COMMAND_SPECIFIC else None
+    for each in Status
+)
+"""The encoded error reply for each result ``Status``, indexed by the status.
+
+An item is None if the status is not an error, or if the error text depends on the command.
+"""
+
+
+def exec_abort_error(reason: object) -> str:
+    """Return the ``EXECABORT`` error text for a transaction that was not applied."""
+    return f"EXECABORT Transaction discarded because of: {reason}"

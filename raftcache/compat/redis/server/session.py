@@ -1,0 +1,337 @@
+"""Per-client state of the RESP server."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from msgspec.msgpack import decode
+
+from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
+from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
+from raftcache.compat.redis.server.plans import ANONYMOUS_USER, Plan
+from raftcache.server.acl import User
+from raftcache.server.acl.user import DEFAULT_USER
+from raftcache.server.net.connection import ClientConnection
+from raftcache.server.net.limits import ACCOUNTING_BYTES
+
+if TYPE_CHECKING:
+    from raftcache.compat.redis.scripting.libraries import FunctionTable
+    from raftcache.compat.redis.scripting.outcomes import Outcome
+    from raftcache.compat.redis.server.commands.keyspace.blocking import BlockedCommand
+    from raftcache.compat.redis.server.commands.pubsub import Subscriber
+    from raftcache.compat.redis.server.commands.tracking import Tracker
+
+QUEUED_COMMAND_BYTES: Final = 128
+"""Memory overhead of a queued command, excluding its arguments."""
+
+QueuedCommand: TypeAlias = "tuple[CommandSpec, list[bytes]] | bytes"
+"""A command in a transaction with its arguments, or only the arguments as MessagePack.
+
+Long transactions use the second form, which needs a fraction of the memory.
+"""
+
+
+def commands_in(queue: Iterable[QueuedCommand]) -> Iterator[tuple[CommandSpec, list[bytes]]]:
+    """Yield each command of a transaction with its arguments."""
+    for each in queue:
+        if isinstance(each, bytes):
+            args = decode(each)
+            yield TABLE[args[0].upper()], args
+        else:
+            yield each
+
+
+class Session:
+    """The state and settings of one client. A script also has a session, without a connection."""
+
+    __slots__ = (
+        "_connection",
+        "address",
+        "argv_bytes",
+        "backend",
+        "blocked",
+        "blocked_s",
+        "client_id",
+        "closing",
+        "cluster_aware",
+        "created_at",
+        "database",
+        "dirty",
+        "effective_user",
+        "functions",
+        "has_applied_script",
+        "in_transaction",
+        "last_command",
+        "library",
+        "library_version",
+        "limits",
+        "name",
+        "queue",
+        "queued_bytes",
+        "queued_database",
+        "queued_keys",
+        "queued_server_commands",
+        "queued_user",
+        "read_only",
+        "reply_off",
+        "resp3",
+        "script_outcomes",
+        "skip_next",
+        "subscriber",
+        "tracker",
+        "transaction_bytes",
+        "watched",
+        "working_bytes",
+    )
+
+    def __init__(self, backend: Backend, connection: ClientConnection | None = None) -> None:
+        self.backend, self.limits = backend, backend.limits
+        self._connection = None if connection is None else weakref.ref(connection)
+        self.effective_user = DEFAULT_USER if connection is None else ANONYMOUS_USER
+        """The ACL user for commands that do not come from a connection, such as those that a script
+        calls. A session that outlives its connection has no permissions.
+        """
+        self.in_transaction = False
+        """Whether the command whose handler is running is part of a transaction."""
+        self.client_id = 0
+        """The ID reported by ``CLIENT ID``."""
+        self.address = ""
+        self.created_at = backend.now()
+        self.name = b""
+        self.library = b""
+        self.library_version = b""
+        self.closing = False
+        """Whether to close the connection after sending the pending replies."""
+        self.last_command = ""
+        self.blocked: BlockedCommand | None = None
+        """The client's blocking command, while it is blocked."""
+        self.blocked_s = 0.0
+        """Seconds that the current command has spent blocked, which the slow log excludes."""
+        self.argv_bytes = 0
+        """Memory used by the arguments of the commands in progress."""
+        self.working_bytes = 0
+        """Memory used by the command in progress, excluding its arguments (see ``charge``)."""
+        self.subscriber: Subscriber | None = None
+        """The client's subscriptions, or None if it has none."""
+        self.tracker: Tracker | None = None
+        """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
+        self.functions: FunctionTable | None = None
+        """The Lua function table for the client's current batch, or None if not fetched yet."""
+        self.script_outcomes: list[tuple[object, Outcome]] = []
+        """The client's committed scripts whose Pub/Sub messages have yet to be published."""
+        self.has_applied_script = False
+        """Whether any script of the client was applied, even if its reply is an error."""
+        self.reset()
+
+    def reset(self) -> None:
+        """Restore the state of a new connection, except for the client name."""
+        if self.connection is not None:
+            self.connection.log_out()
+        self.database = 0
+        """The database chosen with ``SELECT`` (see ``cache.databases``)."""
+        self.resp3 = False
+        self.queue: list[QueuedCommand] | None = None
+        """The commands queued since ``MULTI``, or None outside a transaction."""
+        self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
+        """Running totals for the commands queued since ``MULTI``, which ``dispatch`` checks against
+        the transaction limits.
+        """
+        self.queued_database = 0
+        """The database that will be selected after the queued commands have run."""
+        self.queued_user: User | None = None
+        """The client's user at the time of ``MULTI``. If the user has changed by ``EXEC``, the
+        queued commands are authorized again.
+        """
+        self.dirty = False
+        """Whether a command was rejected while queuing, so that ``EXEC`` will fail."""
+        self.watched: dict[bytes, int] = {}
+        """The version of each watched key at the time of ``WATCH``."""
+        self.transaction_bytes = 0
+        """Memory used by ``queue`` and ``watched``."""
+        self.cluster_aware = False
+        """Whether the client has requested the cluster topology and routes commands itself."""
+        self.read_only = False
+        """Whether the local replica may serve stale reads (``READONLY``)."""
+        self.reply_off = False
+        self.skip_next = False
+        """Whether the next reply is suppressed (``CLIENT REPLY SKIP``).
+
+        ``reply_off`` suppresses all replies (``CLIENT REPLY OFF``).
+        """
+        self.stop_push_messages()
+
+    def stop_push_messages(self) -> None:
+        """End all subscriptions and key tracking."""
+        if self.subscriber is not None:
+            self.subscriber.close()
+        if self.tracker is not None:
+            self.tracker.close()
+
+    @property
+    def connection(self) -> ClientConnection | None:
+        """The client's connection, or None for a script or if the connection has been freed.
+
+        The reference is weak to avoid a cycle. A command in progress keeps its own connection
+        alive, but not the connections of other clients.
+        """
+        return None if self._connection is None else self._connection()
+
+    @property
+    def tls(self) -> bool:
+        """Whether the client uses TLS, and must therefore be redirected to TLS addresses."""
+        return self.connection is not None and self.connection.tls
+
+    @property
+    def authenticated(self) -> bool:
+        """Whether the client has authenticated, or does not need to."""
+        connection = self.connection
+        return self._connection is None if connection is None else connection.authenticated
+
+    @property
+    def user(self) -> User:
+        """The client's user. Before authentication, this is a user without permissions."""
+        connection = self.connection
+        return self.effective_user if connection is None else connection.user or ANONYMOUS_USER
+
+    def wall(self) -> float:
+        """Return the current Unix time in seconds."""
+        return self.backend.service.wall()
+
+    def random_int(self) -> int:
+        """Return a seed for the random numbers of one command."""
+        return self.backend.service.random_int()
+
+    def admit(self, name: str, cluster_version: int, keys: Sequence[bytes], reads: bool) -> None:
+        """Check the cluster version and, for a cluster-aware client, the routing of a command.
+
+        Raises:
+            RedisError: The command is rejected or redirected.
+        """
+        backend = self.backend
+        if cluster_version:
+            backend.require_cluster_version(cluster_version, name)
+        if self.cluster_aware and keys:
+            backend.counters.routed += len(keys)
+            if not (self.read_only and reads):
+                backend.check_route(keys, self.tls)
+
+    def describe(self) -> str:
+        """Return the client's line for ``CLIENT LIST``."""
+        return self.backend.describe(self)
+
+    @property
+    def fastpath_eligible(self) -> bool:
+        """Whether the client's current state allows the fast path to serve it."""
+        return (
+            self.queue is None
+            and not self.watched
+            and self.backend.monitors is None
+            and self.backend.pause is None
+            and self.subscriber is None
+            and self.tracker is None
+            and not (self.reply_off or self.skip_next or self.read_only or self.closing)
+        )
+
+    @property
+    def settings(self) -> tuple[object, ...]:
+        """The connection settings that commands in a transaction can change."""
+        return tuple(getattr(self, name) for name in _SETTINGS)
+
+    @settings.setter
+    def settings(self, values: tuple[object, ...]) -> None:
+        for name, value in zip(_SETTINGS, values, strict=True):
+            setattr(self, name, value)
+
+    def suppresses_reply(self, plan: Plan) -> bool:
+        """Return whether ``CLIENT REPLY`` suppresses the reply to the command whose handler
+        returned ``plan``.
+
+        A pending ``CLIENT REPLY SKIP`` applies to one command only, so this call clears it.
+        """
+        muted = self.reply_off or self.skip_next
+        # ``SKIP`` has no reply itself and applies to the next command.
+        self.skip_next = self.skip_next and plan == b""
+        return muted
+
+    def groups(self, *, recently: bool = False) -> Sequence[int]:
+        """Return the groups that a keyspace-wide command, such as ``DBSIZE``, covers.
+
+        Normally, these are all groups. However, some tools, such as ``redis-cli --cluster``, query
+        every node and sum the replies. For these tools, a node covers only the groups that it
+        leads, so that no key is counted twice.
+
+        A client is treated as such a tool if it has requested the cluster topology and has not set
+        a library name. Client libraries are excluded because they pool connections, and a reply
+        must not depend on which connection happened to request the topology.
+
+        Args:
+            recently: Also include groups that this node led within the last few minutes.
+        """
+        if self.aggregates_nodes:
+            return self.backend.service.advertised_groups(recently=recently)
+        return range(self.backend.groups)
+
+    @property
+    def aggregates_nodes(self) -> bool:
+        """Whether the client appears to be a tool like ``redis-cli --cluster``, which sends
+        commands such as ``DBSIZE`` to every node and sums the replies (see ``groups``).
+        """
+        return self.cluster_aware and not self.library
+
+    def end_transaction(self) -> None:
+        """Clear the transaction state after ``EXEC`` or ``DISCARD``."""
+        self.queue, self.dirty = None, False
+        self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
+        self.unwatch_all()
+
+    @property
+    def memory_bytes(self) -> int:
+        """Memory used by this client's state, excluding the arguments of the commands in
+        progress.
+        """
+        size = self.transaction_bytes + self.working_bytes + len(self.name) + len(self.library)
+        size += len(self.library_version) + (self.subscriber.bytes if self.subscriber else 0)
+        return size + (self.tracker.memory_bytes if self.tracker else 0)
+
+    def charge(self, size: int) -> None:
+        """Add ``size`` bytes to the client's memory usage until the current command completes.
+
+        This client is disconnected if the limit on client memory is exceeded and no other client
+        uses more.
+        """
+        self.working_bytes += size
+        if self.connection is not None and self.working_bytes >= ACCOUNTING_BYTES:
+            self.connection.account_memory()
+
+    def retain(self, arguments: Sequence[bytes], overhead: int = ARGUMENT_BYTES) -> int:
+        """Add ``arguments`` to the client's memory usage until the transaction ends.
+
+        Args:
+            overhead: Memory overhead per argument, in bytes.
+
+        Returns:
+            The total length of the arguments in bytes, excluding the overhead.
+        """
+        length = sum(map(len, arguments))
+        self.transaction_bytes += length + overhead * len(arguments) + QUEUED_COMMAND_BYTES
+        return length
+
+    def unwatch_all(self) -> None:
+        """Clear the watched keys after ``UNWATCH`` or at the end of a transaction."""
+        self.watched, self.transaction_bytes = {}, 0
+
+
+_SETTINGS: Final = (
+    "cluster_aware",
+    "database",
+    "library",
+    "library_version",
+    "name",
+    "read_only",
+    "reply_off",
+    "resp3",
+    "skip_next",
+)

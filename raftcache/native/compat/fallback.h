@@ -1,0 +1,165 @@
+/* Support for Redis commands in a fast-path pipeline that C does not implement. Python
+ * translates such a command into operations ("plans" it) and later renders its reply. The
+ * operations join the same batches as those parsed in C. ``compat.redis.server.fastpath`` decides which
+ * commands are eligible. */
+
+#pragma once
+
+#include "resp.h"
+
+/* Parse the next command into a list of arguments. If out of memory, returns ``FALLBACK`` with a Python error set. */
+static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
+{
+    size_t count;
+    int outcome = parse_length(input, '*', MAX_OPERATIONS, &count);
+    if (outcome != PARSED || count == 0 || (*args = PyList_New(0)) == NULL)
+        return outcome == PARSED ? FALLBACK : outcome;
+    for (; outcome == PARSED && count > 0; count--) {
+        Span arg;
+        if ((outcome = parse_bulk(input, fastpath->max_value_bytes, &arg)) == PARSED && !append(*args, as_bytes(arg)))
+            outcome = FALLBACK;
+    }
+    return outcome;
+}
+
+/* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple of the object that
+ * renders the reply, the operations, and whether the command may use undeclared keys (``OpsPlan.confined``). ``kind``
+ * is the command's index in ``RESP_COMMANDS`` if it calls a script, and otherwise ``UINT8_MAX``. */
+static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command, uint8_t kind)
+{
+    PyObject *ops = PyTuple_GET_ITEM(plan, 1);
+    uint32_t first = pipeline->operation_count;
+    if (first + (size_t)PyTuple_GET_SIZE(ops) > knobs.max_operations)
+        return pipeline_full(pipeline);
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(ops); i++) {
+        PyObject *object = PyTuple_GET_ITEM(ops, i), *name = PyObject_GetAttrString(object, "key");
+        Operation op = {.code = (PyObject *)Py_TYPE(object) == get_type ? GET : OTHER, .object = object};
+        op.value = i == 0 ? command : (Span){command.data, 0};
+        int ok = name != NULL && as_key(name, &op.key);
+        Py_XDECREF(name); /* the operation holds a reference */
+        PyObject *evaluated = !ok ? NULL
+            : kind != UINT8_MAX   ? Py_NewRef(Py_True)
+                                  : PyObject_CallOneArg(fastpath->needs_evaluation, object);
+        if (evaluated == NULL)
+            return FALLBACK;
+        op.evaluated = evaluated == Py_True;
+        Py_DECREF(evaluated);
+        op.group = group_in(fastpath->group_of_slot, op.key.data, op.key.length);
+        pipeline->operations[pipeline->operation_count++] = op;
+    }
+    if (pipeline->command_count == MAX_COMMANDS)
+        return pipeline_full(pipeline);
+    pipeline->confined |= PyTuple_GET_ITEM(plan, 2) == Py_True;
+    pipeline->commands[pipeline->command_count++] = (Command){
+        .kind = PyTuple_GET_SIZE(ops) == 1 ? kind : UINT8_MAX,
+        .first = (uint16_t)first,
+        .count = (uint16_t)PyTuple_GET_SIZE(ops),
+        .offset = (uint32_t)(command.data - pipeline->begin),
+        .plan = PyTuple_GET_ITEM(plan, 0),
+    };
+    return PARSED;
+}
+
+/* Return whether ``args`` is a command without arguments whose reply type is ``reply``. This identifies ``MULTI`` and
+ * ``EXEC``. */
+static int has_reply(PyObject *args, uint8_t reply)
+{
+    Span name;
+    if (PyList_GET_SIZE(args) != 1 || !as_key(PyList_GET_ITEM(args, 0), &name) || name.length > MAX_NAME_BYTES)
+        return 0;
+    uint8_t slot = *command_slot(name);
+    return slot && RESP_COMMANDS[slot - 1].reply == reply;
+}
+
+/* Return the command's index in ``RESP_COMMANDS`` if ``args`` calls a script, and otherwise ``UINT8_MAX``. */
+static uint8_t script_kind(PyObject *args)
+{
+    Span name;
+    uint8_t slot = as_key(PyList_GET_ITEM(args, 0), &name) && name.length <= MAX_NAME_BYTES ? *command_slot(name) : 0;
+    return slot && RESP_COMMANDS[slot - 1].arguments == ARGS_SCRIPT ? slot - 1 : UINT8_MAX;
+}
+
+/* Return whether ``command`` is a script call that succeeded and has no side effects such as Pub/Sub messages, so that
+ * C can send its reply without calling Python. */
+static int has_plain_reply(const Client *client, const Command *command)
+{
+    if (command->kind == UINT8_MAX)
+        return 0;
+    const ResultRef *ref = &client->result_refs[command->first];
+    const OpResult *res = deref_result(ref);
+    if (res->status != OK || res->number || res->part_count || !res->has_value)
+        return 0;
+    Span reply = result_value(ref->results, res);
+    return reply.length > 0 && reply.data[0] != '-';
+}
+
+/* Parse the next command, or all commands from ``MULTI`` to ``EXEC``, and append the arguments of each to the list
+ * ``commands``. Returns ``FALLBACK`` for an incomplete transaction, because the client may be waiting for the reply to
+ * ``MULTI``. */
+static int parse_commands(const FastPath *fastpath, Input *input, PyObject *commands)
+{
+    for (;;) {
+        PyObject *args = NULL;
+        int outcome = parse_args(fastpath, input, &args), first = PyList_GET_SIZE(commands) == 0;
+        if (outcome == PARSED && PyList_Append(commands, args) < 0)
+            outcome = FALLBACK;
+        int complete = outcome == PARSED && (first ? !has_reply(args, REPLY_MULTI) : has_reply(args, REPLY_EXEC));
+        Py_XDECREF(args);
+        if (complete || (first && outcome != PARSED))
+            return outcome;
+        if (outcome != PARSED || PyList_GET_SIZE(commands) > MAX_OPERATIONS)
+            return FALLBACK;
+    }
+}
+
+/* Parse the next command or transaction and have Python translate it into operations. Returns ``FALLBACK`` if
+ * the command cannot be added to the fast-path pipeline and must be handled entirely in Python. */
+static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+{
+    const uint8_t *begin = input->pos;
+    PyObject *commands = PyList_New(0), *plan = NULL;
+    int outcome = commands == NULL ? FALLBACK : parse_commands(fastpath, input, commands);
+    if (outcome == PARSED) {
+        plan = PyObject_CallFunctionObjArgs(fastpath->plan, pipeline->client, commands, NULL);
+        if (plan == NULL || plan == Py_None || (pipeline->plans == NULL && (pipeline->plans = PyList_New(0)) == NULL)
+            || PyList_Append(pipeline->plans, plan) < 0)
+            outcome = FALLBACK;
+        else
+            outcome = add_planned(fastpath, pipeline, plan, (Span){begin, (size_t)(input->pos - begin)},
+                                  script_kind(PyList_GET_ITEM(commands, 0)));
+    }
+    Py_XDECREF(commands);
+    Py_XDECREF(plan);
+    if (PyErr_Occurred())
+        PyErr_WriteUnraisable(fastpath->plan); /* the Python path reports the error to the client */
+    return outcome;
+}
+
+/* Append a reply that Python rendered, which is either bytes or a tuple of chunks. Chunks at odd
+ * indexes are large values, which are written without being copied. Returns false on a Python
+ * error or if out of memory. */
+static int put_rendered(Output *out, PyObject *reply)
+{
+    if (PyBytes_Check(reply))
+        return put_bytes(&out->text, PyBytes_AS_STRING(reply), (size_t)PyBytes_GET_SIZE(reply));
+    int ok = PyTuple_Check(reply);
+    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(reply); i++) {
+        PyObject *chunk = PyTuple_GET_ITEM(reply, i);
+        ok = i % 2 ? flush_text(out) && PyList_Append(out->chunks, chunk) == 0
+                   : put_bytes(&out->text, PyBytes_AS_STRING(chunk), (size_t)PyBytes_GET_SIZE(chunk));
+    }
+    return ok;
+}
+
+/* Append the reply to a command that has a Python execution plan (``command->plan``) to ``out``.
+ * Python renders the reply. Returns false on a Python error or if out of memory. */
+static int put_planned_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+{
+    PyObject *results = results_of(client, command);
+    PyObject *reply = results == NULL ? NULL
+                                      : PyObject_CallFunctionObjArgs(fastpath->render, command->plan, results, NULL);
+    int ok = reply != NULL && put_rendered(out, reply);
+    Py_XDECREF(results);
+    Py_XDECREF(reply);
+    return ok;
+}

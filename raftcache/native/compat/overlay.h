@@ -1,0 +1,756 @@
+/* Evaluation of common operations on an ``Overlay``. ``compat.redis.evaluation.overlay`` defines the behavior, and owns the state.
+ *
+ * A ``Step`` buffers the changes of one operation, or of all operations of an ``Atomic``. They are applied to the
+ * overlay only if every operation succeeds. Otherwise, Python evaluates the operations again, and the only trace of the
+ * attempt is that their keys are in the overlay's read set. */
+
+#pragma once
+
+#include "../engine/effects.h"
+
+/* Maximum number of operations in an ``Atomic`` that C evaluates as a whole. For a longer one, Python calls C once per
+ * operation. */
+#define MAX_STEP_OPERATIONS 64
+/* Minimum length at which a string is logged by reference, and the encoded size of a key's metadata. Must match
+ * ``overlay.py``. */
+#define MIN_SHARED_BYTES ((Py_ssize_t)knobs.min_shared_bytes)
+#define CHANGE_BYTES 32
+/* CPU cost of accessing one key, in work steps of about 1 us each. Must match ``execute.py``. */
+#define KEY_STEPS 3
+#define MAX_VALUE_BYTES ((size_t)1 << 30)
+
+/* -- layout of the Python objects */
+
+#define SLOT_ENUM(constant, name) constant,
+#define SLOT_NAME(constant, name) name,
+
+/* The attributes (``__slots__``) of the Python class ``Overlay`` that C accesses. Those before ``OVERLAY_NATIVE`` are
+ * integers. */
+#define OVERLAY_SLOTS(SLOT) \
+    SLOT(OVERLAY_VERSION, "_version") \
+    SLOT(OVERLAY_OPERATION_BASE, "_operation_base") \
+    SLOT(OVERLAY_COST, "cost") \
+    SLOT(OVERLAY_TOTAL_COST, "_total_cost") \
+    SLOT(OVERLAY_WRITTEN, "written") \
+    SLOT(OVERLAY_HITS, "_hits") \
+    SLOT(OVERLAY_MISSES, "_misses") \
+    SLOT(OVERLAY_NATIVE, "_native") \
+    SLOT(OVERLAY_KEY_BYTES, "_key_bytes") \
+    SLOT(OVERLAY_CACHE, "cache") \
+    SLOT(OVERLAY_STORED, "_stored") \
+    SLOT(OVERLAY_ENTRIES, "_entries") \
+    SLOT(OVERLAY_PENDING, "_pending") \
+    SLOT(OVERLAY_MISSED, "_missed") \
+    SLOT(OVERLAY_CHANGED, "changed") \
+    SLOT(OVERLAY_SAVEPOINT, "_savepoint") \
+    SLOT(OVERLAY_RUNNING, "_running") \
+    SLOT(OVERLAY_NEEDS_MEMORY, "_needs_memory") \
+    SLOT(OVERLAY_ANY_NEEDS_MEMORY, "_any_needs_memory") \
+    SLOT(OVERLAY_PINNED_BYTES, "_pinned_bytes")
+enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_NATIVE };
+
+/* The attributes that C reads from Python operation objects. Each operation type has a subset of them. */
+#define OP_FIELDS(SLOT) \
+    SLOT(OP_KEY, "key") \
+    SLOT(OP_VALUE, "value") \
+    SLOT(OP_TTL, "ttl_ms") \
+    SLOT(OP_FLAGS, "flags") \
+    SLOT(OP_CONDITION, "condition") \
+    SLOT(OP_KEEP_TTL, "keep_ttl") \
+    SLOT(OP_GET, "get") \
+    SLOT(OP_AT, "at_ms") \
+    SLOT(OP_BY, "by") \
+    SLOT(OP_NAME, "name") \
+    SLOT(OP_ARGS, "args") \
+    SLOT(OP_RESP2, "resp2") \
+    SLOT(OP_OPS, "ops") \
+    SLOT(OP_INDEPENDENT, "independent") \
+    SLOT(OP_WATCHED, "watched") \
+    SLOT(OP_MAX_REPLY_BYTES, "max_reply_bytes")
+enum { OP_FIELDS(SLOT_ENUM) OP_FIELD_COUNT };
+
+/* Field indexes of the Python types ``_Pending`` and ``Entry``, and of the tuple ``Overlay._native``. */
+enum { PENDING_ENTRY, PENDING_COST, PENDING_SOURCE, PENDING_EDITS, PENDING_KEEPS_LEASE, PENDING_FIELDS };
+enum { ENTRY_VALUE, ENTRY_VERSION, ENTRY_DEADLINE, ENTRY_FLAGS, ENTRY_DATE, ENTRY_TOKEN, ENTRY_FIELDS };
+enum {
+    NATIVE_TABLE,
+    NATIVE_LEASES,
+    NATIVE_LOCKS,
+    NATIVE_OWNS,
+    NATIVE_BASE,
+    NATIVE_TIME,
+    NATIVE_EPOCH,
+    NATIVE_STEPS,
+    NATIVE_BYTES,
+    NATIVE_ITEMS
+};
+
+typedef struct {
+    uint8_t code;
+    PyObject *type;
+    /* 0 for a field that the type does not have. */
+    Py_ssize_t offsets[OP_FIELD_COUNT];
+} OpLayout;
+
+static OpLayout op_layouts[] = {{.code = EXECUTE}, {.code = QUERY},       {.code = ATOMIC}, {.code = GET},
+                                {.code = SET},     {.code = INCR},        {.code = EXPIRE}, {.code = DELETE},
+                                {.code = INSPECT}, {.code = EXECUTE_MANY}};
+static PyObject *overlay_type, *pending_type, *python_entry_type, *denyoom_commands;
+static PyObject *live_name, *meter_name, *undo_name, *match_name;
+static Py_ssize_t overlay_offsets[OVERLAY_SLOT_COUNT], pending_offsets[PENDING_FIELDS];
+static PyTypeObject TableType;
+
+/* ``set_overlay_types(overlay, pending, entry, denyoom, operations)``: register the classes ``Overlay``, ``_Pending``
+ * and ``Entry``, the names of the commands that need memory, and the operation types in the order of ``op_layouts``. */
+static PyObject *set_overlay_types(PyObject *module, PyObject *args)
+{
+    static const char *const slots[] = {OVERLAY_SLOTS(SLOT_NAME)}, *const fields[] = {OP_FIELDS(SLOT_NAME)};
+    static const char *const pending_fields[] = {"entry", "cost", "source", "edits", "keeps_lease"};
+    PyObject *overlay, *pending, *entry, *denyoom, *operations;
+    if (!PyArg_ParseTuple(args, "O!O!O!O!O!", &PyType_Type, &overlay, &PyType_Type, &pending, &PyType_Type, &entry,
+                          &PyFrozenSet_Type, &denyoom, &PyTuple_Type, &operations)
+        || !find_offsets(overlay, slots, OVERLAY_SLOT_COUNT, overlay_offsets)
+        || !find_offsets(pending, pending_fields, PENDING_FIELDS, pending_offsets))
+        return NULL;
+    if (!PyType_IsSubtype((PyTypeObject *)entry, &PyTuple_Type)
+        || PyTuple_GET_SIZE(operations) != Py_ARRAY_LENGTH(op_layouts))
+        return PyErr_Format(PyExc_TypeError, "expected a subclass of tuple and all operation types");
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(op_layouts); i++) {
+        PyObject *type = PyTuple_GET_ITEM(operations, i);
+        for (int field = 0; field < OP_FIELD_COUNT; field++)
+            if (!find_offsets(type, &fields[field], 1, &op_layouts[i].offsets[field]))
+                PyErr_Clear();
+        Py_XSETREF(op_layouts[i].type, Py_NewRef(type));
+    }
+    live_name = PyUnicode_InternFromString("live"), meter_name = PyUnicode_InternFromString("meter");
+    undo_name = PyUnicode_InternFromString("undo"), match_name = PyUnicode_InternFromString("match");
+    if (PyErr_Occurred())
+        return NULL;
+    Py_XSETREF(pending_type, Py_NewRef(pending));
+    Py_XSETREF(python_entry_type, Py_NewRef(entry));
+    Py_XSETREF(denyoom_commands, Py_NewRef(denyoom));
+    Py_XSETREF(overlay_type, Py_NewRef(overlay));
+    Py_RETURN_NONE;
+}
+
+static inline const OpLayout *layout_of(PyObject *op)
+{
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(op_layouts); i++)
+        if (op_layouts[i].type == (PyObject *)Py_TYPE(op))
+            return &op_layouts[i];
+    return NULL;
+}
+
+/* Return a borrowed reference to a field of an operation, or None if its type has no such field. */
+static inline PyObject *op_field(const OpLayout *layout, PyObject *op, int field)
+{
+    return layout->offsets[field] ? field_at(op, layout->offsets[field]) : Py_None;
+}
+
+/* Read an integer field of an operation, which counts as 0 if absent. Returns false unless it is in [0, limit]. */
+static inline int op_number(const OpLayout *layout, PyObject *op, int field, int64_t limit, int64_t *number)
+{
+    *number = 0;
+    return !layout->offsets[field] || (as_natural(op_field(layout, op, field), number) && *number <= limit);
+}
+
+static inline PyObject *overlay_slot(PyObject *overlay, int slot)
+{
+    return field_at(overlay, overlay_offsets[slot]);
+}
+
+/* Set a slot of ``overlay``, stealing the reference. Returns false if ``value`` is NULL. */
+static inline int set_overlay_slot(PyObject *overlay, int slot, PyObject *value)
+{
+    if (value != NULL)
+        Py_XSETREF(*(PyObject **)((char *)overlay + overlay_offsets[slot]), value);
+    return value != NULL;
+}
+
+static inline PyObject *pending_field(PyObject *pending, int field)
+{
+    return field_at(pending, pending_offsets[field]);
+}
+
+/* The fields of an ``Entry``. ``value`` is a borrowed reference, or NULL if the key is missing. */
+typedef struct {
+    PyObject *value;
+    int64_t version, deadline, flags, date, token;
+} Fields;
+
+/* Read an ``Entry`` or None. Returns false if it is neither. */
+static int read_fields(PyObject *entry, Fields *fields)
+{
+    *fields = (Fields){0};
+    if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != ENTRY_FIELDS)
+        return entry == Py_None;
+    fields->value = PyTuple_GET_ITEM(entry, ENTRY_VALUE);
+    return as_natural(PyTuple_GET_ITEM(entry, ENTRY_VERSION), &fields->version)
+        && as_natural(PyTuple_GET_ITEM(entry, ENTRY_DEADLINE), &fields->deadline)
+        && as_natural(PyTuple_GET_ITEM(entry, ENTRY_FLAGS), &fields->flags)
+        && as_natural(PyTuple_GET_ITEM(entry, ENTRY_DATE), &fields->date)
+        && as_natural(PyTuple_GET_ITEM(entry, ENTRY_TOKEN), &fields->token);
+}
+
+/* Return a new ``Entry``, or None for a missing key. Returns NULL on a Python error. */
+static PyObject *new_python_entry(const Fields *fields)
+{
+    PyTypeObject *type = (PyTypeObject *)python_entry_type;
+    if (fields->value == NULL)
+        Py_RETURN_NONE;
+    PyObject *entry = type->tp_alloc(type, ENTRY_FIELDS);
+    if (entry == NULL)
+        return NULL;
+    PyObject_GC_UnTrack(entry); /* it cannot be part of a reference cycle */
+    const int64_t numbers[] = {fields->version, fields->deadline, fields->flags, fields->date, fields->token};
+    PyTuple_SET_ITEM(entry, ENTRY_VALUE, Py_NewRef(fields->value));
+    for (int i = ENTRY_VERSION; entry != NULL && i < ENTRY_FIELDS; i++) {
+        PyObject *number = PyLong_FromLongLong(numbers[i - ENTRY_VERSION]);
+        PyTuple_SET_ITEM(entry, i, number);
+        if (number == NULL)
+            Py_CLEAR(entry);
+    }
+    return entry;
+}
+
+/* Call ``type`` with ``count`` arguments, stealing their references. Returns NULL on a Python error, which includes a
+ * NULL argument. */
+static PyObject *construct(PyObject *type, PyObject **args, size_t count)
+{
+    int complete = 1;
+    for (size_t i = 0; i < count; i++)
+        complete &= args[i] != NULL;
+    PyObject *object = complete ? PyObject_Vectorcall(type, args, count, NULL) : NULL;
+    for (size_t i = 0; i < count; i++)
+        Py_XDECREF(args[i]);
+    return object;
+}
+
+/* -- evaluation. The functions return false or NULL to fall back to Python, and on a Python error. */
+
+typedef struct {
+    PyObject *overlay, *native;
+    Table *table;
+    int64_t time_ms, epoch_ms;
+    /* The overlay's integer slots as they will be after the step. */
+    int64_t counters[OVERLAY_COUNTERS];
+    int needs_memory;
+    Cost cost;
+    /* Total size of the values in the results. */
+    size_t reply_bytes;
+    /* The changed keys in order, each with a reference to its ``_Pending``. That is NULL for the deletion of a missing
+     * key. An operation changes at most two keys. */
+    PyObject *keys[2 * MAX_STEP_OPERATIONS], *states[2 * MAX_STEP_OPERATIONS];
+    size_t count;
+} Step;
+
+static inline PyObject *native_item(const Step *step, int item)
+{
+    return PyTuple_GET_ITEM(step->native, item);
+}
+
+/* Return the uncommitted state (``_Pending``) that ``step`` has buffered for ``key`` as a borrowed reference, or NULL
+ * if there is none. */
+static PyObject *state_in_step(const Step *step, PyObject *key)
+{
+    for (size_t i = step->count; i-- > 0;)
+        if (step->states[i] != NULL && PyBytes_GET_SIZE(step->keys[i]) == PyBytes_GET_SIZE(key)
+            && memcmp(PyBytes_AS_STRING(step->keys[i]), PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)) == 0)
+            return step->states[i];
+    return NULL;
+}
+
+/* Return the latest uncommitted state (``_Pending``) of ``key`` as a borrowed reference, or NULL if the key is
+ * unchanged. */
+static PyObject *current_state(const Step *step, PyObject *key)
+{
+    PyObject *state = state_in_step(step, key);
+    return state != NULL ? state : PyDict_GetItem(overlay_slot(step->overlay, OVERLAY_PENDING), key);
+}
+
+/* Return the committed entry of a key on its first use, and add the key to the overlay's read set. */
+static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
+{
+    PyObject *overlay = step->overlay, *owns = native_item(step, NATIVE_OWNS), *value = NULL;
+    PyObject *owned = owns == Py_None ? NULL : PyObject_CallOneArg(owns, key);
+    int usable = owned == Py_True && PySequence_Contains(native_item(step, NATIVE_LOCKS), key) == 0;
+    Py_XDECREF(owned);
+    Entry *stored = usable ? find_live(step->table, name) : NULL;
+    int64_t base, key_bytes;
+    if (!usable || !as_natural(native_item(step, NATIVE_BASE), &base)
+        || !as_natural(overlay_slot(overlay, OVERLAY_KEY_BYTES), &key_bytes)
+        || (stored != NULL && stored->version > (uint64_t)base))
+        return NULL;
+    Fields fields = {0};
+    if (stored != NULL && !(stored->deadline > 0 && stored->deadline <= step->time_ms)) {
+        fields = (Fields){NULL,          (int64_t)stored->version, stored->deadline,
+                          stored->flags, date_of(stored),          (int64_t)token_of(stored)};
+        if (is_packed(stored))
+            value = unpack_collection(value_storage(stored), key);
+        else if ((value = value_of(stored)) != NULL && !PyBytes_Check(value))
+            Py_SETREF(value, collection_tracked(value, key));
+        if ((fields.value = value) == NULL)
+            return NULL;
+    }
+    PyObject *entry = new_python_entry(&fields);
+    Py_XDECREF(value);
+    if (entry != NULL
+        && (PyDict_SetItem(overlay_slot(overlay, OVERLAY_STORED), key, entry) < 0
+            || PyDict_SetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key, entry) < 0
+            || !set_overlay_slot(overlay, OVERLAY_KEY_BYTES,
+                                 PyLong_FromLongLong(key_bytes + CHANGE_BYTES + (int64_t)name.length))))
+        Py_CLEAR(entry);
+    return entry;
+}
+
+/* Return the current entry of ``key``, or None if the key is missing. */
+static PyObject *live_entry(Step *step, PyObject *key, Span name)
+{
+    PyObject *state = state_in_step(step, key), *overlay = step->overlay;
+    PyObject *entry = state != NULL ? pending_field(state, PENDING_ENTRY)
+                                    : PyDict_GetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key);
+    if (entry != NULL)
+        return Py_NewRef(entry);
+    if (PyDict_GetItem(overlay_slot(overlay, OVERLAY_STORED), key) == NULL)
+        entry = fetch_entry(step, key, name);
+    if (entry != NULL || PyErr_Occurred())
+        return entry;
+    state = current_state(step, key);
+    if (state != NULL && pending_field(state, PENDING_EDITS) != Py_None)
+        return NULL; /* applying the edits counts toward the CPU cost */
+    return PyObject_CallMethodOneArg(overlay, live_name, key);
+}
+
+/* Return a new Python ``Result``. ``value`` may be NULL. If ``entry`` is NULL, only the status, version and value are
+ * set. Otherwise, the TTL and fencing token come from ``entry``. */
+static PyObject *new_result(Step *step, int status, int64_t version, PyObject *value, const Fields *entry,
+                            int64_t flags, int64_t number)
+{
+    PyObject *args[RESULT_FIELDS] = {Py_NewRef(PyTuple_GET_ITEM(statuses, status)), PyLong_FromLongLong(version),
+                                     Py_NewRef(value == NULL ? Py_None : value)};
+    step->reply_bytes += value == NULL ? 0 : (size_t)PyBytes_GET_SIZE(value);
+    if (entry == NULL)
+        return construct(result_type, args, TTL_FIELD);
+    args[TTL_FIELD] = PyLong_FromLongLong(entry->deadline ? entry->deadline - step->time_ms : -1);
+    args[FLAGS_FIELD] = PyLong_FromLongLong(flags), args[NUMBER_FIELD] = PyLong_FromLongLong(number);
+    args[PARTS_FIELD] = PyTuple_New(0), args[TOKEN_FIELD] = PyLong_FromLongLong(entry->token);
+    return construct(result_type, args, RESULT_FIELDS);
+}
+
+static inline PyObject *short_result(Step *step, int status, int64_t version, PyObject *value)
+{
+    return new_result(step, status, version, value, NULL, 0, 0);
+}
+
+/* Buffer ``new`` in ``step`` as the new entry of ``key``, and assign it the next version. ``source`` and
+ * ``keeps_lease`` are stored in the key's uncommitted state (``_Pending``). */
+static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source, int keeps_lease)
+{
+    int64_t *counters = step->counters, cost = 0, old_cost = 0, own_cost = 0;
+    PyObject *before = current_state(step, key);
+    Fields old;
+    if (new->value != NULL) {
+        const CollectionType *kind = PyBytes_Check(new->value) ? NULL : kind_of(new->value);
+        if (kind == NULL && !PyBytes_Check(new->value))
+            return 0;
+        Span name = {NULL, (size_t)PyBytes_GET_SIZE(key)};
+        size_t size = kind == NULL ? (size_t)PyBytes_GET_SIZE(new->value) : size_of_collection(new->value, kind);
+        if (size > MAX_VALUE_BYTES || !entry_fits(step->table, name, size))
+            return 0;
+        cost = cost_for(step->table, name, size);
+        counters[OVERLAY_WRITTEN] += kind == NULL && source == Py_None ? cost : 0;
+    }
+    if (before != NULL) {
+        if (!as_natural(pending_field(before, PENDING_COST), &old_cost)
+            || !read_fields(pending_field(before, PENDING_ENTRY), &old))
+            return 0;
+        own_cost = old.version > counters[OVERLAY_OPERATION_BASE] ? old_cost : 0;
+    }
+    counters[OVERLAY_COST] += cost - own_cost, counters[OVERLAY_TOTAL_COST] += cost - old_cost;
+    if (cost > own_cost && step->table->budget && counters[OVERLAY_COST] > step->table->budget)
+        return 0;
+    new->version = ++counters[OVERLAY_VERSION];
+    PyObject *args[] = {new_python_entry(new), PyLong_FromLongLong(cost), Py_NewRef(source), Py_NewRef(Py_None),
+                        PyBool_FromLong(keeps_lease)};
+    PyObject *state = construct(pending_type, args, PENDING_FIELDS);
+    if (state != NULL)
+        step->keys[step->count] = key, step->states[step->count++] = state;
+    return state != NULL;
+}
+
+/* Evaluate a collection command that C implements, given as an ``Execute`` or ``Query`` operation. */
+static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec *spec, PyObject *op, PyObject *key,
+                              Fields entry)
+{
+    PyObject *name = op_field(layout, op, OP_NAME), *old = entry.value, *reply = NULL, *result = NULL;
+    Call call;
+    call.now_ms = (uint64_t)(step->time_ms + step->epoch_ms), call.resp2 = op_field(layout, op, OP_RESP2) == Py_True;
+    PyObject *value = run_command(&call, spec, op_field(layout, op, OP_ARGS), old, &reply);
+    if (value == NULL)
+        return NULL;
+    add_cost(&step->cost, call.cost.steps, call.cost.bytes);
+    const CollectionType *kind = kind_of(value);
+    int ok = 1;
+    if (spec->effect == READS)
+        step->counters[old != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
+    else if (has_changed(value, kind)) {
+        entry.value = has_members(value, kind) ? value : NULL, entry.token = 0;
+        if (entry.value != NULL || old != NULL) {
+            ok = stage_entry(step, key, &entry, Py_None, 0);
+            step->needs_memory |= PySet_Contains(denyoom_commands, name) == 1;
+        }
+        entry.version = entry.value == NULL ? 0 : entry.version;
+    }
+    if (ok)
+        result = short_result(step, OK, entry.version, reply);
+    Py_DECREF(value);
+    Py_DECREF(reply);
+    return result;
+}
+
+/* Run the list command ``name`` on ``entry``, buffer the resulting list as the new value of ``key``, and return the
+ * reply. */
+static PyObject *step_list_command(Step *step, const char *name, PyObject *args, PyObject *key, Fields *entry)
+{
+    Call call;
+    call.now_ms = 0, call.resp2 = 0;
+    PyObject *reply = NULL, *value = run_command(&call, find_call(name), args, entry->value, &reply);
+    if (value == NULL)
+        return NULL;
+    add_cost(&step->cost, call.cost.steps + KEY_STEPS, call.cost.bytes);
+    entry->value = has_members(value, kind_of(value)) ? value : NULL, entry->token = 0;
+    if (!stage_entry(step, key, entry, Py_None, 0))
+        Py_CLEAR(reply);
+    Py_DECREF(value);
+    return reply;
+}
+
+/* Return 1 if the item ``index`` of the tuple ``args`` is ``LEFT``, 0 if it is ``RIGHT``, and -1 otherwise. */
+static int list_end(PyObject *args, Py_ssize_t index)
+{
+    Span arg;
+    return !as_key(PyTuple_GET_ITEM(args, index), &arg) ? -1
+        : is_word(arg, "left")                          ? 1
+        : is_word(arg, "right")                         ? 0
+                                                        : -1;
+}
+
+/* Evaluate ``RPOPLPUSH`` or ``LMOVE`` (an ``ExecuteMany`` operation) from an existing list to another key of database
+ * 0. */
+static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, Span name, Fields source)
+{
+    const char *command = command_name(op_field(layout, op, OP_NAME));
+    PyObject *args = op_field(layout, op, OP_ARGS);
+    Py_ssize_t count = strcmp(command, "rpoplpush") == 0 ? 2 : strcmp(command, "lmove") == 0 ? 4 : -1;
+    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) != count || source.value == NULL
+        || database_of(name.data, name.length))
+        return NULL;
+    PyObject *first = PyTuple_GET_ITEM(args, 0), *other = PyTuple_GET_ITEM(args, 1), *entry;
+    int from_left = count == 2 ? 0 : list_end(args, 2), to_left = count == 2 ? 1 : list_end(args, 3);
+    Span other_name;
+    if (from_left < 0 || to_left < 0 || !PyBytes_CheckExact(other) || !as_key(other, &other_name)
+        || PyObject_RichCompareBool(first, key, Py_EQ) != 1 || PyObject_RichCompareBool(other, key, Py_NE) != 1
+        || may_have_refresh_lease(native_item(step, NATIVE_LEASES), other_name))
+        return NULL;
+    PyObject *none = PyTuple_New(0), *pushed = NULL, *element = NULL, *result = NULL;
+    PyObject *reply = none == NULL ? NULL : step_list_command(step, from_left ? "lpop" : "rpop", none, key, &source);
+    Fields target;
+    if (reply != NULL && (entry = live_entry(step, other, other_name)) != NULL) {
+        const char *begin = PyBytes_AS_STRING(reply), *text = strchr(begin, '\n') + 1; /* a bulk string */
+        element = Py_BuildValue("(y#)", text, PyBytes_GET_SIZE(reply) - (text - begin) - 2);
+        step->counters[OVERLAY_VERSION]--; /* both keys get the same version */
+        if (element != NULL && read_fields(entry, &target))
+            pushed = step_list_command(step, to_left ? "lpush" : "rpush", element, other, &target);
+        Py_DECREF(entry);
+    }
+    step->needs_memory = 1;
+    if (pushed != NULL)
+        result = short_result(step, OK, source.value == NULL ? 0 : source.version, reply);
+    Py_XDECREF(none), Py_XDECREF(reply), Py_XDECREF(element), Py_XDECREF(pushed);
+    return result;
+}
+
+/* Evaluate a ``Get`` or an ``Inspect``. */
+static PyObject *step_read(Step *step, const Fields *entry, int is_inspect)
+{
+    PyObject *value = entry->value;
+    if (value != NULL && !PyBytes_Check(value))
+        return NULL;
+    step->counters[value != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
+    if (value == NULL)
+        return short_result(step, NOT_FOUND, 0, NULL);
+    int64_t expires_ms = !entry->deadline ? 0 : entry->date ? entry->date : entry->deadline + step->epoch_ms;
+    return new_result(step, OK, entry->version, is_inspect ? NULL : value, entry,
+                      is_inspect ? PyBytes_GET_SIZE(value) : entry->flags, expires_ms);
+}
+
+/* Buffer the entry ``new`` that a ``Set``, ``Incr`` or ``Expire`` writes, and return the operation's result. */
+static PyObject *step_write(Step *step, PyObject *key, const Fields *old, Fields *new, int64_t number, PyObject *source,
+                            int keeps_lease)
+{
+    if (!stage_entry(step, key, new, source, keeps_lease))
+        return NULL;
+    return new_result(step, old->value != NULL ? OK : CREATED, new->version, NULL, new, 0, number);
+}
+
+static PyObject *step_incr(Step *step, PyObject *key, const Fields *old, PyObject *increment, int64_t deadline)
+{
+    int overflow = !PyLong_Check(increment);
+    int64_t number = 0, by = overflow ? 0 : PyLong_AsLongLongAndOverflow(increment, &overflow);
+    Span text;
+    if (overflow
+        || (old->value != NULL
+            && !(PyBytes_Check(old->value) && as_key(old->value, &text) && parse_int64(text, &number)))
+        || __builtin_add_overflow(number, by, &number))
+        return NULL;
+    Fields new = old->value != NULL ? *old : (Fields){.deadline = deadline};
+    char digits[24];
+    new.value = PyBytes_FromStringAndSize(digits, sprintf(digits, "%lld", (long long)number)), new.token = 0;
+    PyObject *result = new.value == NULL ? NULL : step_write(step, key, old, &new, number, Py_None, 0);
+    Py_XDECREF(new.value);
+    return result;
+}
+
+static PyObject *step_expire(Step *step, PyObject *key, const Fields *old, int64_t deadline)
+{
+    if (old->value == NULL)
+        return short_result(step, NOT_FOUND, 0, NULL);
+    PyObject *before = current_state(step, key), *source = Py_None;
+    if (before != NULL && pending_field(before, PENDING_EDITS) != Py_None)
+        return NULL;
+    if (PyBytes_Check(old->value) && PyBytes_GET_SIZE(old->value) >= MIN_SHARED_BYTES)
+        source = before == NULL ? key : pending_field(before, PENDING_SOURCE);
+    Fields new = {old->value, 0, deadline, old->flags, 0, old->token ? old->token : old->version};
+    return step_write(step, key, old, &new, 0, source,
+                      before == NULL || pending_field(before, PENDING_KEEPS_LEASE) == Py_True);
+}
+
+/* Evaluate a ``Set``, ``Delete``, ``Incr`` or ``Expire``. A condition may test only whether the key exists. */
+static PyObject *step_typed_write(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, const Fields *old)
+{
+    PyObject *condition = op_field(layout, op, OP_CONDITION), *value = op_field(layout, op, OP_VALUE);
+    int64_t ttl_ms, flags, at_ms, match;
+    if (!op_number(layout, op, OP_TTL, MAX_TTL_MS, &ttl_ms) || !op_number(layout, op, OP_FLAGS, UINT32_MAX, &flags)
+        || !op_number(layout, op, OP_AT, 0, &at_ms) || op_field(layout, op, OP_KEEP_TTL) == Py_True
+        || op_field(layout, op, OP_GET) == Py_True)
+        return NULL;
+    if (condition != Py_None) {
+        PyObject *member = layout->code == SET ? PyObject_GetAttr(condition, match_name) : NULL;
+        int supported = member != NULL && as_natural(member, &match) && match < IF_ABSENT;
+        Py_XDECREF(member);
+        if (!supported)
+            return NULL;
+        if ((match + 1 == IF_EXISTS) != (old->value != NULL))
+            return short_result(step, PRECONDITION_FAILED, old->version, NULL);
+    }
+    Fields new = {.deadline = ttl_ms ? step->time_ms + ttl_ms : 0, .flags = flags};
+    step->needs_memory |= layout->code == SET || layout->code == INCR;
+    switch (layout->code) {
+    case SET:
+        return PyBytes_Check(new.value = value) ? step_write(step, key, old, &new, 0, Py_None, 0) : NULL;
+    case INCR:
+        return step_incr(step, key, old, op_field(layout, op, OP_BY), new.deadline);
+    case EXPIRE:
+        return step_expire(step, key, old, new.deadline);
+    default:
+        if (old->value != NULL)
+            return stage_entry(step, key, &new, Py_None, 0) ? short_result(step, OK, 0, NULL) : NULL;
+        step->keys[step->count] = key, step->states[step->count++] = NULL;
+        return short_result(step, NOT_FOUND, 0, NULL);
+    }
+}
+
+/* Evaluate an operation other than an ``Atomic``, and return its result. */
+static PyObject *step_single(Step *step, PyObject *op)
+{
+    const OpLayout *layout = layout_of(op);
+    PyObject *key = layout == NULL ? Py_None : op_field(layout, op, OP_KEY), *entry, *result = NULL;
+    Span name;
+    Fields fields;
+    if (!PyBytes_CheckExact(key) || !as_key(key, &name))
+        return NULL;
+    const CallSpec *spec = is_call(layout->code) ? find_call(command_name(op_field(layout, op, OP_NAME))) : NULL;
+    if ((is_call(layout->code) && (spec == NULL || (spec->effect == WRITES) != (layout->code == EXECUTE)))
+        || may_have_refresh_lease(native_item(step, NATIVE_LEASES), name)
+        || (entry = live_entry(step, key, name)) == NULL)
+        return NULL;
+    if (read_fields(entry, &fields))
+        result = is_call(layout->code)                       ? step_command(step, layout, spec, op, key, fields)
+            : layout->code == EXECUTE_MANY                   ? step_move(step, layout, op, key, name, fields)
+            : layout->code == GET || layout->code == INSPECT ? step_read(step, &fields, layout->code == INSPECT)
+                                                             : step_typed_write(step, layout, op, key, &fields);
+    Py_DECREF(entry);
+    return result;
+}
+
+/* Evaluate an ``Atomic`` that watches no keys and has short replies, and return its result if it succeeds. */
+static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
+{
+    PyObject *ops = op_field(layout, op, OP_OPS), *watched = op_field(layout, op, OP_WATCHED);
+    int independent = op_field(layout, op, OP_INDEPENDENT) == Py_True;
+    int64_t limit;
+    if (!PyTuple_Check(ops) || PyTuple_GET_SIZE(ops) > MAX_STEP_OPERATIONS || !PyTuple_Check(watched)
+        || PyTuple_GET_SIZE(watched) > 0 || !op_number(layout, op, OP_MAX_REPLY_BYTES, INT64_MAX, &limit))
+        return NULL;
+    PyObject *parts = PyTuple_New(PyTuple_GET_SIZE(ops));
+    for (Py_ssize_t i = 0; parts != NULL && i < PyTuple_GET_SIZE(ops); i++) {
+        PyObject *part = step_single(step, PyTuple_GET_ITEM(ops, i));
+        PyTuple_SET_ITEM(parts, i, part);
+        if (part == NULL || (!independent && integer_field(part, STATUS_FIELD) > NOT_FOUND)
+            || step->reply_bytes > SMALL_REPLY_BYTES || (limit && step->reply_bytes > (uint64_t)limit))
+            Py_CLEAR(parts);
+    }
+    if (parts == NULL)
+        return NULL;
+    PyObject *args[] = {Py_NewRef(PyTuple_GET_ITEM(statuses, OK)),
+                        PyLong_FromLong(0),
+                        Py_NewRef(Py_None),
+                        PyLong_FromLong(-1),
+                        PyLong_FromLong(0),
+                        PyLong_FromLong(0),
+                        parts};
+    return construct(result_type, args, Py_ARRAY_LENGTH(args));
+}
+
+/* Return whether the uncommitted changes fit the memory budget even if none of them is evictable, like
+ * ``Overlay._is_memory_ample``. */
+static int is_memory_ample(const Step *step)
+{
+    const Table *table = step->table;
+    int64_t pinned = cost_of_queue(table, PINNED) + cost_of_queue(table, UNCLASSIFIED)
+        + cost_of_queue(table, UNCLASSIFIED_PINNED);
+    return !table->budget || !table->has_pinned
+        || (overlay_slot(step->overlay, OVERLAY_PINNED_BYTES) == Py_None
+            && pinned + step->counters[OVERLAY_TOTAL_COST] <= table->budget);
+}
+
+/* Count the CPU cost of ``step`` toward the evaluation's limit. The event loop may run in the meantime. Returns false
+ * to fall back to Python if the limit would be exceeded. */
+static int charge_step(const Step *step, int running)
+{
+    if (step->cost.steps == 0 && step->cost.bytes == 0)
+        return 1;
+    Meter *meter = (Meter *)PyObject_GetAttr(overlay_slot(step->overlay, OVERLAY_CACHE), meter_name);
+    int64_t steps = 0, bytes = 0;
+    int ok = meter != NULL && Py_IS_TYPE(meter, &MeterType) && as_natural(native_item(step, NATIVE_STEPS), &steps)
+        && as_natural(native_item(step, NATIVE_BYTES), &bytes);
+    if (ok && !running)
+        meter->before = meter->used, meter->allowed = (Cost){(uint64_t)steps, (uint64_t)bytes};
+    ok = ok && meter->used.steps + step->cost.steps - meter->before.steps <= meter->allowed.steps
+        && meter->used.bytes + step->cost.bytes - meter->before.bytes <= meter->allowed.bytes;
+    if (ok) {
+        Meter *outer = running_meter;
+        running_meter = meter;
+        ok = charge(step->cost.steps, step->cost.bytes);
+        running_meter = outer;
+    }
+    Py_XDECREF(meter);
+    return ok;
+}
+
+/* Set the uncommitted state of ``key`` in the overlay, like ``Overlay._put``. The previous state is saved in ``undo``,
+ * the undo log of the latest savepoint, unless that is NULL. */
+static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject *state)
+{
+    PyObject *pending = overlay_slot(overlay, OVERLAY_PENDING), *changed = overlay_slot(overlay, OVERLAY_CHANGED);
+    PyObject *before = PyDict_GetItem(pending, key);
+    return (undo == NULL || PyDict_SetDefault(undo, key, before == NULL ? Py_None : before) != NULL)
+        && (before == NULL || PyDict_DelItem(pending, key) == 0) && PyDict_SetItem(pending, key, state) == 0
+        && PyDict_SetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key, pending_field(state, PENDING_ENTRY)) == 0
+        && (changed == Py_None || PyList_Append(changed, key) == 0);
+}
+
+/* Apply the changes buffered in ``step`` to the overlay. ``before`` holds the overlay's counters at the start of the
+ * step. Returns false only on a Python error. */
+static int commit_step(const Step *step, const int64_t *before)
+{
+    PyObject *overlay = step->overlay, *savepoint = overlay_slot(overlay, OVERLAY_SAVEPOINT);
+    PyObject *undo = savepoint == Py_None || step->count == 0 ? NULL : PyObject_GetAttr(savepoint, undo_name);
+    int ok = !PyErr_Occurred();
+    for (size_t i = 0; ok && i < step->count; i++)
+        ok = step->states[i] != NULL
+            ? put_state(overlay, undo, step->keys[i], step->states[i])
+            : PyDict_SetItem(overlay_slot(overlay, OVERLAY_MISSED), step->keys[i], Py_None) == 0;
+    for (int i = 0; ok && i < OVERLAY_COUNTERS; i++)
+        ok = step->counters[i] == before[i] || set_overlay_slot(overlay, i, PyLong_FromLongLong(step->counters[i]));
+    Py_XDECREF(undo);
+    return ok;
+}
+
+/* ``evaluate(overlay, op)``: evaluate an operation like ``Overlay.evaluate``, and return its result. Returns None if
+ * the operation requires Python. */
+static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (!check_arg_count(2, count))
+        return NULL;
+    if (overlay_type == NULL || !PyObject_TypeCheck(args[0], (PyTypeObject *)overlay_type))
+        return PyErr_Format(PyExc_TypeError, "expected an Overlay");
+    PyObject *overlay = args[0], *op = args[1], *native = overlay_slot(overlay, OVERLAY_NATIVE);
+    const OpLayout *layout = layout_of(op);
+    int running = overlay_slot(overlay, OVERLAY_RUNNING) == Py_True;
+    int64_t before[OVERLAY_COUNTERS];
+    Step step;
+    int supported = layout != NULL && !(running && layout->code == ATOMIC) && PyTuple_Check(native)
+        && PyTuple_GET_SIZE(native) == NATIVE_ITEMS && Py_IS_TYPE(PyTuple_GET_ITEM(native, NATIVE_TABLE), &TableType)
+        && PyDict_Check(PyTuple_GET_ITEM(native, NATIVE_LEASES))
+        && as_natural(PyTuple_GET_ITEM(native, NATIVE_TIME), &step.time_ms)
+        && as_natural(PyTuple_GET_ITEM(native, NATIVE_EPOCH), &step.epoch_ms);
+    for (int i = 0; supported && i < OVERLAY_COUNTERS; i++)
+        supported = as_natural(overlay_slot(overlay, i), &before[i]);
+    if (!supported || before[OVERLAY_VERSION] > INT64_MAX - MAX_STEP_OPERATIONS)
+        Py_RETURN_NONE;
+    step.overlay = overlay, step.native = Py_NewRef(native), step.table = (Table *)native_item(&step, NATIVE_TABLE);
+    step.cost = (Cost){0}, step.reply_bytes = step.count = 0, step.needs_memory = 0;
+    memcpy(step.counters, before, sizeof before);
+    if (!running)
+        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_VERSION], step.counters[OVERLAY_COST] = 0;
+    PyObject *result = layout->code == ATOMIC ? step_atomic(&step, layout, op) : step_single(&step, op);
+    if (!running) /* only a running operation needs these counters */
+        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_OPERATION_BASE],
+        step.counters[OVERLAY_COST] = before[OVERLAY_COST];
+    int changes = step.counters[OVERLAY_VERSION] > before[OVERLAY_VERSION];
+    if (result != NULL
+        && !((running || !changes || is_memory_ample(&step)) && charge_step(&step, running)
+             && commit_step(&step, before)))
+        Py_CLEAR(result);
+    if (result != NULL && step.needs_memory && (running || layout->code == ATOMIC || layout->code == EXECUTE_MANY))
+        set_overlay_slot(overlay, running ? OVERLAY_NEEDS_MEMORY : OVERLAY_ANY_NEEDS_MEMORY, Py_NewRef(Py_True));
+    for (size_t i = 0; i < step.count; i++)
+        Py_XDECREF(step.states[i]);
+    Py_DECREF(native);
+    return result != NULL || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}
+
+/* ``change_of(key, stored, pending, base, time_ms)``: build the ``ops.Change`` that logs a key's uncommitted state,
+ * like ``Overlay._change_of``. Only the overlay of a single group may use this. Returns None to fall back to Python:
+ * for a deletion, a string that is partly overwritten or refers to a stored value, and a large collection. */
+static PyObject *change_of(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (!check_arg_count(5, count))
+        return NULL;
+    PyObject *state = args[2];
+    Fields old, new;
+    int64_t base, time_ms, cost;
+    if ((PyObject *)Py_TYPE(state) != pending_type || !read_fields(args[1], &old)
+        || !read_fields(pending_field(state, PENDING_ENTRY), &new) || new.value == NULL || !as_natural(args[3], &base)
+        || !as_natural(args[4], &time_ms) || pending_field(state, PENDING_SOURCE) != Py_None
+        || pending_field(state, PENDING_EDITS) != Py_None || !as_natural(pending_field(state, PENDING_COST), &cost))
+        Py_RETURN_NONE;
+    const CollectionType *kind = PyBytes_Check(new.value) ? NULL : kind_of(new.value);
+    if (!PyBytes_Check(new.value) && (kind == NULL || cost > MAX_EFFECTS_SPLICE_BYTES))
+        Py_RETURN_NONE;
+    PyObject *source = kind == NULL ? Py_NewRef(Py_None) : collection_origin(new.value, NULL);
+    PyObject *fields[] = {Py_NewRef(args[0]),
+                          PyLong_FromLongLong(old.version),
+                          PyLong_FromLongLong(new.version - base),
+                          kind == NULL ? Py_NewRef(new.value) : as_bytes(NO_BYTES),
+                          PyLong_FromLongLong(new.deadline ? new.deadline - time_ms : 0),
+                          source,
+                          PyLong_FromSsize_t(kind == NULL ? 0 : kind - collection_types),
+                          kind == NULL ? PyTuple_New(0) : collection_splices(new.value, source),
+                          PyLong_FromLongLong(new.date),
+                          PyLong_FromLongLong(new.flags),
+                          PyLong_FromLongLong(new.token),
+                          Py_NewRef(pending_field(state, PENDING_KEEPS_LEASE))};
+    return construct(change_type, fields, Py_ARRAY_LENGTH(fields));
+}

@@ -1,0 +1,540 @@
+/* Fast path for the common forms of the most frequent Redis commands.
+ *
+ * ``compat.redis.server.commands`` defines the behavior of these commands. That package also renders the
+ * replies that C does not support, such as most errors. */
+
+#pragma once
+
+#include "../protocol/fastpath.h"
+
+/* Formats in which a command's results are rendered as a RESP reply. */
+enum {
+    REPLY_BULK,
+    REPLY_BULK_ARRAY,
+    REPLY_LENGTH,
+    REPLY_OK,
+    REPLY_NUMBER,
+    REPLY_COUNT,
+    REPLY_CREATED,
+    REPLY_TTL_S,
+    REPLY_TTL_MS,
+    REPLY_MULTI,
+    REPLY_EXEC,
+    REPLY_RAW
+};
+
+/* Argument syntaxes of commands. A value selects how the arguments after the key are parsed. ``ARGS_NO_KEY`` marks a
+ * command that has no key. ``ARGS_SCRIPT`` marks a script call, which Python translates into an operation. */
+enum {
+    ARGS_NONE,
+    ARGS_NO_KEY,
+    ARGS_KEYS,
+    ARGS_PAIRS,
+    ARGS_SET,
+    ARGS_INCRBY,
+    ARGS_DECRBY,
+    ARGS_EXPIRE,
+    ARGS_PEXPIRE,
+    ARGS_SETEX,
+    ARGS_PSETEX,
+    ARGS_CALL,
+    ARGS_SCRIPT
+};
+
+/* Capacity of ``RESP_COMMANDS``. An index must fit into ``Command.kind``, where ``UINT8_MAX`` is reserved. */
+#define MAX_RESP_COMMANDS 250
+#define MAX_NAME_BYTES 31
+
+/* The commands that the fast path parses. ``declare_command`` appends the commands on one collection. */
+static struct {
+    char name[MAX_NAME_BYTES + 1];
+    uint8_t code, reply, arguments;
+    /* Increment of ``INCR`` and ``DECR``, or the arity of a command on a collection. */
+    int8_t number;
+} RESP_COMMANDS[MAX_RESP_COMMANDS] = {
+    // clang-format off
+    {"get", GET, REPLY_BULK, ARGS_NONE, 0},
+    {"set", SET, REPLY_OK, ARGS_SET, 0},
+    {"incr", INCR, REPLY_NUMBER, ARGS_NONE, 1},
+    {"del", DELETE, REPLY_COUNT, ARGS_KEYS, 0},
+    {"mget", GET, REPLY_BULK_ARRAY, ARGS_KEYS, 0},
+    {"multi", ATOMIC, REPLY_MULTI, ARGS_NO_KEY, 0},
+    {"exec", ATOMIC, REPLY_EXEC, ARGS_NO_KEY, 0},
+    {"expire", EXPIRE, REPLY_COUNT, ARGS_EXPIRE, 0},
+    {"ttl", GET, REPLY_TTL_S, ARGS_NONE, 0},
+    {"exists", GET, REPLY_COUNT, ARGS_KEYS, 0},
+    {"setex", SET, REPLY_OK, ARGS_SETEX, 0},
+    {"incrby", INCR, REPLY_NUMBER, ARGS_INCRBY, 0},
+    {"decr", INCR, REPLY_NUMBER, ARGS_NONE, -1},
+    {"decrby", INCR, REPLY_NUMBER, ARGS_DECRBY, 0},
+    {"unlink", DELETE, REPLY_COUNT, ARGS_KEYS, 0},
+    {"pexpire", EXPIRE, REPLY_COUNT, ARGS_PEXPIRE, 0},
+    {"psetex", SET, REPLY_OK, ARGS_PSETEX, 0},
+    {"setnx", SET, REPLY_CREATED, ARGS_SET, 0},
+    {"pttl", GET, REPLY_TTL_MS, ARGS_NONE, 0},
+    {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0},
+    {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0},
+    {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0},
+    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
+    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
+    // clang-format on
+};
+static size_t resp_command_count;
+
+/* Hash table with linear probing that maps a command name to its index in ``RESP_COMMANDS``, plus 1. */
+static uint8_t resp_command_slots[1024];
+
+/* Look up a command name of at most ``MAX_NAME_BYTES`` bytes, ignoring case, and return its slot in
+ * ``resp_command_slots``. The slot contains 0 if there is no such command. */
+static inline uint8_t *command_slot(Span name)
+{
+    char lower[MAX_NAME_BYTES + 1] = {0};
+    size_t hash = 0;
+    for (size_t i = 0; i < name.length; i++) {
+        uint8_t byte = name.data[i];
+        lower[i] = (char)(byte >= 'A' && byte <= 'Z' ? byte | 0x20 : byte ? byte : ' ');
+        hash = hash * 31 + (uint8_t)lower[i];
+    }
+    for (;; hash++) {
+        uint8_t *slot = &resp_command_slots[hash % sizeof resp_command_slots];
+        if (*slot == 0 || memcmp(RESP_COMMANDS[*slot - 1].name, lower, sizeof lower) == 0)
+            return slot;
+    }
+}
+
+/* Add the new entries of ``RESP_COMMANDS`` to the hash table of command names. */
+static void index_commands(void)
+{
+    while (resp_command_count < MAX_RESP_COMMANDS && RESP_COMMANDS[resp_command_count].name[0]) {
+        const char *name = RESP_COMMANDS[resp_command_count].name;
+        *command_slot((Span){(const uint8_t *)name, strlen(name)}) = (uint8_t)++resp_command_count;
+    }
+}
+
+/* ``declare_command(name, arity, writes)``: let the fast path translate a command on one collection into an ``Execute``
+ * or ``Query``, and append its name to ``REDIS_COMMANDS``. Does nothing if the name is already listed. */
+static PyObject *declare_command(PyObject *module, PyObject *args)
+{
+    const char *name;
+    int arity, writes;
+    if (!PyArg_ParseTuple(args, "sip", &name, &arity, &writes))
+        return NULL;
+    size_t length = strlen(name), kind = resp_command_count;
+    if (length == 0 || length > MAX_NAME_BYTES || abs(arity) < 2 || abs(arity) > INT8_MAX || kind == MAX_RESP_COMMANDS)
+        return PyErr_Format(PyExc_ValueError, "cannot add the command %s to the fast path", name);
+    if (*command_slot((Span){(const uint8_t *)name, length}))
+        Py_RETURN_NONE;
+    PyObject *names = PyObject_GetAttrString(module, "REDIS_COMMANDS");
+    int ok = names != NULL && PyList_Append(names, PyTuple_GET_ITEM(args, 0)) == 0;
+    Py_XDECREF(names);
+    if (!ok)
+        return NULL;
+    memcpy(RESP_COMMANDS[kind].name, name, length);
+    RESP_COMMANDS[kind].code = writes ? EXECUTE : QUERY, RESP_COMMANDS[kind].reply = REPLY_RAW;
+    RESP_COMMANDS[kind].arguments = ARGS_CALL, RESP_COMMANDS[kind].number = (int8_t)arity;
+    index_commands();
+    Py_RETURN_NONE;
+}
+
+/* -- parsing (https://redis.io/docs/latest/develop/reference/protocol-spec/) */
+
+/* Parse a type marker such as ``$``, the length after it, and the CRLF. */
+static inline int parse_length(Input *input, char mark, size_t max_length, size_t *length)
+{
+    const uint8_t *pos = input->pos, *first = pos + 1;
+    if (pos == input->end)
+        return DEFERRED;
+    if (*pos++ != (uint8_t)mark)
+        return FALLBACK;
+    size_t number = 0;
+    for (; pos < input->end && is_digit(*pos) && pos - first < 10; pos++)
+        number = number * 10 + (size_t)(*pos - '0');
+    if (pos == input->end)
+        return DEFERRED;
+    if (pos == first || (*first == '0' && pos - first > 1) || number > max_length || *pos != '\r')
+        return FALLBACK;
+    if (pos + 1 == input->end)
+        return DEFERRED;
+    input->pos = pos + 2, *length = number;
+    return pos[1] == '\n' ? PARSED : FALLBACK;
+}
+
+static inline int parse_bulk(Input *input, size_t max_length, Span *span)
+{
+    size_t length;
+    int outcome = parse_length(input, '$', max_length, &length);
+    if (outcome != PARSED)
+        return outcome;
+    if ((size_t)(input->end - input->pos) < length + 2)
+        return DEFERRED;
+    if (input->pos[length] != '\r' || input->pos[length + 1] != '\n')
+        return FALLBACK;
+    *span = (Span){input->pos, length};
+    input->pos += length + 2;
+    return PARSED;
+}
+
+static inline int is_option(Span arg, const char *uppercase)
+{
+    return arg.length == 2 && (arg.data[0] & 0xdf) == uppercase[0] && (arg.data[1] & 0xdf) == uppercase[1];
+}
+
+/* Parse a TTL in units of ``factor`` milliseconds. */
+static int parse_ttl(Span arg, int64_t factor, Operation *op)
+{
+    return parse_decimal(arg, &op->number) && op->number > 0 && op->number <= MAX_TTL_MS / factor
+        && (op->number *= factor);
+}
+
+/* Parse the TTL and condition options of ``SET``. */
+static int parse_set_options(Input *input, size_t left, Operation *op)
+{
+    Span arg;
+    int outcome;
+    for (; left > 0; left--) {
+        if ((outcome = parse_bulk(input, 2, &arg)) != PARSED)
+            return outcome;
+        int nx = is_option(arg, "NX"), seconds = is_option(arg, "EX");
+        if (nx || is_option(arg, "XX")) {
+            if (op->condition)
+                return FALLBACK;
+            op->condition = nx ? IF_ABSENT : IF_EXISTS;
+            continue;
+        }
+        if ((!seconds && !is_option(arg, "PX")) || op->number || --left == 0)
+            return FALLBACK;
+        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
+            return outcome;
+        if (!parse_ttl(arg, seconds ? 1000 : 1, op))
+            return FALLBACK;
+    }
+    return PARSED;
+}
+
+/* Parse the arguments that follow a command's key into ``op``. ``form`` is an ``ARGS_*`` value,
+ * and ``left`` is the number of arguments remaining. */
+static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form, size_t left, Operation *op)
+{
+    Span arg;
+    int outcome = PARSED;
+    switch (form) {
+    case ARGS_NONE:
+        return left == 0 ? PARSED : FALLBACK;
+    case ARGS_SET:
+        if (left == 0 || (op->condition && left > 1))
+            return FALLBACK;
+        outcome = parse_bulk(input, fastpath->max_value_bytes, &op->value);
+        return outcome == PARSED ? parse_set_options(input, left - 1, op) : outcome;
+    case ARGS_SETEX:
+    case ARGS_PSETEX:
+        if (left != 2)
+            return FALLBACK;
+        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
+            return outcome;
+        if (!parse_ttl(arg, form == ARGS_SETEX ? 1000 : 1, op))
+            return FALLBACK;
+        return parse_bulk(input, fastpath->max_value_bytes, &op->value);
+    default:
+        if (left != 1)
+            return FALLBACK;
+        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
+            return outcome;
+        if (form == ARGS_EXPIRE || form == ARGS_PEXPIRE)
+            return parse_ttl(arg, form == ARGS_EXPIRE ? 1000 : 1, op) ? PARSED : FALLBACK;
+        if (!parse_decimal(arg, &op->number))
+            return FALLBACK;
+        op->number = form == ARGS_DECRBY ? -op->number : op->number;
+        return PARSED;
+    }
+}
+
+/* Parse the ``count`` arguments after the key of a collection command, and re-encode them as a
+ * MessagePack array. */
+static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t kind, size_t count,
+                           Operation *op)
+{
+    Buffer *out = &pipeline->keys;
+    int arity = RESP_COMMANDS[kind].number;
+    if (count > MAX_ARGS || (arity > 0 ? count + 2 != (size_t)arity : count + 2 < (size_t)-arity)
+        || !reserve_keys(pipeline, (size_t)(input->end - pipeline->begin)))
+        return FALLBACK;
+    size_t start = out->used;
+    pack_array(out, count);
+    for (size_t i = 0; i < count; i++) {
+        Span arg;
+        int outcome = parse_bulk(input, fastpath->max_value_bytes, &arg);
+        if (outcome != PARSED)
+            return outcome;
+        pack_bin(out, arg);
+    }
+    op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start}, op->number = (int64_t)count;
+    op->name = RESP_COMMANDS[kind].name, op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
+    return PARSED;
+}
+
+/* Handle ``MULTI`` or ``EXEC``. A transaction is accepted only if it has been received completely. */
+static int parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipeline, uint8_t kind, const uint8_t *begin)
+{
+    uint32_t first = pipeline->transaction;
+    int is_multi = RESP_COMMANDS[kind].reply == REPLY_MULTI;
+    if (is_multi != (first == 0))
+        return FALLBACK;
+    if (is_multi && pipeline->operation_count >= knobs.max_operations)
+        return pipeline_full(pipeline);
+    if (!is_multi) {
+        pipeline->transaction = 0;
+        for (uint32_t i = first; i < pipeline->operation_count; i++) /* see ``reply_limit_for`` */
+            if (!reads_keys(pipeline->operations[i].code))
+                pipeline->operations[first - 1].number = (int64_t)fastpath->max_response_bytes;
+        return add_parts(pipeline, first - 1) == PARSED ? add_command(pipeline, kind, begin, first - 1) : FALLBACK;
+    }
+    pipeline->operations[pipeline->operation_count++] = (Operation){.code = ATOMIC};
+    int outcome = add_command(pipeline, kind, begin, pipeline->operation_count - 1);
+    pipeline->transaction = pipeline->operation_count;
+    return outcome;
+}
+
+/* Parse the key-value pairs of ``MSET``. */
+static int parse_pairs(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t argc)
+{
+    uint32_t first = pipeline->operation_count;
+    int outcome = PARSED;
+    if (argc < 2 || argc % 2 || pipeline->transaction)
+        return FALLBACK;
+    if (first >= knobs.max_operations)
+        return pipeline_full(pipeline);
+    pipeline->operations[pipeline->operation_count++] = (Operation){.code = SET_MANY};
+    for (; outcome == PARSED && argc > 0; argc -= 2) {
+        Operation op = {.code = SET};
+        if ((outcome = parse_bulk(input, fastpath->max_key_bytes, &op.key)) == PARSED
+            && (outcome = parse_bulk(input, fastpath->max_value_bytes, &op.value)) == PARSED)
+            outcome = add_operation(fastpath, pipeline, &op);
+    }
+    return outcome == PARSED ? add_parts(pipeline, first) : outcome;
+}
+
+/* Return whether the pipeline contains only ``Get`` operations, all of which were parsed in C. */
+static int is_read_only(const Pipeline *pipeline)
+{
+    for (uint32_t i = 0; i < pipeline->operation_count; i++)
+        if (pipeline->operations[i].code != GET)
+            return 0;
+    return pipeline->plans == NULL;
+}
+
+static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+{
+    const uint8_t *begin = input->pos;
+    uint32_t first = pipeline->operation_count;
+    size_t argc;
+    Span name;
+    int outcome = parse_length(input, '*', 2 * MAX_OPERATIONS, &argc);
+    if (outcome != PARSED || (outcome = argc < 1 ? FALLBACK : parse_bulk(input, MAX_NAME_BYTES, &name)) != PARSED)
+        return outcome;
+    size_t kind = *command_slot(name);
+    if (kind-- == 0 || (argc == 1) != (RESP_COMMANDS[kind].arguments == ARGS_NO_KEY))
+        return FALLBACK;
+    if (is_denied(pipeline->client, kind) || RESP_COMMANDS[kind].arguments == ARGS_SCRIPT)
+        return FALLBACK;
+    if (pipeline->snapshot_read && RESP_COMMANDS[kind].code != GET)
+        return DEFERRED;
+    if (argc == 1)
+        return parse_multi_or_exec(fastpath, pipeline, (uint8_t)kind, begin);
+    int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS, cross_group = 0;
+    size_t keys = multi_key ? argc - 1 : 1;
+    if (RESP_COMMANDS[kind].arguments == ARGS_PAIRS) {
+        keys = 0;
+        if ((outcome = parse_pairs(fastpath, input, pipeline, argc - 1)) != PARSED)
+            return outcome;
+    }
+    /* Several deletions are atomic only as a transaction. */
+    int nests = keys > 1 && RESP_COMMANDS[kind].code == DELETE && !pipeline->transaction;
+    if (nests && first >= knobs.max_operations)
+        return pipeline_full(pipeline);
+    if (nests)
+        pipeline->operations[pipeline->operation_count++] = (Operation){.code = ATOMIC};
+    for (; keys > 0; keys--) {
+        Operation op = {.code = RESP_COMMANDS[kind].code, .number = RESP_COMMANDS[kind].number};
+        if (RESP_COMMANDS[kind].reply == REPLY_CREATED)
+            op.condition = IF_ABSENT;
+        op.is_inspect = pipeline->transaction && op.code == GET && RESP_COMMANDS[kind].reply != REPLY_BULK
+            && RESP_COMMANDS[kind].reply != REPLY_BULK_ARRAY;
+        if ((outcome = parse_bulk(input, fastpath->max_key_bytes, &op.key)) == PARSED && !multi_key)
+            outcome = is_call(op.code) ? parse_call_args(fastpath, input, pipeline, kind, argc - 2, &op)
+                                       : parse_arguments(fastpath, input, RESP_COMMANDS[kind].arguments, argc - 2, &op);
+        if (outcome != PARSED || (outcome = add_operation(fastpath, pipeline, &op)) != PARSED)
+            return outcome;
+        cross_group |= op.code == GET && !pipeline->transaction && op.group != pipeline->operations[first].group;
+    }
+    if (nests && add_parts(pipeline, first) != PARSED)
+        return FALLBACK;
+    if (cross_group && !pipeline->snapshot_read && !is_read_only(pipeline))
+        return DEFERRED;
+    if ((outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED)
+        pipeline->snapshot_read |= cross_group;
+    return outcome;
+}
+
+/* -- ``SLOWLOG`` support */
+
+/* Return the arguments of the first command of the client's pipeline. */
+static PyObject *first_command_args(const Client *client)
+{
+    const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(client->pipeline_data);
+    Input input = {begin, begin + PyBytes_GET_SIZE(client->pipeline_data)};
+    PyObject *args = PyList_New(0);
+    size_t left = 0;
+    Span arg;
+    for (parse_length(&input, '*', SIZE_MAX, &left); args != NULL && left > 0; left--)
+        if (parse_bulk(&input, SIZE_MAX, &arg) != PARSED || !append(args, as_bytes(arg)))
+            Py_CLEAR(args);
+    return args;
+}
+
+/* Return the client pipelines whose last pending operations are in this batch, for ``SLOWLOG``.
+ *
+ * Each pipeline is a tuple of the client, the arguments of the first command, and the number of
+ * commands after the first. */
+static PyObject *callers_pipelines(Callers *callers, PyObject *unused)
+{
+    PyObject *found = PyList_New(0);
+    for (uint32_t first = 0, end; found != NULL && first < callers->count; first = end) {
+        Client *client = callers->callers[first].client;
+        for (end = first + 1; end < callers->count && callers->callers[end].client == client; end++)
+            ;
+        if (client->pending_operations == end - first && client->pipeline_data != NULL
+            && !append(found, Py_BuildValue("ONi", client, first_command_args(client), client->command_count - 1)))
+            Py_CLEAR(found);
+    }
+    return found;
+}
+
+/* -- replies */
+
+static int put_integer_reply(Buffer *text, int64_t number)
+{
+    return put_text(text, ":") && put_signed_decimal(text, number) && put_text(text, "\r\n");
+}
+
+static int put_bulk(const Client *client, Output *out, const Results *results, const OpResult *res)
+{
+    if (res->status != OK)
+        return put_text(&out->text, client->resp3 ? "_\r\n" : "$-1\r\n");
+    return put_text(&out->text, "$") && put_decimal(&out->text, result_value(results, res).length)
+        && put_text(&out->text, "\r\n") && put_value(out, results, res) && put_text(&out->text, "\r\n");
+}
+
+/* Return whether C can render the reply to a command: no result is an error, and the values are within the size limit.
+ * Sets ``found`` to the number of existing keys and ``size`` to the total size of their values. */
+static int can_render(const FastPath *fastpath, const Command *command, const ResultRef *refs, int64_t *found,
+                      size_t *size)
+{
+    int reply = RESP_COMMANDS[command->kind].reply;
+    *found = 0, *size = 0;
+    for (uint16_t i = 0; i < command->count; i++) {
+        const OpResult *each = deref_result(&refs[i]);
+        int is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET
+            && (reply == REPLY_COUNT || reply == REPLY_TTL_S || reply == REPLY_TTL_MS);
+        if (each->status > NOT_FOUND && !is_collection
+            && (each->status != PRECONDITION_FAILED || (reply != REPLY_OK && reply != REPLY_CREATED)))
+            return 0;
+        *found += each->status <= CREATED || is_collection;
+        *size += each->has_value ? result_value(refs[i].results, each).length : 0;
+    }
+    return reply != REPLY_BULK_ARRAY || *size <= fastpath->max_response_bytes;
+}
+
+static int put_reply(const Client *client, const Command *command, const ResultRef *refs, int64_t found, size_t size,
+                     Output *out)
+{
+    Buffer *text = &out->text;
+    const OpResult *res = deref_result(refs);
+    int reply = RESP_COMMANDS[command->kind].reply;
+    switch (reply) {
+    case REPLY_BULK:
+        return put_bulk(client, out, refs->results, res);
+    case REPLY_RAW:
+        return put_value(out, refs->results, res);
+    case REPLY_BULK_ARRAY: {
+        int ok = put_text(text, "*") && put_decimal(text, command->count) && put_text(text, "\r\n");
+        for (uint16_t i = 0; ok && i < command->count; i++)
+            ok = put_bulk(client, out, refs[i].results, deref_result(&refs[i]));
+        return ok;
+    }
+    case REPLY_OK:
+        return put_text(text, res->status <= CREATED ? "+OK\r\n" : client->resp3 ? "_\r\n" : "$-1\r\n");
+    case REPLY_CREATED:
+        return put_integer_reply(text, res->status == CREATED);
+    case REPLY_NUMBER:
+        return put_integer_reply(text, res->number);
+    case REPLY_COUNT:
+        return put_integer_reply(text, found);
+    case REPLY_LENGTH:
+        return put_integer_reply(text, command->queued ? res->flags : (int64_t)size);
+    default: {
+        int64_t ttl_ms = res->status == NOT_FOUND ? -2 : res->ttl_ms;
+        return put_integer_reply(text, ttl_ms < 0 || reply == REPLY_TTL_MS ? ttl_ms : (ttl_ms + 500) / 1000);
+    }
+    }
+}
+
+/* Append the reply to an ``EXEC``.
+ *
+ * ``command`` points to the ``EXEC`` in the client's array of commands, where the transaction's
+ * queued commands directly precede it. */
+static int put_exec_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+{
+    const ResultRef *exec_ref = &client->result_refs[command->first];
+    const OpResult *res = deref_result(exec_ref);
+    ResultRef parts[MAX_OPERATIONS];
+    int64_t found;
+    size_t size, total_size = 0, queued = 0;
+    if (res->status != OK || res->part_count > MAX_OPERATIONS)
+        return 0;
+    for (uint32_t i = 0; i < res->part_count; i++)
+        parts[i] = (ResultRef){exec_ref->results, res->parts_start + i, 1};
+    while (command[-1 - (ptrdiff_t)queued].queued)
+        queued++;
+    for (const Command *each = command - queued; each < command; each++, total_size += size)
+        if (!can_render(fastpath, each, &parts[each->first - command->first - 1], &found, &size))
+            return 0;
+    if (total_size > fastpath->max_response_bytes)
+        return 0;
+    int ok = put_text(&out->text, "*") && put_decimal(&out->text, queued) && put_text(&out->text, "\r\n");
+    for (const Command *each = command - queued; ok && each < command; each++) {
+        const ResultRef *refs = &parts[each->first - command->first - 1];
+        can_render(fastpath, each, refs, &found, &size);
+        ok = put_reply(client, each, refs, found, size, out);
+    }
+    return ok ? 1 : -1;
+}
+
+/* Append the reply to a multi-key ``DEL`` that ran as one transaction with the result ``ref``. Returns 1 on success, 0
+ * if Python must render the reply, or -1 if out of memory. */
+static int put_deleted_count(const ResultRef *ref, Output *out)
+{
+    const OpResult *res = deref_result(ref);
+    int64_t deleted = 0;
+    if (res->status != OK || res->part_count == 0)
+        return 0;
+    for (uint32_t i = 0; i < res->part_count; i++)
+        deleted += ref->results->parts.items[res->parts_start + i].status == OK;
+    return put_integer_reply(&out->text, deleted) ? 1 : -1;
+}
+
+/* Append the reply to a command. Returns 1 on success, 0 if Python must render the reply, or -1 if out of memory. */
+static int put_redis_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+{
+    const ResultRef *refs = &client->result_refs[command->first];
+    int64_t found;
+    size_t size;
+    if (RESP_COMMANDS[command->kind].reply == REPLY_MULTI || command->queued)
+        return put_text(&out->text, command->queued ? "+QUEUED\r\n" : "+OK\r\n") ? 1 : -1;
+    if (RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
+        return put_exec_reply(fastpath, client, command, out);
+    if (command->nested && RESP_COMMANDS[command->kind].code == DELETE)
+        return put_deleted_count(refs, out);
+    if (!can_render(fastpath, command, refs, &found, &size))
+        return 0;
+    return put_reply(client, command, refs, found, size, out) ? 1 : -1;
+}

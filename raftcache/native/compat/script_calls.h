@@ -1,0 +1,126 @@
+/* Execution of the commands that Lua scripts call, with the parser and the reply encoder of the fast path.
+ * ``compat.redis.scripting.executor`` defines the behavior, and runs the commands that C does not support. */
+
+#pragma once
+
+#include "resp.h"
+
+/* Maximum total argument size for C to handle a script's command. The arguments are copied several times, and the event
+ * loop cannot run in between. */
+#define MAX_CALLED_BYTES (256 * 1024)
+
+/* Parse the ``count`` arguments that follow the key of a script's command into ``op``, which may then point into
+ * ``scratch``. ``kind`` is the command's index in ``RESP_COMMANDS``. Returns false if Python must handle the
+ * command. */
+static int parse_called_args(size_t kind, const Span *args, size_t count, size_t max_value_bytes, Buffer *scratch,
+                             Operation *op)
+{
+    int ok = 1, arity = RESP_COMMANDS[kind].number;
+    if (is_call(op->code)) {
+        ok = (arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity) && pack_array(scratch, count);
+        for (size_t i = 0; ok && i < count; i++)
+            ok = args[i].length <= max_value_bytes && pack_bin(scratch, args[i]);
+        op->name = RESP_COMMANDS[kind].name, op->value = span_of(scratch);
+        return ok;
+    }
+    for (size_t i = 0; ok && i < count; i++)
+        ok = put_text(scratch, "$") && put_decimal(scratch, args[i].length) && put_text(scratch, "\r\n")
+            && put_bytes(scratch, args[i].data, args[i].length) && put_text(scratch, "\r\n");
+    const uint8_t *begin = count == 0 ? NO_BYTES.data : (const uint8_t *)scratch->bytes;
+    const FastPath limits = {.max_value_bytes = max_value_bytes};
+    return ok
+        && parse_arguments(&limits, &(Input){begin, begin + scratch->used}, RESP_COMMANDS[kind].arguments, count, op)
+        == PARSED;
+}
+
+/* Evaluate one operation of a script: convert ``op``, on the key ``name`` of ``database``, to a Python object, pass it
+ * to ``evaluate``, and return the result. Returns NULL on a Python error. */
+static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, int database)
+{
+    Buffer key = {0}, record = {0};
+    uint8_t prefix[DATABASE_PREFIX];
+    int ok = 1;
+    if (database) {
+        put_database(prefix, database);
+        ok = put_bytes(&key, prefix, sizeof prefix) && put_bytes(&key, name.data, name.length);
+    }
+    op.key = database ? span_of(&key) : name;
+    ok = ok && (is_call(op.code) ? pack_call(&record, &op) : pack_single(&record, &op, NULL));
+    free_buffer(&key);
+    PyObject *encoded = finish_bytes(&record, ok);
+    PyObject *object = encoded == NULL ? NULL : PyObject_CallOneArg(decode_op, encoded);
+    PyObject *result = object == NULL ? NULL : PyObject_CallOneArg(evaluate, object);
+    Py_XDECREF(encoded);
+    Py_XDECREF(object);
+    return result;
+}
+
+/* Return the RESP reply to a script's command, whose index in ``RESP_COMMANDS`` is ``kind``. Returns ``results`` itself
+ * if Python must render the reply. */
+static PyObject *render_called(size_t kind, Results *results, int resp3)
+{
+    static const FastPath limits = {.max_response_bytes = SIZE_MAX};
+    const Command command = {.kind = (uint8_t)kind, .count = (uint16_t)results->all.count};
+    ResultRef refs[MAX_CALLED_KEYS];
+    Output out = {0};
+    int64_t found;
+    size_t size;
+    for (uint32_t i = 0; i < command.count; i++)
+        refs[i] = (ResultRef){results, i, 0};
+    int renders = can_render(&limits, &command, refs, &found, &size);
+    if (renders && RESP_COMMANDS[kind].reply == REPLY_RAW && deref_result(refs)->object != NULL)
+        return Py_NewRef(deref_result(refs)->object);
+    if (!renders || size > knobs.inline_bytes)
+        return Py_NewRef(results);
+    int ok = put_reply(&(Client){.resp3 = (char)resp3}, &command, refs, found, size, &out);
+    return finish_bytes(&out.text, ok);
+}
+
+/* ``call_command(evaluate, args, resp3, database, read_only, max_key_bytes, max_value_bytes)``: run a command for a
+ * script, and return its RESP reply. Returns None if Python must run the command, or the results if Python must render
+ * the reply. */
+static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_t argc)
+{
+    Span args[MAX_ARGS + 2];
+    if (!check_arg_count(7, argc))
+        return NULL;
+    size_t count = PyList_Check(argv[1]) ? (size_t)PyList_GET_SIZE(argv[1]) : 0, database = PyLong_AsSize_t(argv[3]);
+    size_t max_key_bytes = PyLong_AsSize_t(argv[5]), max_value_bytes = PyLong_AsSize_t(argv[6]);
+    if (PyErr_Occurred())
+        return NULL;
+    if (count < 2 || count > MAX_ARGS + 2 || database >= DATABASES)
+        Py_RETURN_NONE;
+    for (size_t i = 0, bytes = 0; i < count; i++) {
+        if (!as_key(PyList_GET_ITEM(argv[1], i), &args[i]))
+            return NULL;
+        if ((bytes += args[i].length) > MAX_CALLED_BYTES)
+            Py_RETURN_NONE;
+    }
+    size_t kind = args[0].length > MAX_NAME_BYTES ? 0 : *command_slot(args[0]);
+    if (kind-- == 0)
+        Py_RETURN_NONE;
+    Operation op = {.code = RESP_COMMANDS[kind].code, .number = RESP_COMMANDS[kind].number};
+    op.condition = RESP_COMMANDS[kind].reply == REPLY_CREATED ? IF_ABSENT : ALWAYS, op.resp2 = argv[2] != Py_True;
+    int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
+    size_t keys = multi_key ? count - 1 : 1;
+    int ok = (op.code <= EXPIRE || is_call(op.code)) && keys <= knobs.max_called_keys
+        && (argv[4] == Py_False || reads_keys(op.code));
+    for (size_t i = 1; ok && i <= keys; i++)
+        ok = args[i].length <= max_key_bytes && (database || !database_of(args[i].data, args[i].length));
+    Buffer scratch = {0};
+    PyObject *reply = NULL;
+    Results *results = NULL;
+    if (!ok || !(multi_key || parse_called_args(kind, args + 2, count - 2, max_value_bytes, &scratch, &op)))
+        reply = Py_NewRef(Py_None);
+    else if ((results = new_results()) != NULL) {
+        for (size_t i = 1; ok && i <= keys; i++) {
+            PyObject *result = evaluate_called(argv[0], op, args[i], (int)database);
+            ok = result != NULL && append_py_result(results, result);
+            Py_XDECREF(result);
+        }
+        reply = ok ? render_called(kind, results, !op.resp2) : NULL;
+    }
+    Py_XDECREF(results);
+    free_buffer(&scratch);
+    return reply;
+}

@@ -1,0 +1,326 @@
+"""``POST /v1/batch``: multiple operations in one request, with results in the same order.
+
+A request with a malformed operation is rejected before anything is applied. Otherwise each
+operation gets its own result, with the status code of the equivalent single request.
+
+For speed, decoding, validation and encoding are left to msgspec. Python code handles each operation
+only once on input and once on output.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
+from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
+from raftcache.cache.result_size import trim_results
+from raftcache.cluster.txn.sequencer import TIMEOUTS
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.runtime.tick import Tick
+from raftcache.server.acl import RequiredPermissions
+from raftcache.server.http.api.keys import IDEMPOTENCY_HEADERS
+from raftcache.server.http.api.operations import (
+    Base64,
+    BatchRequest,
+    DeleteOperation,
+    ExpireOperation,
+    GetOperation,
+    IncrOperation,
+    Item,
+    Operation,
+    Write,
+    convert,
+    make_idempotent,
+    parse,
+)
+from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
+from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
+from raftcache.server.http.query import TimeoutQuery
+from raftcache.server.http.request import (
+    deadline_of,
+    read_body,
+    reject_content_codings,
+    require,
+    require_on_keys,
+    sequence_of,
+    server_of,
+    session_of,
+    user_of,
+)
+from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.transport.protocol import handler_of
+from raftcache.server.net.limits import SMALL_BYTES
+from raftcache.server.recaching import flags_of
+
+CHUNK_OPERATIONS: Final = 1024
+"""Number of operations of a batch that are converted or submitted before yielding to the event
+loop.
+"""
+TRANSACTION_PERMISSIONS: Final = (RequiredPermissions("multi"), RequiredPermissions("exec"))
+"""Permissions required for an atomic batch, which is authorized like ``MULTI`` and ``EXEC``."""
+SMALL_TEXT_BYTES: Final = 1024
+_CONTROL_CHARACTERS: Final = bytes({*range(32)} - {*b"\b\f\n\r\t"})
+
+
+class BatchResult(msgspec.Struct, omit_defaults=True):
+    """The result of one operation. Fields that do not apply are omitted."""
+
+    status: Annotated[
+        str,
+        Meta(
+            description="Outcome of this operation of the batch.",
+            extra_json_schema={"enum": [status.name.lower() for status in CLIENT_STATUSES]},
+        ),
+    ]
+    code: Annotated[
+        int,
+        Meta(
+            description="HTTP status code that this operation would return if it were sent as a"
+            " separate request."
+        ),
+    ]
+    version: Annotated[
+        int,
+        Meta(
+            description="Version of the key, which is also its ETag and the value for `if_version`."
+        ),
+    ] = 0
+    value: Annotated[
+        str | int | None,
+        Meta(
+            description="For `get`, the key's value as text. For `incr`, the number after the"
+            " increment."
+        ),
+    ] = None
+    value_base64: Annotated[
+        Base64 | None,
+        Meta(
+            description="For `get`, the key's value, base64-encoded, if it is not returned as text"
+            " in `value`."
+        ),
+    ] = None
+    ttl_ms: Annotated[int, Meta(description="Remaining TTL of the key in milliseconds.")] = -1
+    flags: Annotated[
+        int,
+        Meta(description="Opaque integer that a client stored with the key's value. Omitted if 0."),
+    ] = 0
+    fencing_token: Annotated[
+        int,
+        Meta(
+            description="For `get`, `set`, `expire` and `check`, the key's fencing token, which is"
+            " the value for `if_fencing_token`."
+        ),
+    ] = 0
+    detail: Annotated[
+        str,
+        Meta(
+            description="For `out_of_memory` and `too_large`, the group that rejected the write,"
+            " the cause and the remedy."
+        ),
+    ] = ""
+
+
+class BatchResponse(msgspec.Struct):
+    """The results of a batch, in the order of its operations."""
+
+    results: list[BatchResult]
+    """One result per operation."""
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_STATUS_NAMES_AND_CODES: Final = {
+    status: (status.name.lower(), http_status_of(status)) for status in CLIENT_STATUSES
+}
+
+
+_RETRYABLE: Final = NOT_APPLIED | {Status.UNKNOWN}
+"""Statuses of operations that were not applied or whose outcome is unknown.
+
+After such a status, a client that sent an idempotency key is expected to resend the whole batch.
+"""
+
+
+class BatchQuery(TimeoutQuery, frozen=True):
+    """Query parameters of ``batch``, and of other endpoints that return values as JSON."""
+
+    encoding: Annotated[
+        Literal["auto", "base64"],
+        Meta(
+            description="Encoding of returned values. `base64` always uses `value_base64`. `auto`"
+            " uses it only for values that are not UTF-8, or that are long and contain many"
+            " control characters."
+        ),
+    ] = "auto"
+
+
+@endpoint(
+    "batch",
+    "POST /v1/batch",
+    acl_command=AUTHORIZED_BY_HANDLER,
+    request_headers=IDEMPOTENCY_HEADERS,
+    body=Content(
+        BatchRequest | list[Operation],
+        f"At most {{max_batch_operations}} operations ({MAX_ATOMIC_OPERATIONS} with `atomic`) and"
+        f" {{max_batch_bytes}} bytes.",
+        example=[{"op": "incr", "key": "visits"}, {"op": "get", "key": "greeting"}],
+    ),
+    responses={
+        200: Content(BatchResponse, "The result of each operation of the batch, in request order")
+    },
+    problems=(
+        *BODY_PROBLEMS,
+        ProblemType.IDEMPOTENCY_MISMATCH,
+        ProblemType.KEY_TOO_LARGE,
+        ProblemType.VALUE_TOO_LARGE,
+        ProblemType.BATCH_TOO_LARGE,
+        ProblemType.RESPONSE_TOO_LARGE,
+    ),
+)
+async def batch(request: web.Request, query: BatchQuery) -> web.Response:
+    """Execute a batch of operations.
+
+    If any operation is malformed or forbidden, the whole request is rejected and nothing is
+    applied. Otherwise each operation succeeds or fails independently, with the status code of the
+    equivalent single request. With `atomic`, either all operations are applied atomically or none
+    is.
+
+    Once the returned values exceed {max_response_bytes} bytes, further values are omitted and
+    reported as `response_too_large`; an atomic batch that writes is aborted with `limit_exceeded`
+    instead.
+    """
+    server, limits, session = server_of(request), server_of(request).limits, session_of(request)
+    service, deadline = server.service, deadline_of(request, query)
+    reject_content_codings(request)
+    require_json(request)
+    body = await read_body(request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query)
+    if len(body) > SMALL_BYTES:
+        await service.tick.pause()
+    operations, atomic = parse(body, limits.max_batch_operations)
+    if atomic and len(operations) > MAX_ATOMIC_OPERATIONS:
+        raise ProblemError(
+            ProblemType.BATCH_TOO_LARGE,
+            f"The atomic batch has {len(operations)} operations; the limit is"
+            f" {MAX_ATOMIC_OPERATIONS}. Nothing was applied.",
+        )
+    if atomic:
+        require(request, *TRANSACTION_PERMISSIONS)
+    ops: list[Item] = []
+    async for chunk in _chunks(len(operations), service.tick):
+        ops += convert(operations[chunk], limits, chunk.start)
+        if not user_of(request).unrestricted:
+            _require_permissions(request, operations[chunk], ops[chunk])
+    if session is not None:
+        ops = make_idempotent(ops, session, sequence_of(request))
+    results: list[Result] = []
+    if atomic and ops:
+        results = await service.batch(ops, deadline, atomic=True)
+    else:
+        async for chunk in _chunks(len(ops), service.tick):
+            chunk_results = await service.batch(ops[chunk], deadline, atomic=False)
+            results += chunk_results
+            if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
+                # The client will retry the whole batch; stop here to preserve the order.
+                results += [Result(Status.UNAVAILABLE)] * (len(ops) - len(results))
+                break
+    handler_of(request).reports_timeout = any(each.status in TIMEOUTS for each in results)
+    # An atomic batch that writes has already checked the response size before committing.
+    committed = atomic and any(isinstance(each, Write) for each in operations)
+    returned = results if committed else trim_results(results, limits.max_response_bytes)
+    async with server.encode_lock:  # a response is charged to the client only once it is written
+        encoded = [b'{"results":[']
+        async for chunk in _chunks(len(returned), service.tick):
+            for each in _render(operations[chunk], returned[chunk], query.encoding == "base64"):
+                encoded += _encode(each), b","
+                if service.tick.exhausted:
+                    await service.tick.pause()
+        encoded[-1] = b"]}" if returned else b'{"results":[]}'
+        return web.Response(headers=JSON_HEADERS, body=b"".join(encoded))
+
+
+def _require_permissions(
+    request: web.Request, operations: Sequence[Operation], ops: Sequence[Any]
+) -> None:
+    keys: dict[str, list[bytes]] = {}
+    for operation, op in zip(operations, ops, strict=True):
+        keys.setdefault(operation.acl_command, []).append(op.key)
+    for command, command_keys in keys.items():
+        require_on_keys(request, command, command_keys)
+
+
+async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
+    """Yield index ranges that split ``count`` operations into chunks. Other requests run between
+    the chunks.
+    """
+    for start in range(0, count, CHUNK_OPERATIONS):
+        if start:
+            await tick.pause()
+        yield slice(start, start + CHUNK_OPERATIONS)
+
+
+def require_json(request: web.Request) -> None:
+    """Reject a request whose content type is not ``application/json``.
+
+    This prevents cross-site request forgery. A web page needs a CORS preflight to send JSON to
+    another origin, but can send some other content types, or none, without one (see ``origins``).
+    """
+    media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    if media_type != "application/json":
+        raise ProblemError(
+            ProblemType.UNSUPPORTED_MEDIA_TYPE,
+            "The body must be JSON. Send Content-Type: application/json, for example with curl"
+            " --json.",
+            headers={"Accept": "application/json"},
+        )
+
+
+def _render(
+    operations: Sequence[Operation], results: Sequence[Result], binary: bool
+) -> Iterator[BatchResult]:
+    for operation, result in zip(operations, results, strict=True):
+        status, code = _STATUS_NAMES_AND_CODES[result.status]
+        output = BatchResult(status, code, result.version)
+        if code < 300:
+            kind = type(operation)
+            if kind is IncrOperation:
+                output.value, output.ttl_ms = result.number, result.ttl_ms
+            elif kind is DeleteOperation:
+                output.version = 0
+            else:
+                output.fencing_token = result.fencing_token
+                if kind is GetOperation:
+                    _fill_entry(output, result, binary)
+                elif kind is ExpireOperation:
+                    output.ttl_ms = result.ttl_ms
+        elif result.status in MEMORY_ERRORS:
+            output.detail = describe_memory_error(result)
+        yield output
+
+
+def _fill_entry(output: BatchResult, result: Result, binary: bool) -> None:
+    """Copy the value, TTL and flags of ``result`` into ``output``."""
+    output.value, output.value_base64 = text_or_binary(result.value or b"", binary)
+    output.ttl_ms = result.ttl_ms
+    output.flags = flags_of(result)
+
+
+def text_or_binary(value: bytes, binary: bool) -> tuple[str, None] | tuple[None, bytes]:
+    """Return the ``value`` and ``value_base64`` fields for a stored value.
+
+    The value is returned as base64 if ``binary`` is set, if the value is not valid UTF-8, or if it
+    is long and has many control characters (6 bytes each in JSON). Otherwise it is returned as
+    text.
+    """
+    if len(value) > SMALL_TEXT_BYTES:
+        printable = len(value.translate(None, _CONTROL_CHARACTERS))
+        binary = binary or len(value) - printable > len(value) // 8
+    if not binary:
+        try:
+            return value.decode(), None
+        except UnicodeDecodeError:
+            pass
+    return None, value

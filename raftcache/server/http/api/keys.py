@@ -1,0 +1,583 @@
+"""``/v1/keys/{key}``: get, set, delete, increment and expire a single key."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from raftcache.cache.ops import (
+    INT64_MAX,
+    INT64_MIN,
+    Condition,
+    Delete,
+    Expire,
+    Get,
+    Idempotent,
+    Incr,
+    Match,
+    Result,
+    Set,
+    Status,
+    TakeRefreshLease,
+)
+from raftcache.cluster.service import Consistency
+from raftcache.server.http.api.leases import LEASE_HEADER, HolderId, read_with_lease
+from raftcache.server.http.api.watch import read_blocking
+from raftcache.server.http.conditions import (
+    CONDITION_HEADERS,
+    Token,
+    foreign_tag,
+    read_status,
+    write_condition,
+)
+from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
+from raftcache.server.http.problems import (
+    BODY_PROBLEMS,
+    OPERATION_PROBLEMS,
+    WRITE_PROBLEMS,
+    ProblemError,
+    ProblemType,
+    bad_request,
+    problem_for_result,
+)
+from raftcache.server.http.query import Duration, TimeoutQuery, check_ttl
+from raftcache.server.http.request import (
+    deadline_of,
+    execute,
+    key_of,
+    read_body,
+    reject_content_codings,
+    require_on_keys,
+    sequence_of,
+    server_of,
+    session_of,
+)
+from raftcache.server.http.responses import SHARED_BODY, json_response
+from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
+
+_VALUE_HEADERS: Final = {
+    "Content-Type": "application/octet-stream",
+    "X-Content-Type-Options": "nosniff",  # otherwise a web page could load the value as a script
+    "Cache-Control": "no-cache",
+}
+
+_IDEMPOTENCY_KEY: Final[Json] = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "description": (
+        "Makes the write safe to retry. A repeated request with the same idempotency key is not"
+        " applied again and returns the original result, for as long as that result is retained"
+        " (see `idempotency_key_ttl` and `max_idempotency_keys`)."
+    ),
+    "schema": {"type": "string", "pattern": "^[!-~]+$", "minLength": 1, "maxLength": 255},
+}
+_IDEMPOTENCY_SEQUENCE: Final[Json] = {
+    "name": "Idempotency-Sequence",
+    "in": "header",
+    "description": (
+        "Lets a client use one `Idempotency-Key` for a series of writes, one at a time. Send a"
+        " higher number with each new write, and the same number with each retry. Only the result"
+        " of the highest number is retained. A lower number returns 409, which does not mean that"
+        " an earlier attempt was not applied. Requires `Idempotency-Key`."
+    ),
+    "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX, "default": 0},
+}
+IDEMPOTENCY_HEADERS: Final = (_IDEMPOTENCY_KEY, _IDEMPOTENCY_SEQUENCE)
+"""OpenAPI parameter objects for the headers that make a write safe to retry."""
+ETAG: Final[Json] = {
+    "ETag": {
+        "description": "The key's version in quotes. Versions only increase and are never reused.",
+        "required": True,
+        "schema": {"type": "string", "pattern": '^"[1-9][0-9]*"$'},
+    }
+}
+FENCING_TOKEN: Final = "Raftcache-Fencing-Token"
+_VERSION_HEADERS: Final[Json] = {
+    **ETAG,
+    FENCING_TOKEN: {
+        "description": (
+            "The version at which the value was last written without `fencing_token`. Unlike the"
+            " ETag, it does not change when a lock is renewed. Every later holder of the lock gets"
+            " a greater token."
+        ),
+        "required": True,
+        "schema": {"type": "integer", "minimum": 1},
+    },
+}
+RECACHE: Final = "Raftcache-Recache"
+RECACHE_TOKEN: Final = "Raftcache-Recache-Token"
+_RECACHE: Final[Json] = {
+    RECACHE: {
+        "description": (
+            "Whether this client should recompute the value. Sent only if the request has the"
+            " `recache` parameter. One client receives `granted` and should store a new value"
+            " within the `recache` duration. Other clients normally receive `pending`."
+        ),
+        "schema": {"type": "string", "enum": ["granted", "pending"]},
+    },
+    RECACHE_TOKEN: {
+        "description": (
+            "The value for `recache_token` in the `PUT` that stores the recomputed value. Sent with"
+            " `granted`, unless the cluster could not record the refresh lease."
+        ),
+        "schema": {"type": "integer", "minimum": 1},
+    },
+}
+_CONDITION_FAILURES: Final = {
+    Match.FENCING_TOKEN: "The key does not have this fencing token, so nothing was applied. The"
+    " lock has expired or was released, and another client may hold it. Stop using the protected"
+    " resource.",
+    Match.REFRESH_LEASE: "The refresh lease has ended, so the value was not stored. The key was"
+    " written or invalidated, or the recache duration has passed. To store a value, read the key"
+    " with recache again and recompute the value.",
+}
+_ENTRY_HEADERS: Final[Json] = {
+    **_VERSION_HEADERS,
+    **_RECACHE,
+    **LEASE_HEADER,
+    **CACHE_CONTROL,
+    "Raftcache-TTL-Ms": {
+        "description": "The key's remaining TTL in milliseconds. Omitted if it does not expire.",
+        "schema": {"type": "integer", "minimum": 0},
+    },
+    "Raftcache-Flags": {
+        "description": "Opaque integer that a client stored with the key's value. Omitted if 0.",
+        "schema": {"type": "integer", "minimum": 1, "maximum": MAX_FLAGS},
+    },
+}
+
+
+class IncrResponse(msgspec.Struct, omit_defaults=True):
+    """The result of an increment."""
+
+    value: Annotated[int, Meta(description="Value of the counter after the increment.")]
+    version: Annotated[int, Meta(description="New version of the key.")]
+    ttl_ms: Annotated[
+        int,
+        Meta(description="The key's remaining TTL in milliseconds. Omitted if it does not expire."),
+    ] = -1
+
+
+class ExpireResponse(msgspec.Struct):
+    """The result of setting a TTL."""
+
+    version: Annotated[int, Meta(description="New version of the key.")]
+    ttl_ms: Annotated[
+        int | None, Meta(description="New TTL in milliseconds; null if the key does not expire.")
+    ]
+
+
+class ReadQuery(TimeoutQuery, frozen=True):
+    """Query parameters of ``get``."""
+
+    consistency: Annotated[
+        Literal["linearizable", "lease", "stale"],
+        Meta(
+            description="Read consistency. `linearizable` observes every acknowledged write."
+            " `lease` does too, provided that clock drift between nodes stays within its bound."
+            " `stale` reads this node's replica, which may lag."
+        ),
+    ] = "linearizable"
+    max_staleness: Annotated[
+        Duration | None,
+        Meta(
+            description="Maximum time by which the returned value may be out of date. Requires"
+            " `consistency=stale`."
+        ),
+    ] = None
+    recache: Annotated[
+        Duration | None,
+        Meta(
+            description="Enables cache stampede protection. If the key is missing or expires"
+            " within this duration, `Raftcache-Recache` designates one client to recompute it."
+        ),
+    ] = None
+    wait: Annotated[
+        Duration | None,
+        Meta(
+            description="Delay the response for up to this long while the key matches"
+            " `If-None-Match` or, without that header, while the key is missing. The limit is the"
+            " node's `max_wait` setting. `timeout` applies in addition. Cannot be combined with"
+            " `recache` or a weaker `consistency`.",
+            examples=["30s"],
+        ),
+    ] = None
+    holder: Annotated[
+        HolderId | None,
+        Meta(
+            description="Request a lease, so that the client may serve the key from its near cache."
+            " The value is the ID from `/v1/leases`. The response has `Raftcache-Lease` only if the"
+            " lease is granted, which requires the `lease` permission. Cannot be combined with"
+            " `wait` or a weaker `consistency`."
+        ),
+    ] = None
+
+
+class WriteQuery(TimeoutQuery, frozen=True):
+    """Query parameters of every write to a key."""
+
+    fencing_token: Annotated[
+        Token | None,
+        Meta(
+            description="Apply the write only if the key has this `Raftcache-Fencing-Token`, and"
+            " preserve the token. Cannot be combined with another condition."
+        ),
+    ] = None
+
+
+class PutQuery(WriteQuery, frozen=True):
+    """Query parameters of ``put``."""
+
+    ttl: Annotated[
+        Duration | None,
+        Meta(description="Time to live, at least 1 ms. By default, the key does not expire."),
+    ] = None
+    keep_ttl: Annotated[
+        Literal["true", "false"],
+        Meta(description="Keep the key's current TTL when replacing its value."),
+    ] = "false"
+    flags: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_FLAGS,
+            description="Opaque integer to store with the key's value. Reads return it unchanged.",
+        ),
+    ] = 0
+    recache_token: Annotated[
+        Token | None,
+        Meta(
+            description="Store the value only if the refresh lease with this"
+            " `Raftcache-Recache-Token` has not ended. Cannot be combined with another condition."
+        ),
+    ] = None
+
+
+class IncrQuery(WriteQuery, frozen=True):
+    """Query parameters of ``incr``."""
+
+    by: Annotated[
+        int,
+        Meta(
+            ge=INT64_MIN,
+            le=INT64_MAX,
+            description="Amount to add to the counter; may be negative.",
+        ),
+    ] = 1
+    ttl: Annotated[
+        Duration | None,
+        Meta(
+            description="Time to live if the increment creates the key, at least 1 ms. The TTL of"
+            " an existing key does not change.",
+            examples=["60s"],
+        ),
+    ] = None
+
+
+class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
+    """Query parameters of ``expire``."""
+
+    ttl: Annotated[
+        Duration,
+        Meta(
+            description="New time to live of the key, counted from now. 0 removes the TTL.",
+            examples=["30s"],
+        ),
+    ]
+
+
+@endpoint(
+    "getKey",
+    "GET /v1/keys/{key}",
+    acl_command="get",
+    request_headers=CONDITION_HEADERS,
+    responses={
+        200: Content(
+            "application/octet-stream", "The key's value, exactly as it was stored", _ENTRY_HEADERS
+        ),
+        304: Content(
+            None,
+            "The key's current version matches `If-None-Match`",
+            ETAG | _RECACHE | LEASE_HEADER,
+        ),
+    },
+    problems=(
+        *OPERATION_PROBLEMS,
+        ProblemType.KEY_NOT_FOUND,
+        ProblemType.WRONG_TYPE,
+        ProblemType.PRECONDITION_FAILED,
+        ProblemType.KEY_TOO_LARGE,
+        ProblemType.TOO_MANY_WATCHERS,
+    ),
+)
+async def get(request: web.Request, query: ReadQuery) -> web.Response:
+    """Get a key.
+
+    Returns the value as stored, with its version in `ETag`. Reads are linearizable by default. With
+    `wait`, the request blocks until the key is created, changed or removed.
+    """
+    service, key, deadline = (
+        server_of(request).service,
+        key_of(request),
+        deadline_of(request, query),
+    )
+    early_ms, headers = 0, dict[str, str]()
+    if query.wait and (query.recache is not None or query.consistency != "linearizable"):
+        raise bad_request("wait requires a linearizable read without recache.")
+    if query.holder is not None and (query.wait or query.consistency != "linearizable"):
+        raise bad_request("holder requires a linearizable read without wait.")
+    if query.recache is not None:
+        early_ms = check_ttl(query.recache, zero_hint="omit recache to disable stampede protection")
+        # otherwise a read-only user could take the refresh lease
+        require_on_keys(request, "set", (key,))
+    if query.consistency == "stale":
+        max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
+        result = await service.read(key, deadline, Consistency.STALE, max_staleness_s)
+    elif query.max_staleness is not None:
+        raise bad_request("max_staleness requires consistency=stale.")
+    elif query.consistency == "lease":
+        result = await service.read(key, deadline, Consistency.LEASE)
+    elif query.wait:
+        result = await read_blocking(request, query, key, query.wait)
+    elif query.holder is not None:
+        result, headers = await read_with_lease(request, key, query.holder, deadline)
+    else:
+        result = await execute(request, Get(key), deadline)
+    if early_ms and _needs_recaching(result, early_ms):
+        lease = await service.write(TakeRefreshLease(key, result.version, early_ms), deadline)
+        # If the write fails, it is better for two clients to recompute the value than none.
+        another = lease.status is Status.PRECONDITION_FAILED
+        headers[RECACHE] = "pending" if another else "granted"
+        if lease.status is Status.CREATED:
+            headers[RECACHE_TOKEN] = str(lease.number)
+        outcome = headers[RECACHE] if another or RECACHE_TOKEN in headers else "unrecorded"
+        server_of(request).counters.recaches[outcome] += 1
+    if result.status is not Status.OK:
+        raise problem_for_result(result, headers)
+    status = read_status(request.headers, result.version)
+    if status == 412:
+        raise _precondition_failed(request, result.version, headers)
+    if status == 304:
+        headers = {"Cache-Control": "no-cache"} | headers | _etag(result)
+        return web.Response(status=304, headers=headers)
+    response = get_response(result)
+    response.headers.update(headers)
+    return response
+
+
+@endpoint(
+    "putKey",
+    "PUT /v1/keys/{key}",
+    acl_command="set",
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    body=Content(
+        "application/octet-stream",
+        "The value to store: binary data of at most {max_value_bytes} bytes. `Content-Encoding`"
+        " is not supported.",
+        example="hello",
+    ),
+    responses={
+        200: Content(None, "The value was replaced", _VERSION_HEADERS),
+        201: Content(None, "The key was created", _VERSION_HEADERS),
+    },
+    problems=(*WRITE_PROBLEMS, *BODY_PROBLEMS, ProblemType.VALUE_TOO_LARGE),
+)
+async def put(request: web.Request, query: PutQuery) -> web.Response:
+    """Set a key.
+
+    Creates the key or replaces its value. Use `If-Match` for compare-and-set, or `If-None-Match: *`
+    to create the key only if it does not exist.
+    """
+    key, condition, keep_ttl, ttl_ms = (
+        key_of(request),
+        _condition(request, query),
+        query.keep_ttl == "true",
+        0,
+    )
+    if query.ttl is not None:
+        if keep_ttl:
+            raise bad_request("ttl and keep_ttl=true are mutually exclusive.")
+        ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
+    reject_content_codings(request)
+    limit = server_of(request).limits.max_value_bytes
+    value = await read_body(request, limit, ProblemType.VALUE_TOO_LARGE, query)
+    operation = Set(key, value, ttl_ms, query.flags, condition, keep_ttl)
+    return put_response(await _write(request, query, operation))
+
+
+@endpoint(
+    "deleteKey",
+    "DELETE /v1/keys/{key}",
+    acl_command="del",
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    responses={204: Content(None, "The key was deleted")},
+    problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
+)
+async def delete(request: web.Request, query: WriteQuery) -> web.Response:
+    """Delete a key."""
+    await _write(request, query, Delete(key_of(request), _condition(request, query)))
+    return web.Response(status=204)
+
+
+@endpoint(
+    "incrementKey",
+    "POST /v1/keys/{key}/incr",
+    acl_command="incrby",
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    responses={200: Content(IncrResponse, "The counter's value after the increment", ETAG)},
+    problems=(
+        *WRITE_PROBLEMS,
+        ProblemType.NOT_AN_INTEGER,
+        ProblemType.WRONG_TYPE,
+        ProblemType.OVERFLOW,
+    ),
+)
+async def incr(request: web.Request, query: IncrQuery) -> web.Response:
+    """Increment a counter.
+
+    Atomically adds to the value, which must be a signed 64-bit decimal integer. A missing key is
+    treated as 0. With `ttl`, the counter is a fixed-window rate limit.
+    """
+    ttl_ms = 0
+    if query.ttl is not None:
+        ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
+    operation = Incr(key_of(request), query.by, _condition(request, query), ttl_ms)
+    result = await _write(request, query, operation)
+    return json_response(IncrResponse(result.number, result.version, result.ttl_ms), _etag(result))
+
+
+@endpoint(
+    "expireKey",
+    "POST /v1/keys/{key}/expire",
+    acl_command="expire",
+    request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    responses={200: Content(ExpireResponse, "The TTL was updated", _VERSION_HEADERS)},
+    problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
+)
+async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
+    """Set or remove the TTL of a key."""
+    ttl_ms = int(query.ttl) and check_ttl(query.ttl, zero_hint="use 0 to remove the TTL")
+    result = await _write(
+        request, query, Expire(key_of(request), ttl_ms, _condition(request, query))
+    )
+    return json_response(ExpireResponse(result.version, ttl_ms or None), _version_headers(result))
+
+
+def _condition(request: web.Request, query: WriteQuery) -> Condition | None:
+    """Return the condition of a write, or None if it is unconditional.
+
+    Raises:
+        ProblemError: A conditional header is malformed, or a token is combined with another
+            condition.
+    """
+    condition = write_condition(request.headers)
+    recache_token = query.recache_token if isinstance(query, PutQuery) else None
+    tokens = (Match.FENCING_TOKEN, query.fencing_token), (Match.REFRESH_LEASE, recache_token)
+    for match, token in tokens:
+        if token is None:
+            continue
+        if condition is not None:
+            raise bad_request(
+                "fencing_token and recache_token cannot be combined with each other, with If-Match"
+                " or with If-None-Match. Send only one condition."
+            )
+        condition = Condition(match, (token,))
+    return condition
+
+
+async def _write(
+    request: web.Request, query: TimeoutQuery, operation: Set | Delete | Incr | Expire
+) -> Result:
+    """Apply a write, at most once per ``Idempotency-Key``, and return its result.
+
+    Raises:
+        ProblemError: The write failed.
+    """
+    session = session_of(request)
+    result = await execute(
+        request,
+        operation if session is None else Idempotent(session, sequence_of(request), operation),
+        deadline_of(request, query),
+    )
+    applied = result.status in (Status.OK, Status.CREATED)
+    leased = operation.condition is not None and operation.condition.match is Match.REFRESH_LEASE
+    if leased and (applied or result.status is Status.PRECONDITION_FAILED):
+        server_of(request).counters.recaches["stored" if applied else "rejected"] += 1
+    if applied:
+        return result
+    if result.status is not Status.PRECONDITION_FAILED:
+        raise problem_for_result(result)
+    if result.version == 0 and isinstance(operation, Delete | Expire):
+        # Conditions are ignored if the response would otherwise be 404 (RFC 9110 section 13.2.1).
+        raise problem_for_result(Result(Status.NOT_FOUND))
+    if operation.condition and (text := _CONDITION_FAILURES.get(operation.condition.match)):
+        raise ProblemError(ProblemType.PRECONDITION_FAILED, text, version=result.version)
+    raise _precondition_failed(request, result.version)
+
+
+def _precondition_failed(
+    request: web.Request, version: int, headers: Mapping[str, str] = {}
+) -> ProblemError:
+    """Return the 412 error for a key whose current version is ``version``.
+
+    If ``If-Match`` contains an entity tag that can never match, the message explains why.
+    """
+    tag = foreign_tag(request.headers)
+    if tag is None:
+        return problem_for_result(Result(Status.PRECONDITION_FAILED, version), headers)
+    if tag.startswith("W/"):
+        reason = "is weak and can never match. Proxies that compress responses weaken ETags;"
+        reason += " disable compression for this API, or remove the W/ prefix."
+    else:
+        reason = (
+            "was not issued by this API. Proxies that compress responses may add a suffix, such as"
+        )
+        reason += " Apache's -gzip; disable compression for this API, or remove the suffix."
+    text = f"The tag {tag[:40]} in If-Match {reason}"
+    return ProblemError(ProblemType.PRECONDITION_FAILED, text, headers=headers, version=version)
+
+
+def _needs_recaching(result: Result, early_ms: int) -> bool:
+    """Return whether a client should recompute the value that was read.
+
+    This is the case if the key is missing, was invalidated by a memcached client but is still
+    served, or expires within ``early_ms``.
+    """
+    if result.status is Status.NOT_FOUND:
+        return True
+    return result.status is Status.OK and (0 <= result.ttl_ms < early_ms or is_stale(result.flags))
+
+
+def _etag(result: Result) -> dict[str, str]:
+    return {"ETag": f'"{result.version}"'}
+
+
+def _version_headers(result: Result) -> dict[str, str]:
+    return _etag(result) | {FENCING_TOKEN: str(result.fencing_token)}
+
+
+def get_response(result: Result) -> web.Response:
+    """Return the response to a ``GET``, or raise ``ProblemError`` if the read failed."""
+    if result.status is not Status.OK:
+        raise problem_for_result(result)
+    headers = _VALUE_HEADERS | _version_headers(result)
+    if result.ttl_ms >= 0:
+        headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
+    if flags := flags_of(result):
+        headers["Raftcache-Flags"] = str(flags)
+    response = web.Response(headers=headers, body=result.value or b"")
+    response[SHARED_BODY] = True
+    return response
+
+
+def put_response(result: Result) -> web.Response:
+    """Return the response to a ``PUT``, or raise ``ProblemError`` if the write failed."""
+    if result.status not in (Status.OK, Status.CREATED):
+        raise problem_for_result(result)
+    return web.Response(
+        status=201 if result.status is Status.CREATED else 200, headers=_version_headers(result)
+    )

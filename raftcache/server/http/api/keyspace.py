@@ -1,0 +1,411 @@
+"""``/v1/keys`` and ``/v1/flush``: list keys, and delete them by prefix or all at once.
+
+Listings are paginated. A cursor consists of a group and a position within it
+(``cache.keyspace.scan``), so any node can continue a listing. The guarantees are those of ``SCAN``:
+a key that exists throughout is returned, a key that never exists is not, and other keys may be.
+Only database 0 is listed.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from raftcache.cache.databases import database_of
+from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES, prefix_pattern
+from raftcache.cache.keyspace.scan import scan_position
+from raftcache.cache.ops import Clear, Get, Result, Scan, Status
+from raftcache.cluster.prefix_deletion import PrefixDeletion
+from raftcache.cluster.service import results_from_groups
+from raftcache.server.acl import WRITE, RequiredPermissions
+from raftcache.server.http.api.batch import BatchQuery, text_or_binary
+from raftcache.server.http.api.operations import Base64
+from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
+from raftcache.server.http.login import wait_for_user_table
+from raftcache.server.http.problems import (
+    OPERATION_PROBLEMS,
+    ProblemError,
+    ProblemType,
+    bad_request,
+    problem_for_result,
+)
+from raftcache.server.http.query import Duration, TimeoutQuery
+from raftcache.server.http.request import deadline_of, require, server_of, timeout_of, user_of
+from raftcache.server.http.responses import json_response
+from raftcache.server.net.scan import VisibleScan
+from raftcache.server.permissions import permissions_for_keys
+from raftcache.server.recaching import flags_of
+
+DEFAULT_LIMIT: Final = 100
+MAX_LIMIT: Final = 1000
+"""Maximum number of keys per page."""
+STEP: Final = 5000
+"""Number of keys examined per scan operation."""
+SEARCH_TIME_FRACTION: Final = 0.5
+"""Fraction of the request's timeout after which a listing stops searching for more keys.
+
+If few keys match the prefix, the page then contains fewer keys than requested. Its cursor continues
+the listing.
+"""
+_UNSUPPORTED_HEADERS: Final = (
+    "If-Match",
+    "If-None-Match",
+    "If-Modified-Since",
+    "If-Unmodified-Since",
+    "Idempotency-Key",
+    "Idempotency-Sequence",
+)
+"""Conditional and idempotency headers, which are rejected because a deletion by prefix cannot honor
+them.
+"""
+
+
+class ListQuery(BatchQuery, frozen=True):
+    """Query parameters of ``list_``."""
+
+    prefix: Annotated[
+        str,
+        Meta(
+            description=f"Return only keys with this prefix, of at most {MAX_PREFIX_BYTES} bytes.",
+            examples=["session:"],
+        ),
+    ] = ""
+    cursor: Annotated[
+        str,
+        Meta(
+            pattern="^([0-9]{1,4}-[0-9]{1,16})?$",
+            description="The `cursor` of the previous page, which may come from any node. Omit"
+            " it for the first page.",
+        ),
+    ] = ""
+    limit: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_LIMIT,
+            description="Maximum number of keys to return in one page of the listing.",
+        ),
+    ] = DEFAULT_LIMIT
+    values: Annotated[
+        bool, Meta(description="Also return the value, version and TTL of each key, in `entries`.")
+    ] = False
+
+
+class DeleteQuery(TimeoutQuery, frozen=True, kw_only=True):
+    """Query parameters of ``delete_prefix``."""
+
+    prefix: Annotated[
+        str,
+        Meta(
+            description=f"Delete the keys with this prefix, of 1 to {MAX_PREFIX_BYTES} bytes. It is"
+            " not a pattern. Encode a plus sign as `%2B`.",
+            extra_json_schema={"minLength": 1},
+        ),
+    ]
+    timeout: Annotated[
+        Duration | None,
+        Meta(
+            description="Maximum duration of the whole deletion. By default, the deletion continues"
+            " as long as each step completes within the node's `default_timeout`."
+        ),
+    ] = None
+
+
+class KeyEntry(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A listed key with its value. Fields that do not apply are omitted."""
+
+    key: Annotated[str | None, Meta(description="Name of the key, if it is valid UTF-8.")] = None
+    key_base64: Annotated[
+        Base64 | None, Meta(description="Name of the key, base64-encoded, if it is not in `key`.")
+    ] = None
+    status: Annotated[
+        str,
+        Meta(
+            description="Why the entry has no value. `wrong_type`: the key holds a hash, list, set,"
+            " sorted set or stream. `response_too_large`: read the key separately.",
+            extra_json_schema={"enum": ["ok", "wrong_type", "response_too_large"]},
+        ),
+    ] = "ok"
+    version: Annotated[int, Meta(description="Version of the key, which is also its ETag.")]
+    value: Annotated[str | None, Meta(description="The key's value as text.")] = None
+    value_base64: Annotated[
+        Base64 | None, Meta(description="The key's value, base64-encoded, if it is not in `value`.")
+    ] = None
+    ttl_ms: Annotated[int, Meta(description="Remaining TTL of the key in milliseconds.")] = -1
+    flags: Annotated[
+        int, Meta(description="Opaque integer that a client stored with the key's value.")
+    ] = 0
+    fencing_token: Annotated[int, Meta(description="The key's fencing token.")] = 0
+
+
+class KeyPage(msgspec.Struct, omit_defaults=True):
+    """One page of a key listing."""
+
+    keys: Annotated[
+        list[str],
+        Meta(
+            description="Listed keys whose names are valid UTF-8. Binary key names are in"
+            " `keys_base64`."
+        ),
+    ]
+    keys_base64: Annotated[
+        list[bytes],
+        Meta(description="Listed keys whose names are not valid UTF-8, base64-encoded."),
+    ]
+    cursor: Annotated[
+        str | None,
+        Meta(
+            description="Value to send as `cursor` to get the next page of keys; null if the"
+            " listing is complete."
+        ),
+    ]
+    entries: Annotated[
+        list[KeyEntry] | None,
+        Meta(description="The listed keys with their values. Present only with `values=true`."),
+    ] = None
+
+
+class PrefixDeleted(msgspec.Struct):
+    """Result of a deletion by prefix."""
+
+    deleted: Annotated[int, Meta(description="Number of keys that the request deleted.")]
+
+
+@endpoint(
+    "listKeys",
+    "GET /v1/keys",
+    acl_command="scan",
+    responses={200: Content(KeyPage, "A page of keys", CACHE_CONTROL)},
+    problems=OPERATION_PROBLEMS,
+)
+async def list_(request: web.Request, query: ListQuery) -> web.Response:
+    """List keys.
+
+    Returns keys in no particular order. Request pages until `cursor` is null; a page may be short
+    or empty and still have a cursor. Keys that exist throughout the listing are always returned,
+    and keys that are created or deleted meanwhile may be. Keys on which the user has no permission
+    are omitted.
+
+    With `values=true`, the user also needs the ACL rule `+get`, and keys that the user may not
+    read are omitted. Each key is read linearizably, but a page is not a snapshot. A page ends
+    before its values exceed {max_response_bytes} bytes. A larger value gets a page of its own.
+    """
+    prefix = _parse_prefix(query.prefix)
+    service, deadline = server_of(request).service, deadline_of(request, query)
+    if query.values:
+        require(request, RequiredPermissions("get", databases=(0,)))
+    group, position = map(int, (query.cursor or "0-0").split("-"))
+    groups, pattern = service.topology.groups, prefix_pattern(prefix) if prefix else None
+    search_until = deadline - (1 - SEARCH_TIME_FRACTION) * timeout_of(request, query)
+    keys: list[bytes] = []
+    reader = _ValueReader(request, deadline)
+    count = STEP if prefix else query.limit
+    while group < groups:
+        page, complete = (
+            VisibleScan(user_of(request), 0, position, query.limit - len(keys), 1),
+            False,
+        )
+        while not complete:
+            (result,) = await results_from_groups(
+                service, Scan(page.position, count, pattern), (group,), deadline
+            )
+            if result.status is not Status.OK:
+                raise problem_for_result(result)
+            complete = page.add(result)
+        keys += await reader.read(page.names) if query.values else page.names
+        position = reader.full_at or page.position
+        group += not position
+        if len(keys) >= query.limit or reader.full_at or service.now() >= search_until:
+            break
+        # If a scan did not fill the page, most keys probably do not match.
+        count = STEP if prefix or position else query.limit - len(keys)
+    listing = _page(keys, f"{group}-{position}" if group < groups else None)
+    if not query.values:
+        return json_response(listing)
+    async with server_of(
+        request
+    ).encode_lock:  # a response is charged to the client once it is written
+        entries: list[Any] = []
+        for key, result in zip(keys, reader.results, strict=True):
+            entry = _entry(key, result, binary=query.encoding == "base64")
+            entries.append(msgspec.Raw(msgspec.json.encode(entry)))
+            if service.tick.exhausted:
+                await service.tick.pause()
+        listing.entries = entries
+        return json_response(listing)
+
+
+class _ValueReader:
+    """Reader of the values for one page of a listing, up to ``max_response_bytes`` in total."""
+
+    def __init__(self, request: web.Request, deadline: float) -> None:
+        self._request, self._deadline = request, deadline
+        self._bytes = 0
+        self.results: list[Result] = []
+        """The result for each key that ``read`` has returned."""
+        self.full_at = 0
+        """The scan position of the first key whose value did not fit, or 0 if there is none."""
+
+    async def read(self, keys: list[bytes]) -> list[bytes]:
+        """Read ``keys``, which are in scan order, and return those that belong in the page.
+
+        Keys that no longer exist, or that the user may not read, are omitted.
+
+        Raises:
+            ProblemError: A read failed.
+        """
+        server, user = server_of(self._request), user_of(self._request)
+        if not user.unrestricted:
+            required = zip(keys, permissions_for_keys("get", keys), strict=True)
+            keys = [key for key, permissions in required if user.denial(permissions) is None]
+        results = await server.service.batch([*map(Get, keys)], self._deadline) if keys else []
+        found: list[bytes] = []
+        for key, result in zip(keys, results, strict=True):
+            if result.status is Status.NOT_FOUND:
+                continue
+            if result.status not in (Status.OK, Status.WRONG_TYPE, Status.RESPONSE_TOO_LARGE):
+                raise problem_for_result(result)
+            size = len(result.value or b"") if result.status is Status.OK else 0
+            overflows = self._bytes and self._bytes + size > server.limits.max_response_bytes
+            if overflows or result.status is Status.RESPONSE_TOO_LARGE:
+                if not found or scan_position(found[-1]) != scan_position(key):
+                    self.full_at = scan_position(key)
+                    break
+                # A cursor cannot point between two keys with the same hash.
+                result, size = Result(Status.RESPONSE_TOO_LARGE, result.version), 0
+            self._bytes += size
+            self.results.append(result)
+            found.append(key)
+        return found
+
+
+def _entry(key: bytes, result: Result, *, binary: bool) -> KeyEntry:
+    """Build the entry of a listing from the result of reading ``key``."""
+    entry = KeyEntry(version=result.version)
+    try:
+        entry.key = key.decode()
+    except UnicodeDecodeError:
+        entry.key_base64 = key
+    if result.status is Status.OK:
+        entry.value, entry.value_base64 = text_or_binary(result.value or b"", binary)
+        entry.ttl_ms, entry.flags = result.ttl_ms, flags_of(result)
+        entry.fencing_token = result.fencing_token
+    else:
+        entry.status = result.status.name.lower()
+    return entry
+
+
+@endpoint(
+    "deleteKeys",
+    "DELETE /v1/keys",
+    acl_command="del",
+    audited=True,
+    responses={200: Content(PrefixDeleted, "All keys with the prefix were deleted")},
+    problems=OPERATION_PROBLEMS,
+)
+async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Response:
+    """Delete keys by prefix.
+
+    Deletes every key with the prefix that existed when the request began, and revokes the refresh
+    leases under the prefix. The deletion is not atomic, and keys that are created meanwhile may
+    remain. After status 504, the deletion is incomplete, and `deleted` in the problem document is
+    a lower bound of the number of deleted keys. Repeat the request to complete the deletion.
+
+    The user also needs the ACL rule `+scan`, and write permission on all keys that can start with
+    the prefix. Conditional and idempotency headers are rejected.
+    """
+    prefix, service = _parse_prefix(query.prefix), server_of(request).service
+    if not prefix:
+        raise bad_request("The prefix must not be empty. To delete all keys, use POST /v1/flush.")
+    for name in _UNSUPPORTED_HEADERS:
+        if name in request.headers:
+            raise bad_request(
+                f"{name} is not supported for a deletion by prefix, so nothing was applied. Omit"
+                " the header, or delete the keys with POST /v1/batch."
+            )
+    timeout_s, restarts_timeout = timeout_of(request, query), False
+
+    async def next_deadline() -> float:
+        """Return the deadline of the next step, provided that the user is still authorized.
+
+        The deletion also stops if the connection is lost, so that ``max_clients`` limits the number
+        of deletions in progress. The default timeout restarts with each step after the first.
+        """
+        nonlocal restarts_timeout
+        if request.transport is None or request.transport.is_closing():
+            raise problem_for_result(Result(Status.UNAVAILABLE))
+        deadline = service.now() + timeout_s if restarts_timeout else deadline_of(request, query)
+        restarts_timeout = query.timeout is None
+        if not server_of(request).context.access.current:
+            await wait_for_user_table(request, True, deadline)
+        require(
+            request,
+            RequiredPermissions("scan", databases=(0,)),
+            RequiredPermissions("del", databases=(0,), key_prefixes=((WRITE, prefix),)),
+        )
+        return deadline
+
+    deletion = PrefixDeletion(service, prefix, next_deadline)
+    try:
+        status = await deletion.run()
+    except ProblemError:
+        if not deletion.maybe_applied:
+            raise
+        status = Status.UNKNOWN
+    if status is Status.OK:
+        return json_response(PrefixDeleted(deletion.deleted))
+    if status is not Status.UNKNOWN:
+        raise problem_for_result(Result(status))
+    detail = (
+        f"The deletion is incomplete. At least {deletion.deleted} keys were deleted, and others"
+        " may remain. Repeat the request."
+    )
+    raise ProblemError(ProblemType.OUTCOME_UNKNOWN, detail, deleted=deletion.deleted)
+
+
+def _parse_prefix(text: str) -> bytes:
+    prefix = text.encode("utf-8", "surrogateescape")
+    if len(prefix) > MAX_PREFIX_BYTES:
+        raise bad_request(f"The prefix has {len(prefix)} bytes; the limit is {MAX_PREFIX_BYTES}.")
+    if database_of(prefix):
+        raise bad_request("Only keys of database 0 can be listed or deleted by prefix.")
+    return prefix
+
+
+@endpoint(
+    "flush",
+    "POST /v1/flush",
+    acl_command="flushall",
+    all_keys=WRITE,
+    audited=True,
+    responses={204: Content(None, "All keys were deleted")},
+    problems=OPERATION_PROBLEMS,
+)
+async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
+    """Delete all keys.
+
+    Deletes the keys of all databases in all groups.
+    """
+    service = server_of(request).service
+    groups = range(service.topology.groups)
+    results = await results_from_groups(service, Clear(), groups, deadline_of(request, query))
+    failed = [result for result in results if result.status is not Status.OK]
+    if not failed:
+        return web.Response(status=204)
+    if len({result.status for result in results}) == 1:
+        raise problem_for_result(failed[0])
+    detail = f"{len(failed)} of {len(groups)} groups may not have been flushed. Retry the request."
+    raise ProblemError(ProblemType.OUTCOME_UNKNOWN, detail)
+
+
+def _page(keys: list[bytes], cursor: str | None) -> KeyPage:
+    page = KeyPage([], [], cursor)
+    for key in keys:
+        try:
+            page.keys.append(key.decode())
+        except UnicodeDecodeError:
+            page.keys_base64.append(key)
+    return page

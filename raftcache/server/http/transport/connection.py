@@ -1,0 +1,385 @@
+"""An HTTP client connection, whose requests are served sequentially.
+
+The connection owns the socket, and passes each request that the C fast path declines to aiohttp
+(see ``protocol``). It enforces the header timeout, accounts for memory, and decides whether to keep
+the connection open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from raftcache.cluster.txn.sequencer import near_deadline
+from raftcache.runtime.buggify import buggify
+from raftcache.server.acl import User
+from raftcache.server.http.problems import ProblemError, ProblemType
+from raftcache.server.http.request import session_scope
+from raftcache.server.http.responses import encode_response
+from raftcache.server.http.transport import fastpath
+from raftcache.server.http.transport.framing import incomplete_request
+from raftcache.server.http.transport.protocol import SingleRequestHandler
+from raftcache.server.net.connection import ClientConnection, DisconnectReason
+from raftcache.server.net.cross_protocol import NEEDS_TLS
+from raftcache.server.net.fastpath import HTTP
+from raftcache.server.net.limits import EVICTION_MESSAGE
+from raftcache.server.net.output_buffer import Rendered
+
+if TYPE_CHECKING:
+    from raftcache.server.http.server import HttpServer
+
+_DISCONNECT_PROBLEMS: Final = {
+    DisconnectReason.TOO_MANY_CLIENTS: (
+        ProblemType.TOO_MANY_CLIENTS,
+        "This node has reached max_clients. It still serves administrative endpoints such as"
+        " /metrics, but no requests for keys. Retry on another node.",
+    ),
+    DisconnectReason.MEMORY_LIMIT: (ProblemType.CLIENT_MEMORY_EXCEEDED, f"{EVICTION_MESSAGE}."),
+    DisconnectReason.TLS_REQUIRED: (ProblemType.BAD_REQUEST, f"{NEEDS_TLS}: use https://."),
+}
+_TIMEOUT_STATUSES: Final = (503, 504)
+"""HTTP status codes that may indicate that a request timed out.
+
+Normally, a response restarts the timeouts of the requests pipelined after it. A response with one
+of these codes does not, because those requests have waited equally long.
+"""
+
+
+def disconnect_problem(reason: DisconnectReason) -> ProblemError:
+    """Return the problem to send before closing a connection for ``reason``."""
+    return ProblemError(*_DISCONNECT_PROBLEMS[reason], close=True)
+
+
+class HttpConnection(ClientConnection):
+    """An HTTP client connection."""
+
+    server: HttpServer
+    fastpath_commands = tuple(str(each.acl_command) for each in fastpath.ENDPOINTS)
+
+    def __init__(self, server: HttpServer) -> None:
+        super().__init__(server)
+        self.protocol = HTTP
+        if buggify("HTTP fast path disabled"):
+            self.fastpath = None
+        self._single_request = buggify("HTTP keep-alive disabled")
+        self._input = b""
+        """Received bytes that have not been parsed."""
+        self._handler: SingleRequestHandler | None = None
+        """aiohttp's protocol object for the current request, or None between requests.
+
+        It is kept until the request has been fully received and the response has been queued.
+        """
+        self._idle_handler: SingleRequestHandler | None = None
+        """aiohttp's protocol object from the previous request, which is reused for the next one.
+
+        ``check_timeouts`` releases it, so that an idle connection keeps no task or parser.
+        """
+        self._request_started = 0.0
+        """Time at which the first byte of the current request arrived, on the monotonic clock."""
+        self.on_disconnect: Callable[[], None] | None = None
+        """Called if the client closes its side of the connection while a request is in flight."""
+        self._last_address = "unknown"
+        """The client's address, saved when the connection is lost."""
+        self._close_after_request = False
+        """Whether the connection closes after the current request."""
+
+    # -- authentication
+
+    def log_out(self) -> None:
+        super().log_out()
+        self.authorization = b"" if self.access.current else None
+
+    def on_users_changed(self) -> None:
+        """Require the next request to authenticate again, because the ACL users have changed.
+
+        The connection stays open, because a proxy may use it for requests of several users.
+        """
+        self.authorization, self.fastpath_eligible = None, False
+        if (before := self.user) is not None:
+            user = self.access.users.get(before.name)
+            self.user = user if user and user.identity == before.identity else User(before.name)
+
+    # -- reading
+
+    def feed(self, data: bytes) -> None:
+        self._input += data
+        if self.busy:
+            self._parse()
+
+    @property
+    def backlog(self) -> int:
+        return len(self._input)
+
+    @property
+    def mid_request(self) -> bool:
+        return self._handler is not None or self.backlog > 0
+
+    @property
+    def input_bytes(self) -> int:
+        handler = self._handler
+        dropped = (
+            handler is None
+            or self._close_after_request
+            or (handler.head is not None and not self.busy)
+        )
+        return self.backlog + (0 if dropped or handler is None else handler.size)
+
+    def discard_input(self) -> None:
+        handler, self._handler, self._input = self._handler, None, b""
+        if handler is not None:
+            handler.abort()
+        self._release_idle_handler()
+
+    def begin(self) -> None:
+        if not self._close_after_request:
+            self._parse()
+        elif not self.input_stopped:
+            self.linger()
+
+    def _parse(self) -> None:
+        """Parse buffered input up to the end of the current request."""
+        while self._input and not self._close_after_request:
+            handler, size = self._handler, self.backlog
+            if handler is None:
+                # Empty lines may precede a request (RFC 9112 section 2.2).
+                self._input = self._input.lstrip(b"\r\n")
+                if not self._input:
+                    break
+                handler = self._handler = self._take_handler()
+                self._request_started = self.now()
+            elif (handler.complete and not handler.upgraded) or (
+                self.busy and not handler.accepts_input
+            ):
+                return
+            in_headers = handler.head is None
+            try:
+                self._input = handler.feed(self._input)
+            except ProblemError as problem:
+                self._reject(problem)
+                return
+            if in_headers and handler.head is not None:
+                self.busy, self.has_sent_request = True, True
+                handler.started_at = self.now()
+                handler.received_at = self.arrival.begin(handler.started_at)
+            elif not self.busy and handler.complete:  # the rest of the body has been discarded
+                self._release_handler(handler)
+            if self.backlog == size:
+                break
+            if self._input and self._tick.exhausted:
+                if self.busy:
+                    self._tick.defer(self.continue_parsing)
+                else:
+                    self.resume_later()
+                return
+        incomplete = self._handler is not None and not self._handler.complete
+        if incomplete and self.disconnected and not self._close_after_request:
+            self._reject(incomplete_request())
+
+    def _take_handler(self) -> SingleRequestHandler:
+        """Return an aiohttp protocol object for a new request, reusing the previous one if
+        possible.
+        """
+        handler, self._idle_handler = self._idle_handler, None
+        if handler is None or handler.detached:
+            return SingleRequestHandler(self)
+        handler.reset()
+        return handler
+
+    def _release_handler(self, handler: SingleRequestHandler) -> None:
+        """Keep ``handler`` for the next request if it is reusable, or close it.
+
+        Its request must have ended.
+        """
+        self._handler = None
+        if handler.reusable and not self._close_after_request:
+            self._idle_handler = handler
+        else:
+            handler.close()
+
+    def _release_idle_handler(self) -> None:
+        handler, self._idle_handler = self._idle_handler, None
+        if handler is not None:
+            handler.abort()
+
+    def continue_parsing(self) -> None:
+        """Continue parsing the body, and resume reading if the input buffer has drained."""
+        if self.busy:
+            self._parse()
+        else:
+            self.resume_processing()
+        self.account_unparsed()
+
+    def update_fastpath(self) -> None:
+        super().update_fastpath()
+        self.session_scope = None if self.user is None else session_scope(self.user)
+        if self.server.draining:
+            self.fastpath_eligible = False  # the fast path would keep the connection open
+
+    def on_client_eof(self) -> None:
+        super().on_client_eof()
+        callback, self.on_disconnect = self.on_disconnect, None
+        if callback is not None:
+            callback()
+
+    def eof_received(self) -> bool:
+        super().eof_received()
+        if self._handler is not None and self._handler.upgraded:
+            self.on_handler_closed(self._handler)
+        elif self.busy:
+            self._parse()
+            self.end_wait()
+        return True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.busy:
+            self._last_address = self.address
+        super().connection_lost(exc)
+
+    @property
+    def address(self) -> str:
+        """The remote address and port. An audited request may need it after a disconnect."""
+        return self._last_address if self.transport is None else super().address
+
+    # -- responding
+
+    def keeps_alive(self, handler: SingleRequestHandler) -> bool:
+        """Return whether the connection can stay open after the response to the current request."""
+        # A client that did not receive 100 Continue may omit the body, so the start of the next
+        # request is unknown.
+        body_pending = not handler.complete and handler.expectation is not None
+        return self.authenticated and not (
+            body_pending
+            or self._close_after_request
+            or self._single_request
+            or self.reserved
+            or self.server.draining
+        )
+
+    def finish_request(self, output: Rendered, status: int, *, keep_alive: bool) -> None:
+        """Queue the unsent ``output`` of the current response, and start the next request."""
+        handler = self._handler
+        assert handler is not None
+        # A stream may have begun before the node started to drain.
+        self._close_after_request |= not keep_alive or self.server.draining
+        if status not in _TIMEOUT_STATUSES and not self._timed_out(handler):
+            self.arrival.reset()
+        if handler.complete:
+            self._release_handler(handler)
+        self.reply((output,))
+
+    def _timed_out(self, handler: SingleRequestHandler) -> bool:
+        """Return whether a request used up its timeout although its status code does not show it.
+
+        This happens if a part of the request timed out, or if the request expired in the queue but
+        was served because its endpoint has no timeout. A long request that succeeded, such as a
+        long poll, has not timed out.
+        """
+        if handler.reports_timeout:
+            ended_at, timeout_s = self.now(), handler.timeout_s
+        else:  # a very short timeout is near its deadline from the start
+            ended_at = handler.started_at
+            timeout_s = max(handler.timeout_s, self.server.limits.default_timeout)
+        return near_deadline(handler.received_at + timeout_s - ended_at, timeout_s)
+
+    def write_through(self, data: bytes) -> None:
+        """Write a part of a streamed response directly to the socket.
+
+        Earlier responses must already have been written.
+        """
+        assert self.transport is not None
+        self.server.traffic.sent_bytes += len(data)
+        self.transport.write(data)
+        if self.memory_bytes or not self.keeps_up:
+            self.account_memory()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if self.busy and self._handler is not None and not self._handler.writing_paused:
+            self._handler.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._handler is not None and self._handler.writing_paused:
+            self._handler.resume_writing()
+        super().resume_writing()
+
+    def end_wait(self) -> None:
+        """End the long poll or stream in progress, if any (see ``request.long_lived``)."""
+        if self._handler is not None:
+            self._handler.end_wait()
+
+    def on_handler_closed(self, handler: SingleRequestHandler) -> None:
+        """Close the connection if ``handler`` has ended before its request or response did."""
+        if handler is self._handler and self.transport and not self.transport.is_closing():
+            self._close_after_request = True
+            self.discard_input()
+            self.reply(())
+
+    def request_body(self, *, send_continue: bool) -> None:
+        """Start reading the body of the current request, after sending 100 Continue if
+        ``send_continue`` is set.
+        """
+        if self._handler is None:
+            return  # the connection was closed meanwhile
+        self._handler.accepts_input = True
+        if send_continue and self.transport is not None:
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.continue_parsing()
+
+    def _reject(self, problem: ProblemError) -> None:
+        """Stop parsing input and report ``problem`` to the client.
+
+        This is called if the input is malformed, too large or incomplete. If the current request
+        has already received its response, the connection is only closed.
+        """
+        handler, self._input = self._handler, b""
+        if self.busy and handler is not None:
+            self._close_after_request = True
+            handler.fail(problem)
+        elif handler is None or handler.head is None:
+            self.server.context.clients.log_protocol_error(
+                "http", problem.detail, self.host, self.now()
+            )
+            self.close_with(self._encode_problem(problem))
+        else:
+            self.linger()  # the response was already sent
+
+    def disconnect_message(self, reason: DisconnectReason) -> bytes:
+        return self._encode_problem(disconnect_problem(reason))
+
+    def _encode_problem(self, problem: ProblemError) -> bytes:
+        """Encode a connection-level error response, and count it in the metrics.
+
+        Such a response comes from no request handler. It reports unparsable headers or the reason
+        for a disconnect.
+        """
+        response = problem.response()
+        self.server.counters.observe("other", response.status, 0.0)
+        return encode_response(response, self.server.date())
+
+    # -- limits
+
+    @property
+    def idle_timeout_s(self) -> float:
+        limits = self.server.limits
+        return limits.keepalive_timeout if self.has_sent_request else limits.client_header_timeout
+
+    def check_timeouts(self) -> None:
+        self._release_idle_handler()
+        self.release_input()  # timeouts also apply to a partial request held by the fast path
+        handler, timed_out = (
+            self._handler,
+            self.now() - self._request_started > self.server.limits.client_header_timeout,
+        )
+        if handler is not None and handler.head is None and timed_out:
+            self._reject(
+                ProblemError(ProblemType.REQUEST_TIMEOUT, "Timed out reading the request headers.")
+            )
+        else:
+            super().check_timeouts()
+
+    def evict(self) -> None:
+        handler = self._handler
+        if self.busy and handler is not None and not handler.complete:
+            self._reject(disconnect_problem(DisconnectReason.MEMORY_LIMIT))
+        else:
+            super().evict()

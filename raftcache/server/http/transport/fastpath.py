@@ -1,0 +1,67 @@
+"""The C fast path for ``GET``, ``PUT``, ``DELETE`` and ``incr`` (see ``native/protocol/http.h``).
+
+A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
+query parameters other than ``ttl`` and ``by``. A write may have an idempotency key and a sequence
+number. Unrelated headers and their order do not matter. The fast path does not verify credentials.
+It therefore requires the ``Authorization`` header to equal the value that Python last accepted on
+the connection.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftcache.cache.ops import Result, Status
+from raftcache.native import core
+from raftcache.runtime.counters import FrontEndCounters
+from raftcache.server.http.api import keys
+from raftcache.server.http.origins import AllowedHosts
+from raftcache.server.http.problems import problem_for_result
+from raftcache.server.http.responses import encode_response, format_date
+from raftcache.server.net.context import ServerContext
+from raftcache.server.net.fastpath import FastPath
+
+ENDPOINTS: Final = (keys.get, keys.put, keys.delete, keys.incr)
+"""The endpoints that the fast path handles, indexed by the C extension's command kind."""
+_ENDPOINT_NAMES: Final = {each.method.encode(): each.name for each in ENDPOINTS}
+_STATUSES: Final = (200, 201, 204, 304, 404, 412)
+"""The status codes of the responses that the C extension renders."""
+
+
+def _problem_document(status: Status) -> bytes | None:
+    """Return the response body for a failure that the C extension renders, or None for any other
+    failure.
+    """
+    if status not in (Status.NOT_FOUND, Status.PRECONDITION_FAILED):
+        return None
+    body = problem_for_result(Result(status)).response().body
+    assert isinstance(body, bytes)
+    return body
+
+
+class HttpFastPath(FastPath):
+    """The fast path shared by all HTTP connections of a node."""
+
+    def __init__(
+        self, context: ServerContext, hosts: AllowedHosts, counters: FrontEndCounters
+    ) -> None:
+        super().__init__(context)
+        self._counters = counters
+        self.native.hosts = hosts.known
+        self.native.errors = tuple(map(_problem_document, Status))
+        self.native.max_idempotency_key_bytes = context.limits.max_idempotency_key_bytes
+        self.native.traces = context.traces is not None
+
+    def before_replies(self, callers: core.Callers) -> None:
+        self.native.date = format_date(int(self._service.wall())).encode()
+
+    def count(self, kind: int, count: int, seconds: float) -> None:
+        endpoint, status = divmod(kind, len(_STATUSES))
+        self._counters.observe(ENDPOINTS[endpoint].name, _STATUSES[status], seconds, count)
+
+    def render_reply(self, client: Any, text: bytes, results: list[Result]) -> bytes:
+        problem = problem_for_result(results[0])
+        problem.explain_unavailability(self._service.no_cluster_reason)
+        response, name = problem.response(), _ENDPOINT_NAMES[text[: text.index(b" ")]]
+        self._counters.observe(name, response.status, self.seconds)
+        return encode_response(response, format_date(int(self._service.wall())))

@@ -1,0 +1,572 @@
+"""Blocking commands and cross-group moves, on a simulated cluster."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from raftcache.cluster.messages import RemoveRequest, Wakeup
+from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
+from raftcache.compat.redis.blocking.wait_queues import GRACE_S, MAX_SILENCE_S
+from raftcache.compat.redis.server import RespServer
+from raftcache.compat.redis.server.replies import array, bulk, integer
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
+
+NIL = b"*-1\r\n"
+WRONG_TYPE = b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"
+
+
+def resp_array(*items: str | bytes) -> bytes:
+    """Encode an array. A ``str`` item becomes a bulk string, and ``bytes`` is already encoded."""
+    return array(bulk(each.encode()) if isinstance(each, str) else each for each in items)
+
+
+class BlockingCluster:
+    """A cluster of three nodes and two groups. One group has ``a`` and ``a2``, the other ``b``."""
+
+    def __init__(self, **settings: object) -> None:
+        self.stage = stage = Stage(durable=False, **settings)  # type: ignore[arg-type]
+        stage.until(lambda: all(x.topology.member_list.revision for x in self._nodes()))
+        self.a, self.a2, self.b = (stage.key_of(*x).decode() for x in ((0, 0), (0, 1), (1, 0)))
+        self._servers: dict[str, RespServer] = {}
+        self.admin = self.client("n3")
+        stage.wait(0.5)
+
+    def _nodes(self) -> list:  # type: ignore[type-arg]
+        return [*self.stage.cluster.nodes.values()]
+
+    def client(self, node: str) -> Client:
+        if node not in self._servers:
+            self._servers[node] = front_end(self.stage, node)
+        return Client(self.stage, node, self._servers[node])
+
+    def call(self, command: str) -> bytes:
+        return self.admin.pipeline(tuple(command.split()))[0]
+
+    def blocked_client(self, command: str, node: str = "n3") -> Client:
+        """Return a new client that has sent ``command`` and is blocked on it."""
+        client = self.client(node)
+        client.send(tuple(command.split()))
+        self.stage.wait(0.05)
+        assert client.unread == b""
+        return client
+
+    def log_entries(self) -> int:
+        """Return the total number of entries in all logs."""
+        return sum(x.raft.log.last_index for x in self.stage.node("n3").replicas.values())
+
+
+@pytest.fixture
+def cluster() -> BlockingCluster:
+    return BlockingCluster()
+
+
+@pytest.fixture(scope="module")
+def module_cluster() -> BlockingCluster:
+    return BlockingCluster()
+
+
+@pytest.fixture
+def shared(module_cluster: BlockingCluster) -> BlockingCluster:
+    """Return the module's shared cluster, flushed, for tests without faults."""
+    module_cluster.call("FLUSHALL")
+    return module_cluster
+
+
+ENTRY = resp_array(resp_array("1-1", resp_array("f", "v")))
+
+
+@pytest.mark.parametrize("other", ["a2", "b"])
+@pytest.mark.parametrize(
+    ("wait", "write", "reply"),
+    [
+        ("BLPOP O K 0", "RPUSH K x y", lambda key: resp_array(key, "x")),
+        ("BRPOP K O 9", "RPUSH K x y", lambda key: resp_array(key, "y")),
+        (
+            "BLMPOP 0 2 O K RIGHT COUNT 2",
+            "RPUSH K x y z",
+            lambda k: resp_array(k, resp_array("z", "y")),
+        ),
+        ("BLMOVE K O LEFT RIGHT 0", "RPUSH K x y", lambda key: bulk(b"x")),
+        ("BRPOPLPUSH K O 0", "RPUSH K x y", lambda key: bulk(b"y")),
+        ("BZPOPMIN O K 0", "ZADD K 1 x 2 y", lambda key: resp_array(key, "x", "1")),
+        ("BZPOPMAX O K 0", "ZADD K 1 x 2 y", lambda key: resp_array(key, "y", "2")),
+        (
+            "BZMPOP 0 2 O K MIN",
+            "ZADD K 1 x",
+            lambda key: resp_array(key, resp_array(resp_array("x", "1"))),
+        ),
+        (
+            "XREAD BLOCK 0 STREAMS O K $ $",
+            "XADD K 1-1 f v",
+            lambda key: resp_array(resp_array(key, ENTRY)),
+        ),
+    ],
+)
+def test_blocking_command_returns_written_element(
+    shared: BlockingCluster, other: str, wait: str, write: str, reply: object
+) -> None:
+    def substitute_keys(command: str) -> str:
+        names = {"K": shared.a, "O": getattr(shared, other)}
+        return " ".join(names.get(arg, arg) for arg in command.split())
+
+    client = shared.blocked_client(substitute_keys(wait))
+    shared.call(substitute_keys(write))
+    assert client.replies(1) == [reply(shared.a)]  # type: ignore[operator]
+
+
+def test_blocking_timeout_writes_no_log_entry(shared: BlockingCluster) -> None:
+    shared.stage.wait(0.5)
+    before, started_at = shared.log_entries(), shared.stage.scheduler.now
+    client = shared.blocked_client(f"BLPOP {shared.a} {shared.b} 1.5")
+    client.send(("PING",))
+    assert client.replies(2) == [NIL, b"+PONG\r\n"]
+    assert shared.stage.scheduler.now - started_at >= 1.45
+    assert shared.log_entries() == before
+    assert shared.call(f"RPUSH {shared.a} x") == integer(1)
+    shared.stage.wait(0.1)
+    assert shared.call(f"LLEN {shared.a}") == integer(1)
+
+
+def test_command_after_long_block_gets_full_timeout(shared: BlockingCluster) -> None:
+    client = shared.client("n3")
+    client.send(("BLPOP", shared.a, "0"), ("INCR", shared.b))
+    shared.stage.wait(6.0)
+    shared.call(f"RPUSH {shared.a} x")
+    assert client.replies(2) == [resp_array(shared.a, "x"), integer(1)]
+
+
+def test_blocked_clients_stay_fifo_across_leader_changes(cluster: BlockingCluster) -> None:
+    nodes = ("n3", "n1", "n2", "n3", "n2", "n1")
+    clients = [cluster.blocked_client(f"BLPOP {cluster.a} 0", node) for node in nodes]
+    for client, leader in zip(clients, itertools.cycle(("n2", "n3", "n1")), strict=False):
+        cluster.stage.lead(0, leader)
+        cluster.stage.wait(0.1)
+        cluster.call(f"RPUSH {cluster.a} x")
+        assert client.replies(1) == [resp_array(cluster.a, "x")]
+
+
+def test_push_and_blocked_pop_share_one_log_entry(shared: BlockingCluster) -> None:
+    clients = [shared.blocked_client(f"BLPOP {shared.a} 0", node) for node in ("n1", "n2", "n3")]
+    for client in clients:
+        before = shared.log_entries()
+        shared.call(f"RPUSH {shared.a} x")
+        assert client.replies(1) == [resp_array(shared.a, "x")]
+        shared.stage.wait(0.1)
+        assert shared.log_entries() == before + 1
+
+
+@pytest.mark.parametrize("node", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("keys", ["{a}", "{a2} {a}", "{b} {a}"])
+def test_blocked_client_precedes_pipelined_pop(
+    shared: BlockingCluster, node: str, keys: str
+) -> None:
+    a, names = shared.a, keys.format(a=shared.a, a2=shared.a2, b=shared.b)
+    client = shared.blocked_client(f"BLPOP {names} 0", node)
+    replies = shared.admin.pipeline(("RPUSH", a, "x"), ("LLEN", a), ("LPOP", a))
+    assert replies == [integer(1), integer(0), b"$-1\r\n"]
+    assert client.replies(1) == [resp_array(a, "x")]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["RPUSH {a2} x", "RENAME {a2} {a}"],
+        ["RPUSH {a2} x", "COPY {a2} {a}"],
+        ["RPUSH {a2} x", "SORT {a2} ALPHA STORE {a}"],
+        ["RPUSH {a2} x", "LMOVE {a2} {a} LEFT LEFT"],
+        ["RPUSH {b} x", "LMOVE {b} {a} LEFT LEFT"],
+        ["RPUSH {b} x", "RENAME {b} {a}"],
+        ["MULTI", "RPUSH {a} y", "LPOP {a}", "RPUSH {a} x", "EXEC"],
+        ["MULTI", "RPUSH {a} x", "SET {b} v", "EXEC"],
+        ["EVAL return(redis.call('RPUSH',KEYS[1],'x')) 1 {a}"],
+    ],
+    ids=lambda commands: commands[-1].split()[0],
+)
+@pytest.mark.parametrize("removal", ["LPOP", "DEL"])
+def test_blocked_client_is_served_however_its_key_becomes_ready(
+    shared: BlockingCluster, commands: list[str], removal: str
+) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} 0", "n2")
+    for command in commands[:-1]:
+        shared.call(command.format(a=shared.a, a2=shared.a2, b=shared.b))
+    last = commands[-1].format(a=shared.a, a2=shared.a2, b=shared.b)
+    assert shared.admin.pipeline(tuple(last.split()), (removal, shared.a))[1] in (
+        b"$-1\r\n",
+        integer(0),
+    )
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
+def test_blocked_client_precedes_pop_in_pipeline_with_cross_group_write(
+    shared: BlockingCluster,
+) -> None:
+    a, client = shared.a, shared.blocked_client(f"BLPOP {shared.a} 0")
+    mset = "MSET", shared.a2, "v", shared.b, "v"
+    assert shared.admin.pipeline(mset, ("RPUSH", a, "x"), ("LPOP", a), mset)[2] == b"$-1\r\n"
+    assert client.replies(1) == [resp_array(a, "x")]
+
+
+def test_blocked_client_is_served_by_restore(shared: BlockingCluster) -> None:
+    shared.call(f"RPUSH {shared.a2} x")
+    payload = shared.call(f"DUMP {shared.a2}").split(b"\r\n", 1)[1][:-2]
+    client = shared.blocked_client(f"BLPOP {shared.a} 0", "n2")
+    replies = shared.admin.pipeline(("RESTORE", shared.a, "0", payload), ("LPOP", shared.a))
+    assert replies == [b"+OK\r\n", b"$-1\r\n"]
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
+def test_blocked_moves_form_a_chain_in_one_log_entry(shared: BlockingCluster) -> None:
+    popper = shared.blocked_client(f"BLPOP {shared.a2} 0", "n1")
+    mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", "n2")
+    before = shared.log_entries()
+    shared.call(f"RPUSH {shared.a} x")
+    assert (mover.replies(1), popper.replies(1)) == ([bulk(b"x")], [resp_array(shared.a2, "x")])
+    shared.stage.wait(0.1)
+    assert shared.log_entries() == before + 1
+
+
+@pytest.mark.parametrize("other", ["a2", "b"])
+def test_blocking_xread_receives_entry_that_is_deleted_next(
+    shared: BlockingCluster, other: str
+) -> None:
+    client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {getattr(shared, other)} {shared.a} $ $")
+    shared.admin.pipeline(("XADD", shared.a, "1-1", "f", "v"), ("XDEL", shared.a, "1-1"))
+    assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+
+
+def test_large_reply_to_blocking_xread_is_not_sent_in_a_wakeup(
+    shared: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served: list[object] = []
+    on_wakeup = BlockedClients.on_wakeup
+
+    def record(self: BlockedClients, node: str, wakeup: Wakeup) -> None:
+        served.extend(wakeup.served)
+        on_wakeup(self, node, wakeup)
+
+    monkeypatch.setattr(BlockedClients, "on_wakeup", record)
+    monkeypatch.setattr("raftcache.compat.redis.blocking.wait_queues.MAX_SERVED_BYTES", len(ENTRY))
+    client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {shared.a} $")
+    shared.call(f"XADD {shared.a} 1-1 f v")
+    assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+    assert not served
+
+
+def test_client_blocked_in_two_groups_receives_one_element(shared: BlockingCluster) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} {shared.b} 0")
+    shared.admin.pipeline(("RPUSH", shared.a, "x"), ("RPUSH", shared.b, "x"))
+    client.replies(1)
+    shared.stage.wait(0.1)
+    assert shared.call(f"EXISTS {shared.a} {shared.b}") == integer(1)
+
+
+@pytest.mark.parametrize("pushed", [False, True])
+def test_blocking_timeout_during_partition_loses_no_element(
+    cluster: BlockingCluster, pushed: bool
+) -> None:
+    cluster.stage.lead(0, "n1")
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0.2", "n2")
+    cluster.stage.isolate("n2")
+    if pushed:
+        cluster.call(f"RPUSH {cluster.a} x")
+    cluster.stage.wait(5.0)
+    assert client.unread == b""
+    cluster.stage.cluster.network.heal()
+    cluster.stage.until(lambda: bool(client.unread), 10.0)
+    assert client.replies(1) == [resp_array(cluster.a, "x") if pushed else NIL]
+
+
+def test_disconnected_client_pops_nothing(shared: BlockingCluster) -> None:
+    half_closed, closed, remaining = (
+        shared.blocked_client(f"BLPOP {shared.a} 0") for _ in range(3)
+    )
+    half_closed.send(("SET", shared.b, "v"))
+    half_closed.half_close()
+    closed.close()
+    shared.call(f"RPUSH {shared.a} x y")
+    assert remaining.replies(1) == [resp_array(shared.a, "x")]
+    assert (shared.call(f"LLEN {shared.a}"), shared.call(f"EXISTS {shared.b}")) == (
+        integer(1),
+        integer(0),
+    )
+    assert half_closed.closed and half_closed.unread == b""
+
+
+@pytest.mark.parametrize("command", ["BLPOP {a} {b} 0.1", "BLMOVE {a} {b} LEFT LEFT 0.1"])
+@pytest.mark.parametrize("shutdown", [False, True])
+def test_closing_client_gets_no_timeout_reply_for_a_nonempty_list(
+    cluster: BlockingCluster, command: str, shutdown: bool
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    cluster.call(f"RPUSH {cluster.a} x")
+    stage.isolate("n2")
+    client = cluster.blocked_client(command.format(a=cluster.a, b=cluster.b), "n2")
+    stage.wait(0.1)  # the command has timed out, and waits for a read of its keys
+    if shutdown:
+        stage.node("n2").process.call_soon(client._connection.close)
+    else:
+        client.half_close()
+    stage.cluster.network.heal()
+    stage.until(lambda: client.closed)
+    assert client.unread == b""
+    assert cluster.call(f"LLEN {cluster.a}") == integer(1)
+
+
+def test_client_kill_ends_blocking_command(shared: BlockingCluster) -> None:
+    client = shared.client("n3")
+    number = client.pipeline(("CLIENT", "ID"))[0][1:-2].decode()
+    client.send(("BLPOP", shared.a, "0"))
+    shared.stage.wait(0.05)
+    assert shared.call(f"CLIENT KILL ID {number}") == integer(1)
+    shared.stage.until(lambda: client.closed)
+    assert client.unread == b""
+
+
+def test_unresponsive_node_does_not_stall_wait_queue(cluster: BlockingCluster) -> None:
+    cluster.stage.lead(0, "n1")
+    for _ in range(10):
+        cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    second = cluster.blocked_client(f"BLPOP {cluster.a} 0")
+    cluster.stage.isolate("n2")
+    cluster.stage.wait(MAX_SILENCE_S)
+    cluster.call(f"RPUSH {cluster.a} x")
+    cluster.stage.until(lambda: bool(second.unread), 2 * GRACE_S)
+
+
+def test_clients_of_unresponsive_node_resume_waiting_in_order(cluster: BlockingCluster) -> None:
+    cluster.stage.lead(0, "n1")
+    clients = [cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2") for _ in range(4)]
+    cluster.stage.isolate("n2")
+    cluster.stage.wait(MAX_SILENCE_S)
+    replies = cluster.admin.pipeline(("RPUSH", cluster.a, "x"), ("LPOP", cluster.a))
+    assert replies == [integer(1), bulk(b"x")]
+    cluster.stage.cluster.network.heal()
+    cluster.stage.wait(3.0)
+    for client in clients:
+        cluster.call(f"RPUSH {cluster.a} y")
+        assert client.replies(1) == [resp_array(cluster.a, "y")]
+
+
+@pytest.mark.parametrize("command", ["BLPOP {a} 0", "BLMOVE {a} {b} LEFT LEFT 0"])
+def test_blocking_pop_applies_once_across_leader_crash(
+    cluster: BlockingCluster, command: str
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    cluster.call(f"RPUSH {cluster.a} x y")
+    stage.wait(0.1)
+    log, client = stage.node("n2").replicas[0].raft.log, cluster.client("n3")
+    other, before = stage.node("n3").replicas[0].raft.log, log.last_index
+    client.send(tuple(command.format(a=cluster.a, b=cluster.b).split()))
+    stage.until(lambda: max(log.last_index, other.last_index) > before)
+    stage.cluster.crash("n1", power=True)
+    assert client.replies(1)[0].endswith(bulk(b"x"))
+    assert cluster.call(f"LRANGE {cluster.a} 0 -1") == resp_array("y")
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+def test_pop_served_with_push_survives_leader_crash(
+    cluster: BlockingCluster, replicated: bool
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    worker = cluster.blocked_client(f"BRPOP {cluster.a} {cluster.a2} 0")
+    logs = [stage.node(x).replicas[0].raft.log for x in (("n2", "n3") if replicated else ("n1",))]
+    before = logs[0].last_index
+    if not replicated:
+        stage.cluster.network.block_all([("n1", "n2"), ("n1", "n3")])
+    cluster.client("n1").send(("LPUSH", cluster.a, "first"))
+    stage.until(lambda: all(log.last_index > before for log in logs))
+    assert worker.unread == b""
+    stage.cluster.crash("n1", power=True)
+    stage.wait(3.0)
+    assert cluster.call(f"LPUSH {cluster.a} second") == integer(1)
+    assert worker.replies(1) == [resp_array(cluster.a, "first" if replicated else "second")]
+    assert cluster.call(f"LLEN {cluster.a}") == integer(replicated)
+
+
+def test_transaction_after_pop_is_uncertain_if_leader_crashes(cluster: BlockingCluster) -> None:
+    """Celery loses a job in this way, because it does not repeat the transaction."""
+    stage, queue, unacked = cluster.stage, cluster.a, cluster.a2
+    stage.lead(0, "n1")
+    worker = cluster.blocked_client(f"BRPOP {queue} 0")
+    cluster.call(f"LPUSH {queue} job")
+    assert worker.replies(1) == [resp_array(queue, "job")]
+    log = stage.node("n1").replicas[0].raft.log
+    before, save = log.last_index, (("MULTI",), ("HSET", unacked, "tag", "job"), ("EXEC",))
+    stage.cluster.network.block_all([("n1", "n2"), ("n1", "n3")])
+    worker.send(*save)
+    stage.until(lambda: log.last_index > before)
+    stage.cluster.crash("n1", power=True)
+    assert worker.replies(3)[-1].startswith(b"-UNCERTAIN")
+    assert cluster.call(f"EXISTS {queue} {unacked}") == integer(0)
+    assert worker.pipeline(*save)[-1] == resp_array(integer(1))
+
+
+def test_blocking_command_survives_replica_move() -> None:
+    cluster = BlockingCluster(size=4, replication=3)
+    stage = cluster.stage
+    group = next(g for g, nodes in enumerate(stage.node().topology.placement) if "n3" in nodes)
+    key = stage.key_of(group).decode()
+    leaving = next(x for x in stage.node().topology.placement[group] if x != "n3")
+    stage.lead(group, leaving)
+    clients = [cluster.blocked_client(f"BLPOP {key} 0", node) for node in stage.cluster.names]
+    node = stage.node("n3")
+    stage.result(node.remove_nodes(RemoveRequest((leaving,)), node.now() + 5))
+    stage.until(lambda: group not in stage.node(leaving).replicas, 20.0)
+    cluster.call(f"RPUSH {key} x x x x")
+    assert [client.replies(1) for client in clients] == [[resp_array(key, "x")]] * 4
+
+
+def test_partitioned_node_unblocks_clients_with_error() -> None:
+    cluster = BlockingCluster(idempotency_key_ttl=6.0)
+    cluster.stage.lead(0, "n1")
+    popper = cluster.blocked_client(f"BLPOP {cluster.a} 0")
+    reader = cluster.blocked_client(f"XREAD BLOCK 0 STREAMS {cluster.a2} $")
+    cluster.stage.isolate("n3")
+    cluster.stage.until(lambda: bool(popper.unread and reader.unread), 20.0)
+    assert popper.unread.startswith(b"-UNCERTAIN")
+    assert reader.unread.startswith(b"-CLUSTERDOWN")
+
+
+def test_blocking_xreadgroup_delivers_once_and_reports_deletion(shared: BlockingCluster) -> None:
+    shared.call(f"XGROUP CREATE {shared.a} g $ MKSTREAM")
+    first, second = (
+        shared.blocked_client(f"XREADGROUP GROUP g {name} BLOCK 0 STREAMS {shared.a} >")
+        for name in "xy"
+    )
+    readers = [
+        shared.blocked_client(f"XREAD BLOCK 0 STREAMS {shared.a} $", node) for node in ("n1", "n2")
+    ]
+    shared.call(f"XADD {shared.a} 1-1 f v")
+    for client in (first, *readers):
+        assert client.replies(1) == [resp_array(resp_array(shared.a, ENTRY))]
+    shared.call(f"XACK {shared.a} g 1-1")
+    shared.stage.wait(0.3)
+    before = shared.log_entries()
+    shared.stage.wait(0.3)
+    assert (second.unread, shared.log_entries()) == (b"", before)
+    shared.call(f"DEL {shared.a}")
+    assert second.replies(1)[0].startswith(b"-NOGROUP")
+
+
+def test_wrong_type_fails_new_but_not_blocked_command(shared: BlockingCluster) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} 0")
+    shared.call(f"SET {shared.a} v")
+    assert shared.call(f"BLPOP {shared.b} {shared.a} 0") == WRONG_TYPE
+    shared.call(f"DEL {shared.a}")
+    shared.call(f"RPUSH {shared.a} x")
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
+def test_blocking_command_in_multi_and_other_database(shared: BlockingCluster) -> None:
+    client = shared.client("n1")
+    pops = ("BLPOP", shared.a, shared.b, "0"), ("BLMOVE", shared.a, shared.a2, "LEFT", "LEFT", "0")
+    assert client.pipeline(("MULTI",), *pops, ("EXEC",))[-1] == resp_array(NIL, b"$-1\r\n")
+    client.pipeline(("SELECT", "1"))
+    client.send(pops[0])
+    shared.call(f"RPUSH {shared.b} other")
+    shared.client("n2").pipeline(("SELECT", "1"), ("RPUSH", shared.b, "x"))
+    assert client.replies(1) == [resp_array(shared.b, "x")]
+
+
+@pytest.mark.parametrize(
+    ("mode", "reply"),
+    [("TIMEOUT", NIL), ("ERROR", b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n")],
+)
+def test_blocked_client_is_reported_and_can_be_unblocked(
+    shared: BlockingCluster, mode: str, reply: bytes
+) -> None:
+    client = shared.client("n3")
+    number = client.pipeline(("CLIENT", "ID"))[0][1:-2].decode()
+    client.send(("BLPOP", shared.a, "0"))
+    shared.stage.wait(0.05)
+    assert b"blocked_clients:1\r" in shared.call("INFO clients")
+    assert b" flags=b " in shared.call(f"CLIENT LIST ID {number}")
+    assert shared.call(f"CLIENT UNBLOCK {number} {mode}") == integer(1)
+    assert client.replies(1) == [reply]
+    assert shared.call(f"CLIENT UNBLOCK {number}") == integer(0)
+    assert b"blocked_clients:0\r" in shared.call("INFO clients")
+
+
+# -- cross-group commands
+
+
+def test_lmove_of_large_list_across_groups(shared: BlockingCluster) -> None:
+    a, b, length = shared.a, shared.b, 20_001
+    for start in range(0, length, 7000):
+        shared.admin.pipeline(("RPUSH", a, *map(str, range(start, min(length, start + 7000)))))
+    assert shared.call(f"LMPOP 2 {b} {a} LEFT") == resp_array(a, resp_array("0"))
+    shared.call(f"LPUSH {a} x y")
+    assert shared.call(f"LMOVE {a} {b} LEFT RIGHT") == bulk(b"y")
+    assert shared.call(f"RPOPLPUSH {a} {b}") == bulk(b"%d" % (length - 1))
+    assert shared.call(f"LRANGE {b} 0 -1") == resp_array(str(length - 1), "y")
+    shared.call(f"SET {b} v")
+    assert shared.call(f"LMOVE {a} {b} LEFT RIGHT") == WRONG_TYPE
+    assert shared.call(f"LINDEX {a} 0") == bulk(b"x")
+
+
+def test_concurrent_lmove_moves_each_element_once(shared: BlockingCluster) -> None:
+    elements = [str(number) for number in range(12)]
+    shared.admin.pipeline(("RPUSH", shared.a, *elements))
+    clients = [shared.client(node) for node in ("n1", "n2", "n3") * 4]
+    for client in clients:
+        client.send(("LMOVE", shared.a, shared.b, "LEFT", "RIGHT"))
+    assert sorted(x.replies(1)[0] for x in clients) == sorted(bulk(x.encode()) for x in elements)
+    assert shared.call(f"LRANGE {shared.b} 0 -1") == resp_array(*elements)
+
+
+def test_smove_across_groups(shared: BlockingCluster) -> None:
+    shared.call(f"SADD {shared.a} x y")
+    assert [shared.call(f"SMOVE {shared.a} {shared.b} x") for _ in "12"] == [integer(1), integer(0)]
+    assert [shared.call(f"SMEMBERS {key}") for key in (shared.a, shared.b)] == [
+        resp_array("y"),
+        resp_array("x"),
+    ]
+    shared.call(f"SET {shared.b} v")
+    assert shared.call(f"SMOVE {shared.a} {shared.b} z") == WRONG_TYPE
+
+
+def test_xread_across_groups(shared: BlockingCluster) -> None:
+    a, b = shared.a, shared.b
+    for key in (a, b):
+        shared.call(f"XADD {key} 1-1 f v")
+    expected = resp_array(resp_array(b, ENTRY), resp_array(a, ENTRY))
+    assert shared.call(f"XREAD STREAMS {b} {a} 0 0") == expected
+    assert shared.call(f"XREAD STREAMS {b} {a} 1-1 $") == NIL
+    shared.call(f"XGROUP CREATE {b} g 0")
+    assert shared.call(f"XREADGROUP GROUP g c STREAMS {b} {a} > >").startswith(b"-NOGROUP")
+    shared.call(f"XGROUP CREATE {a} g 0")
+    assert shared.call(f"XREADGROUP GROUP g c STREAMS {b} {a} > >") == expected
+
+
+def test_pipelined_pops_return_replies_above_response_limit() -> None:
+    cluster = BlockingCluster(max_response_bytes=100_000)
+    leader = cluster.stage.node("n1").topology.leaders[0]
+    other = next(node for node in ("n1", "n2") if node != leader)
+    element = "x" * 60_000
+    for _ in range(30):
+        cluster.admin.pipeline(("RPUSH", cluster.a, element))
+    assert (
+        cluster.client(other).pipeline(*[("LPOP", cluster.a)] * 30) == [bulk(element.encode())] * 30
+    )
+
+
+def test_oversized_pop_of_blocked_client_does_not_fail_the_push() -> None:
+    size = 64 * 1024
+    cluster = BlockingCluster(
+        max_frame=2 * 1024 * 1024,
+        max_response_bytes=size,
+        max_batch_bytes=2 * size,
+        max_value_bytes=size,
+    )
+    for _ in range(40):
+        cluster.admin.pipeline(("RPUSH", cluster.a2, "x" * 60_000))
+    client = cluster.blocked_client(f"BLMPOP 0 1 {cluster.a} LEFT COUNT 40", "n2")
+    assert cluster.call(f"RENAME {cluster.a2} {cluster.a}") == b"+OK\r\n"
+    assert b"nothing was changed" in client.replies(1)[0]
+    assert cluster.call(f"LLEN {cluster.a}") == integer(40)

@@ -1,0 +1,176 @@
+"""Tests that C evaluates operations on an overlay exactly as Python does."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftcache.cache import Machine
+from raftcache.cache.engine.effects import build_changes
+from raftcache.cache.errors import CrossGroupError, KeyLockedError
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Change,
+    Condition,
+    Configure,
+    Delete,
+    Effects,
+    Eval,
+    Execute,
+    ExecuteMany,
+    Expire,
+    Get,
+    Incr,
+    Inspect,
+    LogCommand,
+    Match,
+    Move,
+    Query,
+    Result,
+    Set,
+    Status,
+    TakeRefreshLease,
+)
+from raftcache.cache.types.collection import pack
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.native import core
+from tests.support.repetitions import seeds
+
+EPOCH_MS = 1_800_000_000_000
+KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"] * 20 + [b"locked", b"foreign", bytes(70_000)]
+VALUES = [b"1", b"-5", b"%d" % (2**63 - 1), b"", b"text", bytes(127), bytes(128), bytes(900)]
+
+
+def simple(random: Random) -> Any:
+    """Return a random operation. Most are ones that C supports, or differ from them in a field."""
+
+    def rarely(usual: Any, *others: Any) -> Any:
+        return random.choice(others) if random.random() < 0.1 else usual
+
+    key, value, field = random.choice(KEYS), random.choice(VALUES), b"%d" % random.randrange(3)
+    ttl_ms = rarely(random.choice((0, 5, 1000)), -1, 2**53, 2**53 + 1)
+    at_ms, get = rarely(0, 1, EPOCH_MS + 10**6), rarely(False, True)
+    condition = rarely(None, *map(Condition, (Match.EXISTS, Match.ABSENT, Match.PERSISTENT)))
+    lease = Condition(Match.REFRESH_LEASE, tuple(range(500)))
+    flags, keep_ttl = rarely(0, 7, 2**32), rarely(False, True)
+    pair = key, random.choice(KEYS)
+    ends = random.choice((b"left", b"RIGHT")), rarely(b"Left", b"right", b"up")
+    return random.choice(
+        (
+            ExecuteMany("rpoplpush", key, pair),
+            ExecuteMany(rarely("lmove", "smove", "rpoplpush"), key, (*pair, *ends), True),
+            Execute("lpush", key, (value, field, b"\r\n")),
+            Get(key),
+            Inspect(key),
+            Set(key, value, ttl_ms, flags, condition, keep_ttl, get, at_ms),
+            Set(key, value, condition=random.choice((Condition(Match.ABSENT), lease))),
+            Delete(key, condition, get),
+            Incr(key, rarely(1, -(2**63), 2**63), condition, ttl_ms),
+            Expire(key, ttl_ms, condition, get, at_ms),
+            Execute("hset", key, (field, value)),
+            Execute("hdel", key, (field,)),
+            Execute("rpush", key, (value,)),
+            Execute("lpop", key, (), True),
+            Query("hgetall", key),
+            rarely(Query("llen", key), Execute("llen", key), Query("lpop", key)),
+            rarely(Delete(key), Append(key, b"x", 10_000), Move(key, random.choice(KEYS))),
+        )
+    )
+
+
+def operation(random: Random) -> Any:
+    parts = tuple(simple(random) for _ in range(random.choice((0, 1, 2, 2, 3, 6))))
+    atomic = Atomic(parts, random.random() < 0.7, (), random.choice((0, 200, 2**20)))
+    script = Eval(b"a", b"%d" % random.getrandbits(32))
+    return random.choice((simple(random), simple(random), atomic, script))
+
+
+def run_script(op: Eval, overlay: Overlay) -> Result:
+    """Evaluate random operations, and sometimes roll them back."""
+    random = Random(op.sha)
+    parts = tuple(overlay.evaluate(simple(random)) for _ in range(random.randrange(5)))
+    if random.random() < 0.3:
+        overlay.roll_back(overlay.script_savepoint)
+    return Result(Status.OK, parts=parts)
+
+
+def outcome(overlay: Overlay, op: Any) -> Any:
+    """Return the result of ``op`` with the keys and bytes that it wrote, or its exception."""
+    overlay.changed, written = [], overlay.written
+    try:
+        return overlay.evaluate(op), overlay.changed, overlay.written - written
+    except (KeyLockedError, CrossGroupError) as error:
+        return type(error), error.args
+
+
+def changes_of(machine: Machine, effects: Effects) -> set[Change]:
+    """Return the changes with the contents of each collection in place of its splices.
+
+    C and Python insert the fields in a different order when a hash becomes large.
+    """
+    entries: Any = build_changes(machine.cache, effects)
+    return {
+        replace(each, splices=(), value=pack(entries[each.key].value)) if each.kind else each
+        for each in effects.changes
+    }
+
+
+@pytest.mark.parametrize("seed", seeds(6, 16))
+def test_overlay_results_and_effects_match_python(seed: int) -> None:
+    random, machine = Random(seed), Machine()
+    machine.participant.locks[b"locked"] = b"txn"
+    for now_ms in range(1, 400, 3):
+        first: list[Any] = []
+        if now_ms % 60 == 1:
+            budget, policy = random.choice((0, 10**6, 1500)), ("noeviction", "allkeys-lru")
+            first.append(Configure(budget, random.choice(policy), 1000, 10))
+        if random.random() < 0.1:
+            entry = machine.cache.table.get(key := random.choice(KEYS))
+            first.append(TakeRefreshLease(key, 0 if entry is None else entry.version, 20))
+        machine.apply(LogCommand(now_ms, (), tuple(first), EPOCH_MS))
+        native, python = (machine.overlay(now_ms + 2, owns=b"foreign".__ne__) for _ in range(2))
+        assert native._native
+        python._native = None
+        native.run_script = python.run_script = run_script
+        for op in [operation(random) for _ in range(random.randint(1, 12))]:
+            assert outcome(native, op) == outcome(python, op), op
+        effects, expected = native.effects(), python.effects()
+        # A rollback reorders the changes, and C has nothing to roll back after an exception.
+        assert changes_of(machine, effects) == changes_of(machine, expected)
+        assert effects == replace(expected, changes=effects.changes)
+        assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
+
+
+def test_overlay_evaluates_common_operations_in_c() -> None:
+    ops = (
+        *(Set(b"s", b"1", 1000, condition=Condition(Match.ABSENT)), Incr(b"s"), Get(b"s")),
+        *(Execute("hset", b"h", (b"f", b"v")), Expire(b"h", 1000), Query("hget", b"h", (b"f",))),
+        *(Execute("rpush", b"l", (b"x",)), ExecuteMany("rpoplpush", b"l", (b"l", b"m"))),
+        *(Inspect(b"s"), Delete(b"s"), Delete(b"s")),
+    )
+    overlay = Machine().overlay(1)
+    assert all(core.evaluate(overlay, op) for op in (*ops, Atomic(ops)))
+
+
+def test_overlay_leaks_no_references() -> None:
+    random, machine = Random(1), Machine()
+    ops = [operation(random) for _ in range(500)]
+
+    def blocks_after_evaluation() -> int:
+        overlay = machine.overlay(1)
+        overlay.run_script = run_script
+        for op in ops:
+            outcome(overlay, op)
+        overlay.effects()
+        del overlay
+        gc.collect()
+        return sys.getallocatedblocks()
+
+    counts = [blocks_after_evaluation() for _ in range(4)]
+    assert counts[3] - counts[2] < 10

@@ -1,0 +1,54 @@
+"""Tests that C encodes command replies exactly as Python does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftcache.compat.redis.commands import replies
+from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Double, Map, Members, Pairs
+from tests.support.repetitions import EXAMPLES
+
+scalars = st.one_of(
+    st.binary(max_size=20),
+    st.integers(),
+    st.sampled_from([None, NULL_ARRAY, True, "OK", Double(b"1.50"), -(2**63), 2**63]),
+    st.floats(allow_nan=False),
+    st.sampled_from([0.0, -0.0, -7.0, 2.0**62, -(2.0**62), 2.0**63]),
+)
+
+
+def aggregates(items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    lists, pairs = st.lists(items, max_size=5), st.lists(st.tuples(items, items), max_size=3)
+    return st.one_of(
+        lists,
+        lists.map(tuple),
+        st.dictionaries(st.binary(max_size=3), items, max_size=3),
+        st.builds(lambda kind, x: kind(len(x), x), st.sampled_from([Array, Members]), lists),
+        st.builds(lambda kind, x: kind(len(x), x), st.sampled_from([Map, Pairs]), pairs),
+    )
+
+
+@settings(deadline=None, max_examples=EXAMPLES)
+@given(st.recursive(scalars, aggregates), st.booleans(), st.integers(1, 9), st.integers(1, 40))
+def test_reply_chunks_match_python(reply: Any, resp3: bool, elements: int, size: int) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(replies, "CHUNK_ELEMENTS", elements)
+        patch.setattr(replies, "CHUNK_BYTES", size)
+        expected = [*replies.encode_chunks_in_python(reply, resp3)]
+        assert [*replies.encode_chunks(reply, resp3)] == expected
+
+
+def test_reply_encoder_ends_after_an_error_in_a_lazy_reply() -> None:
+    def items() -> Iterator[bytes]:
+        yield b"first"
+        raise LookupError
+
+    chunks = replies.encode_chunks(Array(2, items()), True)
+    with pytest.raises(LookupError):
+        next(chunks)
+    assert next(chunks, None) is None
