@@ -154,7 +154,7 @@ class Serving(Protocol):
 
 
 class Waiters(Protocol):
-    """The clients that are blocked on a group's keys (see ``compat.redis.blocking.wait_queues``)."""
+    """The clients blocked on a group's keys (see ``compat.redis.blocking.wait_queues``)."""
 
     def attach(self, overlay: Overlay) -> Serving:
         """Return the object that serves blocked clients during the evaluation on ``overlay``."""
